@@ -45,6 +45,7 @@ if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half o
     from kvstore.checkpoint.interface import Checkpoints
     from kvstore.compression.copies import Difference
     from kvstore.optimizer.spec import OptimizerSpec
+    from kvstore.values.dtypes import DType
 
 Keys: TypeAlias = Key | Sequence[Key] | Mapping[Any, Any]
 """One key, a list of keys, or a mapping from keys to arrays."""
@@ -98,6 +99,13 @@ class KVStore(BaseStore):
     def server_optimizer(self) -> OptimizerSpec | None:
         """Return the optimizer that the servers have, which may be a checkpoint's. None if there are no servers."""
         return None
+
+    def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
+        """Return rank 0's dtypes, by key, of the floating-point arrays that have another precision on this rank.
+
+        Every rank calls it just before it broadcasts these keys, so that it can convert the arrays.
+        """
+        return {}
 
     def borrow_pulled_copy(self, key: Key) -> Any:
         """After `broadcast`, return the flat copy that compressed pulls build on, if any; see `HeldCopy.lend`."""

@@ -29,7 +29,7 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
-from kvstore.local_steps.settings import Interval
+from kvstore.local_steps.settings import FixedSettings, Interval
 
 log = logging.getLogger("kvstore")
 
@@ -188,7 +188,7 @@ def use_local_steps(
     return LocalStepsHandle(accelerator, module, optimizer, cycle if started else None)
 
 
-class LocalStepsHandle:
+class LocalStepsHandle(FixedSettings):
     """What `use_local_steps` returns. It counts the optimizer's steps itself."""
 
     def __init__(self, accelerator: Any, module: nn.Module, optimizer: Any, local: LocalTraining | None) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -16,18 +16,23 @@ from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
+from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
+from kvstore.bindings.huggingface.argument_checks import check_common_steps, warn_of_evaluation, warn_of_shared_gpus
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
+from kvstore.bindings.huggingface.final_report import FinalReport
 from kvstore.bindings.huggingface.internals import (
     TrainerRun,
+    around_event,
+    begin_with_bars_last,
     callbacks_of,
     optimizers_of,
-    repeat_default_flow,
 )
 from kvstore.bindings.huggingface.shared_data import SharedData
 from kvstore.bindings.huggingface.state import load_state, save_state
+from kvstore.bindings.huggingface.step_flow import StepFlow
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
@@ -35,14 +40,14 @@ from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.model.parameters import named_tensors, refused
 from kvstore.errors import ConfigError, PeerLostError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
-from kvstore.local_steps.settings import Interval
+from kvstore.local_steps.settings import FixedSettings, Interval
 
 log = logging.getLogger("kvstore")
 
 _HYPERPARAMETERS = ("lr_scheduler_type", "warmup_steps", "max_grad_norm", "label_smoothing_factor")
 
 
-class LocalStepsCallback(CommunicationCallback[LocalTraining]):
+class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     """Lets replicas train independently, and synchronizes their models every `sync_every` optimizer steps.
 
     Under `torchrun` or `accelerate launch`, a replica is one machine, or one process if the job has a single machine.
@@ -83,11 +88,15 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         self._started = False
         self._is_in_step = False
         self._collectives: DeferredCollectives | None = None
+        self._flow: StepFlow | None = None
+        self._report: FinalReport | None = None
         self._before_finish: int | None = None
         """The step at which the replicas' state was staged before they were merged."""
 
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_started": False, "_collectives": None, "_data": None}
+        return (
+            super().__getstate__() | {"_started": False} | dict.fromkeys(["_collectives", "_data", "_flow", "_report"])
+        )
 
     @property
     def local(self) -> LocalSteps | None:
@@ -103,22 +112,30 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     def attach(self, trainer: Any) -> None:
         super().attach(trainer)
-        if self._share_data and self._attached is not None:
-            self._attached.around_training(partial(self._sharing_data, trainer))
+        if self._attached is not None:
+            self._attached.around_training(partial(self._training, trainer))
 
     attach.__doc__ = CommunicationCallback.attach.__doc__
 
     @contextlib.contextmanager
-    def _sharing_data(self, trainer: Any) -> Iterator[None]:
+    def _training(self, trainer: Any) -> Iterator[None]:
         if not self._cycle.has_store or self not in callbacks_of(trainer, LocalStepsCallback):
             yield
             return
-        self._data = SharedData(trainer)
-        try:
-            yield
-        finally:
-            self._data.close()
-            self._data = None
+        with Patches() as patches:
+            if self._share_data:
+                self._data = patches.enter_context(contextlib.closing(SharedData(trainer)))
+                around_event(patches, trainer, "on_step_end", self._data.end_step)
+            around_event(patches, trainer, "on_train_begin", partial(self._begin_training, trainer))
+            try:
+                yield
+            finally:
+                self._data = None
+
+    def _begin_training(self, trainer: Any, event: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
+        if self._data is not None:
+            self._data.before_callbacks()
+        return begin_with_bars_last(trainer, event, args, state, control)
 
     def _prepare(self, trainer: Any) -> None:
         super()._prepare(trainer)
@@ -142,9 +159,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         if self._share_data and self._data is None and self._cycle.has_store:
             raise ConfigError("share_data=True has to replace the Trainer's loader: use callback.attach(trainer)")
         self._close()
-        if self._data is not None:
-            self._data.close()  # the Trainer has set up its loop, so it gets the user's arguments back
         first, self._started, self._collectives, self._before_finish = not self._started, False, None, None
+        self._report = None
         run = self._new_run(state)
         if run is None:
             log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
@@ -167,26 +183,26 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         if args.world_size > 1:
             TRAINING_UNFINISHED.set()  # the Trainer has no event for an exception
         elif first:
-            _warn_of_shared_gpus(args, local)
+            warn_of_shared_gpus(args, local)
         if local.group_spans_replicas:
-            _check_common_steps(args, state, self._settings, self._cycle.sync_every)
+            check_common_steps(args, state, self._settings, self._cycle.sync_every)
         else:
             self._register_buffers(args, model)
         self._cycle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
         if run is not None:
-            for strategy, interval in (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps):
-                if strategy == "steps" and interval:
-                    local.add_interval(int(interval))
+            self._flow = StepFlow(run, local, self._data)
+            if local.num_replicas > 1 and not local.group_spans_replicas:
+                self._report = FinalReport(run, self._cycle)
             self._extend(run)
-            run.around_event("on_step_begin", self._begin_step)
+            around_event(run, run.trainer, "on_step_begin", self._begin_step)
             run.save_first_replica()
             if local.group_spans_replicas:
                 loader = others.get("train_dataloader")
                 self._collectives = DeferredCollectives(
                     run, loader, self._cycle.sync_every, local.replica_group, self._gather_within_replica
                 )
-            _warn_of_evaluation(args, state, self._cycle.sync_every)
+            warn_of_evaluation(args, state, self._cycle.sync_every)
 
     def _register_buffers(self, args: Any, model: Any) -> None:
         """Include them in periodic checkpoints, as `sync_frozen=True` would."""
@@ -206,16 +222,20 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._data.start(cycle)
         if run is not None:
             found = None if run.resumed_from is None else str(run.resumed_from)
-            saved = cycle.include_framework_state(partial(save_state, run.trainer))
+            saved = cycle.include_framework_state(partial(self._save_state, run.trainer))
             if cycle.resumes_from_framework(found):
                 cycle.restore(run.resumed_from, state.global_step, strict=True)
             else:
+                cycle.check_last_step(state.max_steps)
                 load_state(run.trainer, saved)
             run.skip_to(cycle.local.steps)
         elif cycle.local.steps:
             state.global_step = cycle.local.steps
         if self._data is not None:
             self._data.start_schedule(cycle)
+
+    def _save_state(self, trainer: Any) -> dict[str, Any]:
+        return save_state(trainer, None if self._report is None else self._report.added)
 
     def _begin_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._cycle.begin_step()
@@ -234,25 +254,20 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._cycle.step()
             if self._cycle.local.should_stop:
                 control.should_training_stop = True
-        if self._run is not None:
-            self._follow_job(self._run, args, state, control)
+        if self._report is not None:
+            self._report.after_step()
+        if self._run is not None and self._flow is not None:
+            self._flow.after_step(control)
             # Automatic rounds may be only a few steps apart, and a collective in each would make the replicas wait.
             if control.should_log or (self._cycle.is_at_round and self._cycle.sync_every != "auto"):
                 self._flush()
             if control.should_training_stop:
                 self._finish_resumably(self._run)
 
-    def _follow_job(self, run: TrainerRun, args: Any, state: Any, control: Any) -> None:
-        """The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step."""
-        before = state.global_step, state.max_steps
-        skipped = range(state.global_step, self._cycle.local.steps)
-        if args.logging_strategy == "steps" and any(step % state.logging_steps == 0 for step in skipped):
-            control.should_log = True
-        run.skip_to(self._cycle.local.steps)
-        if self._data is not None:
-            self._data.update(control)
-        if (state.global_step, state.max_steps) != before:
-            repeat_default_flow(args, state, control)
+    def on_evaluate(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Note whether the evaluation has seen the final model."""
+        if self._report is not None:
+            self._report.after_evaluation()
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Synchronize after the last epoch, before the Trainer evaluates and saves."""
@@ -265,11 +280,17 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Make sure that all processes have one model, and leave the Trainer as it was."""
         if self._started:
-            self._cycle.finish()
+            (self._report or self._cycle).finish()
         if self._run is not None and self._needs_best_model_broadcast(args):
             self._cycle.local.restart(self._cycle.local.steps)
+        if self._report is not None:
+            self._report.adopt_best()
         TRAINING_UNFINISHED.clear()
         self._close()
+
+    def _close(self) -> None:
+        super()._close()
+        self._flow = None
 
     def _needs_best_model_broadcast(self, args: Any) -> bool:
         """Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that setting."""
@@ -297,7 +318,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         """Finish once per step: it is a collective, and separate Trainers reach it by different numbers of events."""
         self._flush()
         if self._cycle.unfinished:
-            self._cycle.finish()
+            (self._report or self._cycle).finish()
 
     def _before_save(self) -> None:
         run = self._run
@@ -308,6 +329,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             if run.trainer.control.should_training_stop and not self._is_in_step:
                 self._finish_resumably(run)
             super()._before_save()
+            if self._report is not None:
+                self._report.after_save()
         except PeerLostError as error:
             # This machine may have been pre-empted. `enable_jit_checkpoint` has created the directory by now, and
             # the next start would fail on it if it had no model.
@@ -326,6 +349,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._finish()
             if self._data is not None:
                 self._data.correct_summary(logs)
+            if self._report is not None:
+                self._report.complete_summary(logs)
         super()._add_metrics(interval, logs)
 
     def _flush(self) -> None:
@@ -335,42 +360,3 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
 def _replica_state(trainer: Any) -> list[ReplicaState]:
     return [ReplicaState([trainer.optimizer], [trainer.lr_scheduler], trainer.accelerator.scaler)]
-
-
-def _check_common_steps(args: Any, state: Any, settings: Mapping[str, Any], sync_every: Interval) -> None:
-    """Refuse settings with which one replica would skip a step at which the Trainer waits for all of its processes."""
-    remedy = "or make each machine a Trainer of its own: gradkv launch (or join) ... -- torchrun --standalone ..."
-    if settings.get("round_deadline") is not None:
-        allowed = f"None where one Trainer spans several replicas, since a late one skips steps; {remedy}"
-        raise refused("round_deadline", settings["round_deadline"], allowed)
-    if not settings.get("balance"):
-        return
-    if sync_every == "auto":
-        allowed = f"a number of steps with balance=True, since one Trainer has to log and save at rounds; {remedy}"
-        raise refused("sync_every", sync_every, allowed)
-    problem = f"with balance=True, replicas have only the multiples of sync_every, {sync_every}, in common"
-    if args.max_steps <= 0 or args.max_steps % sync_every:
-        raise ConfigError(f"{problem}: set max_steps to such a multiple, {remedy}")
-    for kind in ("logging", "eval", "save"):
-        strategy = getattr(args, f"{kind}_strategy")
-        if strategy == "epoch" or (strategy == "steps" and getattr(state, f"{kind}_steps") % sync_every):
-            raise ConfigError(f"{problem}: set {kind}_strategy='steps' and {kind}_steps to such a multiple, {remedy}")
-
-
-def _warn_of_shared_gpus(args: Any, local: LocalSteps) -> None:
-    with contextlib.suppress(ConfigError):  # workers that were started by hand have no local rank
-        if getattr(args, "n_gpu", 0) > 1 and local.kvstore.local_rank > 0:
-            log.warning(
-                "several workers on this machine each use all %d GPUs: launch them with --gpus-per-worker 1", args.n_gpu
-            )
-
-
-def _warn_of_evaluation(args: Any, state: Any, sync_every: Interval) -> None:
-    if sync_every == "auto":  # its rounds are as short as they can be, and no interval would match them
-        return
-    between_rounds = args.eval_strategy == "epoch" or (args.eval_strategy == "steps" and state.eval_steps % sync_every)
-    if args.metric_for_best_model is not None and between_rounds:
-        log.warning(
-            "replicas differ between rounds, so %r does not describe one model: set eval_steps to a multiple of "
-            "sync_every, %d", args.metric_for_best_model, sync_every,
-        )  # fmt: skip

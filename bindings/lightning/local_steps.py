@@ -28,7 +28,7 @@ from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.outer import Merge
-from kvstore.local_steps.settings import Delay, Interval
+from kvstore.local_steps.settings import Delay, FixedSettings, Interval
 from kvstore.validation import convert_value
 
 log = logging.getLogger("kvstore")
@@ -37,7 +37,7 @@ _COMMUNICATING_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer",
 _AVERAGING_CALLBACKS = ("StochasticWeightAveraging", "WeightAveraging")
 
 
-class LocalStepsCallback(CommunicationCallback[LocalTraining]):
+class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     """Trains replicas independently, and synchronizes them every `sync_every` optimizer steps (DiLoCo).
 
     DDP keeps averaging gradients within a replica. When training ends between two rounds, a last, shorter round gives

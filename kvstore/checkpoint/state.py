@@ -23,7 +23,7 @@ from kvstore.compression.encoder import KeyEncoder
 from kvstore.errors import CheckpointError, ConfigError, KVStoreError, ParameterError
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer
 from kvstore.shared_types import Key
-from kvstore.values.dtypes import DType, NDArray, accumulator, is_float
+from kvstore.values.dtypes import DType, NDArray, accumulator, is_float, rounded
 from kvstore.values.keys import keys_of
 from kvstore.values.state import MASTER, OPTIMIZER, VALUE, below, prefixed
 
@@ -81,6 +81,7 @@ def load_state(
     if values:
         keys = _keys_in(path, checkpoint) | dict(keys) if create else keys
         keys = _keys_to_restore(source, checkpoint, keys)
+        convert_global_weights(checkpoint, keys)
         _check_values(path, checkpoint, keys)
     else:
         checkpoint = optimizer_part(checkpoint)
@@ -100,6 +101,19 @@ def load_state(
         for key in share.steps if share.optimizer_name is None and rule is not None else ():
             del checkpoint.steps[key]  # they counted plain sums, so the optimizer starts at step 0
     return checkpoint, optimizer
+
+
+def convert_global_weights(checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -> None:
+    """Give a checkpoint of local steps the precision of these keys, which follows the job's first machine."""
+    if checkpoint.optimizer_name != "diloco":
+        return
+    for key, (_, dtype) in keys.items():
+        arrays = checkpoint.arrays.get(key, {})
+        saved = arrays[VALUE].dtype if VALUE in arrays else dtype
+        if saved != dtype and is_float(saved) and is_float(dtype) and key not in checkpoint.tables:
+            arrays.pop(MASTER, None)  # the workers' progress counts from the value
+            for name, array in arrays.items():
+                arrays[name] = rounded(np.asarray(array), dtype if name == VALUE else accumulator(dtype))
 
 
 def share_of(checkpoint: Checkpoint, keys: Sequence[Key], own: bool = False) -> Checkpoint:

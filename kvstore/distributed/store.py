@@ -55,6 +55,7 @@ from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import check_outs
 from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
+from kvstore.values.dtypes import DType, is_float
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
@@ -216,6 +217,17 @@ class DistStore(KVStore):
             targets = {name: arrays for name, arrays in outs if arrays or name not in seeded}
             destinations = self._comparer.receive(values, comparison, targets, self._rounds, priority)
         return {destination.key.key: destination.finish() for destination in destinations}
+
+    def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
+        if not arrays or (self.num_workers == 1 and not self.replaces):
+            return {}
+        with self._opened():
+            keys = [self._new_key(name, array) for name, array in arrays.items()]
+            self._assigner.check_new([key for key in keys if key.key not in self._keys])
+            # A joiner takes no part in the others' collectives, and they cannot wait for a definition that needs them.
+            dtypes = self._assigner.defined_dtypes(keys) if self.replaces else self._comparer.root_dtypes(keys)
+        floats = [key for key in dtypes if is_float(key.dtype) and is_float(dtypes[key])]
+        return {key.key: dtypes[key] for key in floats if key.dtype != dtypes[key]}
 
     def borrow_pulled_copy(self, key: Key) -> Any:
         return self._keys[key].receiver.lend()

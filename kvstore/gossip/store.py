@@ -59,7 +59,7 @@ INSTEAD = {
     "row_sparse_pull_async": TRAIN,
     "set_optimizer": TRAIN, "set_updater": TRAIN, "restore_optimizer_settings": TRAIN, "server_optimizer": TRAIN,
     "borrow_pulled_copy": TRAIN, "take_pulled_differences": TRAIN,
-    "mark_averaged": TRAIN, "sync_initial_values": TRAIN,
+    "mark_averaged": TRAIN, "sync_initial_values": TRAIN, "differing_dtypes": TRAIN,
     "set_value": "every worker has its own model: modify it locally, and pushpull propagates the change",
     "on_change": "workers do not track membership: the coordinator pairs those that are available",
     "group_at_round": "workers are at different rounds: use barrier or final_model to synchronize them",

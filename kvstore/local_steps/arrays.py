@@ -26,7 +26,7 @@ from kvstore.values.arrays import (
     torch_tensor,
     write_into,
 )
-from kvstore.values.dtypes import NDArray, as_bytes_view, is_float
+from kvstore.values.dtypes import NDArray, as_bytes_view, is_float, rounded
 from kvstore.values.keys import mirrored, single_values
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
     return named
 
 
-def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, NDArray], *, subset: bool = False) -> dict[Key, Any]:
+def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, Template], *, subset: bool = False) -> dict[Key, Any]:
     """Return the arrays by name. Raises unless their names, shapes and dtypes are those of `expected`, or a subset."""
     named = flatten(arrays)
     if differing := named.keys() - expected.keys() if subset else named.keys() ^ expected.keys():
@@ -56,8 +56,7 @@ def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, NDArray], *, subs
         allowed = f"the names that were passed initially; these differ: {listed}. Call rebind if the model has changed"
         raise wrong_parameter("LocalSteps", "arrays", list(named), allowed)
     for key, array in named.items():
-        template = Template(expected[key].shape, expected[key].dtype)
-        check_match(template, array, key, "call rebind if the model has changed: the array")
+        check_match(expected[key], array, key, "call rebind if the model has changed: the array")
     return named
 
 
@@ -74,6 +73,7 @@ def read(named: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
 def write(arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> Mapping[Any, Any]:
     """Write the values into `arrays` and return it, or return new arrays where they are immutable."""
     named = dict(single_values(arrays, None, "LocalSteps"))
+    values = ((key, rounded(value, describe(named[key], key).dtype)) for key, value in values)
     replaced: dict[Key, Any] = {}
 
     def write_one(key: Key, value: NDArray) -> None:
@@ -104,7 +104,9 @@ def _is_device_tensor(array: Any) -> bool:
 
 
 def broadcast(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
-    """Return rank 0's values on the host, in the store's own copy if it has one. Writable arrays get them too."""
+    """Return rank 0's values in its dtypes on the host, in the store's own copy if it has one."""
+    converted = {key: rounded(host_view(named[key], key), dtype) for key, dtype in kv.differing_dtypes(named).items()}
+    named = {**named, **converted}
     outs = {key: host_view(array, key).copy() if is_immutable(array) else array for key, array in named.items()}
     if outs:
         kv.broadcast(list(named), list(named.values()), out=list(outs.values()))

@@ -46,23 +46,33 @@ class DeviceWeights:
         self._copies: dict[Key, Tensor] = {}
         self._weight_bytes: Counter[torch.device] = Counter()
         self._has_room: dict[torch.device, bool] = {}
+        self._job_dtypes: dict[Key, torch.dtype] = {}
+
+    def note_dtypes(self, global_weights: Mapping[Key, NDArray]) -> None:
+        """The copy and the pseudo-gradients have these arrays' dtypes, whatever the weights have; see `precision`."""
+        self._job_dtypes = {key: getattr(torch, array.dtype.name) for key, array in global_weights.items()}
 
     def select(self, weights: Mapping[Key, Any]) -> dict[Key, Tensor]:
         """Return those of all the model's weights whose rounds run on their device."""
-        tensors = {key: weight.detach() for key, weight in weights.items() if _is_supported(weight)}
+        dtypes = self._job_dtypes
+        tensors = {key: one.detach() for key, one in weights.items() if _is_supported(one) and dtypes[key] in _DTYPES}
         weight_bytes: Counter[torch.device] = Counter()
-        for tensor in tensors.values():
-            weight_bytes[tensor.device] += tensor.nbytes
+        for key, tensor in tensors.items():
+            weight_bytes[tensor.device] += tensor.numel() * sum(dtype.itemsize for dtype in {tensor.dtype, dtypes[key]})
         for device, size in weight_bytes.items():
             if size > self._weight_bytes[device]:
                 self._weight_bytes[device] = size
                 self._has_room[device] = _has_room(device, self._models * size)
         selected = {key: tensor for key, tensor in tensors.items() if self._has_room[tensor.device]}
-        self._copies = {key: copy for key, copy in self._copies.items() if _is_like(copy, selected.get(key))}
+        self._copies = {
+            key: copy
+            for key, copy in self._copies.items()
+            if copy.dtype == dtypes.get(key) and _is_like(copy, selected.get(key))
+        }
         return selected
 
     def global_weights(self, on_host: Mapping[Key, NDArray], weights: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
-        """Return the global weights of these keys on their devices. No pull of them may be in flight."""
+        """Return the global weights with the devices and dtypes of `weights`. No pull of them may be in flight."""
         updates: list[Update] = []
         current = {}
         for key, weight in weights.items():
@@ -76,18 +86,18 @@ class DeviceWeights:
             current[key] = copy
         apply_updates(updates)
         self._copies |= current
-        return current
+        return {key: copy.to(weights[key].dtype) for key, copy in current.items()}
 
-    @staticmethod
     def pseudo_gradients(
-        origins: Mapping[Key, Any], sent: Mapping[Key, Tensor], chunk_elements: int
+        self, origins: Mapping[Key, Any], sent: Mapping[Key, Tensor], chunk_elements: int
     ) -> dict[Key, DevicePseudoGradient]:
         """Return `origins - sent`. This waits once for each device, to read the norms."""
         gradients = {}
         for device in {tensor.device for tensor in sent.values()}:
             keys = [key for key, tensor in sent.items() if tensor.device == device]
-            starts = [_beside(sent[key], origins[key]) for key in keys]
+            starts = [_beside(sent[key], origins[key]).to(sent[key].dtype) for key in keys]
             differences = for_each("sub", starts, [sent[key] for key in keys])
+            differences = [one.to(self._job_dtypes[key]) for key, one in zip(keys, differences, strict=True)]
             chunks = [one.reshape(-1).split(chunk_length(one.numel(), chunk_elements)) for one in differences]
             (norms,) = to_host([torch.stack(for_each("norm", list(chain(*chunks)), dtype=torch.float32))])
             remaining = iter(norms.tolist())
@@ -115,7 +125,7 @@ def _is_supported(weight: Any) -> bool:
 
 
 def _is_like(copy: Tensor, weight: Tensor | None) -> bool:
-    return weight is not None and (copy.device, copy.dtype, copy.shape) == (weight.device, weight.dtype, weight.shape)
+    return weight is not None and (copy.device, copy.shape) == (weight.device, weight.shape)
 
 
 def _has_room(device: torch.device, needed: int) -> bool:

@@ -28,6 +28,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Container, Mapping
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -42,9 +43,11 @@ from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     Delay,
+    FixedSettings,
     Interval,
     Settings,
     aliased,
+    check_delay,
     check_equal_on_all_ranks,
     check_outlier_factor,
     check_store,
@@ -62,7 +65,7 @@ from kvstore.validation import convert_value, wrong_parameter
 from kvstore.values.progress import SCHEDULE
 
 
-class LocalSteps(Run):
+class LocalSteps(Run, FixedSettings):
     """Local SGD with an outer optimizer (DiLoCo), for arrays of any library. It communicates every `sync_every` steps::
 
         local = kvstore.LocalSteps(kv, weights, sync_every=100)
@@ -103,7 +106,7 @@ class LocalSteps(Run):
         """Args:
             kv: a synchronous store.
             arrays: a mapping, possibly nested, from names to floating-point arrays. They are overwritten with rank 0's
-                values. Jax arrays are immutable, so continue from `start` instead.
+                values, and keep their dtypes. Jax arrays are immutable, so continue from `start` instead.
             sync_every: the number of steps per round, H in the paper. 'auto' takes the shortest round that the link and
                 the CPU can hide, and follows them. None means 100.
             outer_lr, outer_momentum: settings of the outer optimizer, SGD with Nesterov momentum. With the scaled merge
@@ -344,6 +347,10 @@ class LocalSteps(Run):
     @delay.setter
     def delay(self, steps: int) -> None:
         self._schedule.set_delay(steps)
+        timing = self._settings.timing
+        if steps != timing.delay:  # `restart` keeps it
+            timing = replace(timing, delay=check_delay(steps, timing.sync_every), may_split=False)
+            self._settings = replace(self._settings, timing=timing)
 
     @property
     def round_deadline(self) -> float | None:
@@ -351,7 +358,9 @@ class LocalSteps(Run):
         return self._catch_up.round_deadline
 
     @round_deadline.setter
-    def round_deadline(self, seconds: float | None) -> None:
+    def round_deadline(self, duration: float | str | timedelta | None) -> None:
+        seconds = deadline_seconds(duration, self._settings.compression_params)
+        self._settings = replace(self._settings, round_deadline=seconds)
         self._catch_up.round_deadline = seconds
 
     @property
@@ -386,12 +395,11 @@ class LocalSteps(Run):
         Raises:
             ParameterError, ArrayError: names, shapes or dtypes have changed.
         """
-        global_weights = self._fragments.global_weights()
-        weights = validate(arrays, global_weights, subset=True)
+        weights = validate(arrays, self._fragments.templates, subset=True)
         if self._phase is Phase.RESUMING:
             return
         self._fragments.add_external_updates(weights)
-        if len(weights) == len(global_weights):
+        if len(weights) == len(self._fragments.templates):
             self._phase = Phase.TRAINING
 
     def rebind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -424,9 +432,10 @@ class LocalSteps(Run):
         self._fragments.pull()
         self.steps = state["steps"]
         self._catch_up.has_announced = False
-        if "checksum" in state:
+        dtypes = self._fragments.dtypes_checksum()
+        if "checksum" in state and state.get("dtypes", dtypes) == dtypes:
             store_matches = state["checksum"] == self._fragments.checksum()
-        else:  # written by an earlier version
+        else:  # written by an earlier version, or `kv.load` has converted the global weights
             store_matches = self.kvstore.round > 0 or self.steps < self.sync_every
 
         if store_matches:

@@ -13,7 +13,7 @@ import numpy as np
 
 from kvstore.compression.copies import LazyDifference
 from kvstore.shared_types import Key
-from kvstore.values.dtypes import NDArray
+from kvstore.values.dtypes import NDArray, rounded
 from kvstore.wording import remedy
 
 log = logging.getLogger("kvstore")
@@ -65,7 +65,7 @@ def override_tolerances(
     tolerances = {}
     for key, value in updates.items():
         if norms[key] != 0:
-            size_of_update = distance(value, global_weights[key])
+            size_of_update = distance(global_weights[key], value)
             tolerances[key] = max(size_of_update / 2, 4 * norms[key])
     return tolerances
 
@@ -74,7 +74,7 @@ def warn_if_overridden(
     updates: Mapping[Key, NDArray], tolerances: Mapping[Key, float], global_weights: Mapping[Key, NDArray]
 ) -> None:
     """Warn if the new global weights are farther from this worker's external updates than training explains."""
-    if keys := [key for key, limit in tolerances.items() if distance(updates[key], global_weights[key]) > limit]:
+    if keys := [key for key, limit in tolerances.items() if distance(global_weights[key], updates[key]) > limit]:
         log.warning(
             "this worker replaced the values of %d arrays, such as %r, but worker 0 has different values, which take "
             "precedence: load the same weights on every worker, and reinitialize with the same seed",
@@ -83,4 +83,5 @@ def warn_if_overridden(
 
 
 def distance(first: NDArray, second: NDArray) -> float:
-    return LazyDifference(first, second).norm
+    """Measure in the dtype of `second`, which is the worker's."""
+    return LazyDifference(rounded(first, second.dtype), second).norm

@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Any
 
+from kvstore.local_steps.arrays import read, write
 from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.diloco import LocalSteps
+from kvstore.local_steps.precision import in_job_dtype, with_same_progress
+from kvstore.local_steps.run import Phase
 from kvstore.local_steps.run_order import CurrentRun, current_run
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.schedule import Schedule
 from kvstore.shared_types import Key
+from kvstore.values.arrays import describe, host_view
+from kvstore.values.dtypes import NDArray
 
 
 class BoundLocalSteps(LocalSteps):
@@ -57,6 +62,28 @@ class BoundLocalSteps(LocalSteps):
     def after_restore(self) -> None:
         """The store has loaded the servers' part of a binding's checkpoint. All ranks call it."""
         self._follow_loaded_optimizer()
+
+    def in_job_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, NDArray]:
+        """Return converted copies of the arrays whose dtype is not the job's. No round may be in flight."""
+        global_weights, own = self._fragments.global_weights(), self._fragments.templates
+        differing = {key: array for key, array in arrays.items() if own[key].dtype != global_weights[key].dtype}
+        return {key: in_job_dtype(array, global_weights[key]) for key, array in read(differing)}
+
+    def convert_restored(self, arrays: Mapping[Any, Any], saved: Mapping[Any, Any]) -> None:
+        """After `load_state_dict`, the arrays have got the `saved` values. Correct those that had another dtype."""
+        if self._phase is not Phase.RESUMING:
+            return
+        own, converted = self._fragments.templates, {}
+        for fragment in self._fragments:
+            for key, start in fragment.global_weights.items():
+                if fragment.origin(key) is start and describe(saved[key], key).dtype != own[key].dtype:
+                    converted[key] = with_same_progress(host_view(saved[key], key), start, own[key].dtype)
+        write(arrays, converted.items())
+
+    def accept_casts(self, arrays: Mapping[Any, Any]) -> None:
+        """If all progress has been merged, follow changes of dtype without the other workers, unlike `rebind`."""
+        if self._synced and not any(fragment.pending for fragment in self._fragments):
+            self._fragments.accept_casts(arrays)
 
     def catch_up(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from the job's weights and step count, if this worker is behind."""

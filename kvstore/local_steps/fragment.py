@@ -25,6 +25,7 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.errors import KVStoreError, NonFiniteError, is_aborted
 from kvstore.local_steps.arrays import read
 from kvstore.local_steps.external_updates import UpdateDetector, distance, override_tolerances, warn_if_overridden
+from kvstore.local_steps.precision import in_job_dtype, pseudo_gradient
 from kvstore.local_steps.round import Round
 from kvstore.local_steps.schedule import Schedule
 from kvstore.piggyback import Piggyback
@@ -33,7 +34,7 @@ from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view, is_immutable
 from kvstore.values.contribution import Contribution, DevicePseudoGradient, PseudoGradient
-from kvstore.values.dtypes import NDArray
+from kvstore.values.dtypes import NDArray, rounded
 from kvstore.values.magnitude import MIN_WORKERS, Magnitude
 from kvstore.wording import remedy
 
@@ -77,7 +78,7 @@ class Fragment:
         return self._schedule.last_start(self.index, steps)
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
-        origins = dict(read({key: self._origin(key) for key in self.global_weights}))
+        origins = dict(read({key: self.origin(key) for key in self.global_weights}))
         norms = (distance(origins[key], current) for key, current in read({key: weights[key] for key in origins}))
         self._detector.first_step_norm = math.hypot(*norms)
 
@@ -188,7 +189,8 @@ class Fragment:
             return
         for key, view in read(others):  # their own memory where possible, which saves a copy
             current = view.copy() if is_immutable(weights[key]) else view
-            kernels_for("outer", current).rebase(current, host_view(round.sent[key], key), self.global_weights[key])
+            base = rounded(self.global_weights[key], current.dtype)
+            kernels_for("outer", current).rebase(current, host_view(round.sent[key], key), base)
             yield key, current
 
     def end_round(self) -> None:
@@ -256,7 +258,7 @@ class Fragment:
     def _pseudo_gradients(
         self, round: Round, on_device: Mapping[Key, Any]
     ) -> dict[Key, PseudoGradient | DevicePseudoGradient]:
-        origins = {key: self._origin(key) for key in round.sent}
+        origins = {key: self.origin(key) for key in round.sent}
         chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)  # only a distributed store has its own
         gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
         if self._device is not None and on_device:
@@ -267,10 +269,11 @@ class Fragment:
             )
         for key, sent in round.sent.items():
             if key not in on_device:
-                gradients[key] = PseudoGradient(host_view(origins[key], key), sent, not round.borrowed, chunk_elements)
+                origin, job_dtype = host_view(origins[key], key), self.global_weights[key].dtype
+                gradients[key] = pseudo_gradient(origin, sent, job_dtype, not round.borrowed, chunk_elements)
         return {key: gradients[key] for key in round.sent}  # all workers push in the same order
 
-    def _origin(self, key: Key) -> Any:
+    def origin(self, key: Key) -> Any:
         """Return the weights from which the next pseudo-gradient counts."""
         if key in self.external_updates:
             return self.external_updates[key]
@@ -296,7 +299,7 @@ class Fragment:
         if non_finite:
             key = non_finite[0]
             count = int(np.count_nonzero(~np.isfinite(host_view(sent[key], key))))
-            text = f"key {key!r}, rank {self._kv.rank}: the pseudo-gradient is NaN or infinite"
+            text = f"key {key!r}, worker {self._kv.rank}: the pseudo-gradient is NaN or infinite"
             contribution.error = NonFiniteError(text, key=key, rank=self._kv.rank, count=count)
         return contribution
 
@@ -327,7 +330,8 @@ class Fragment:
         if not updates:
             return
         if self._kv.rank == self._kv.workers[0]:
-            self._kv.set_value(list(updates), list(updates.values()), reset_optimizer=True)
+            values = [in_job_dtype(value, self.global_weights[key]) for key, value in updates.items()]
+            self._kv.set_value(list(updates), values, reset_optimizer=True)
         else:
             round.tolerances = override_tolerances(updates, norms, self.global_weights)
 

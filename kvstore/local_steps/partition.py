@@ -13,8 +13,8 @@ from kvstore.local_steps.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.values.arrays import describe, host_view
-from kvstore.values.dtypes import NDArray
+from kvstore.values.arrays import Template, describe, host_view
+from kvstore.values.dtypes import NDArray, rounded
 
 if TYPE_CHECKING:
     from kvstore.local_steps.device import DeviceWeights
@@ -25,6 +25,7 @@ class Partition:
 
     Attributes:
         first: fragment 0, which carries the piggybacks.
+        templates: the shapes and dtypes of this worker's arrays. For other dtypes than the job's, see `precision`.
     """
 
     def __init__(
@@ -45,6 +46,12 @@ class Partition:
         self.first = self._fragments[0]
         self._piggyback_states: Mapping[str, Any] = {}
         """Those of the last `load_state`, for piggybacks that are attached after it."""
+        self._describe(arrays)
+
+    def _describe(self, arrays: Mapping[Key, Any]) -> None:
+        self.templates: dict[Key, Template] = {key: describe(array, key) for key, array in arrays.items()}
+        if self._device is not None:
+            self._device.note_dtypes(self.global_weights())
 
     def __iter__(self) -> Iterator[Fragment]:
         return iter(self._fragments)
@@ -95,6 +102,10 @@ class Partition:
         """Return a checksum of the global weights. No round may be in flight."""
         return checksum(self.global_weights().values())
 
+    def dtypes_checksum(self) -> int:
+        """Return a checksum of the job's dtypes."""
+        return sum(zlib.crc32(f"{key} {array.dtype}".encode()) for key, array in self.global_weights().items())
+
     def join(self) -> None:
         """Block until no round is in flight."""
         for fragment in self:
@@ -134,7 +145,7 @@ class Partition:
 
     def rebind(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
         """Hold these arrays from now on. Return rank 0's values of those that are new, in name, shape or dtype."""
-        known = self.global_weights()
+        known = self.templates
         unchanged, new = set(), {}
         for key, array in arrays.items():
             template = describe(array, key)
@@ -152,7 +163,16 @@ class Partition:
             else:
                 fragment = min(self, key=lambda fragment: len(fragment.global_weights))
             fragment.global_weights[key] = array
+        self._describe(arrays)
         return added
+
+    def accept_casts(self, arrays: Mapping[Key, Any]) -> None:
+        """Follow arrays that have only changed their dtype, and keep the job's. No round may be pending."""
+        for key in arrays.keys() & self.templates.keys():
+            old, new = self.templates[key], describe(arrays[key], key)
+            if new.shape == old.shape and new.dtype != old.dtype:
+                self.templates[key] = new
+                self.add_external_updates({key: arrays[key]})
 
     def state(self, synced: bool) -> dict[str, Any]:
         """Wait for the rounds in flight, and return their part of `LocalSteps.state_dict`. Checkpoints store its names.
@@ -171,18 +191,23 @@ class Partition:
             if piggyback_states:
                 state["riders"] = piggyback_states
         state["checksum"] = self.checksum()
+        state["dtypes"] = self.dtypes_checksum()
         return state
 
     def load_state(self, state: Mapping[str, Any], store_matches: bool) -> None:
         """Continue from a result of `state`. Its rounds are dropped if the store has other global weights."""
+        sent, loaded = (
+            self._in_own_dtypes(state.get(part, {})) if store_matches else {} for part in ("sent", "loaded")
+        )
         for fragment in self:
-            if store_matches:
-                fragment.load_state(state["sent"], state.get("loaded", {}))
-            else:
-                fragment.load_state({}, {})
+            fragment.load_state(sent, loaded)
         self._piggyback_states = state.get("riders", {})
         for piggyback in self.first.piggybacks:
             piggyback.load_state(self._piggyback_states.get(piggyback.name))
+
+    def _in_own_dtypes(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
+        own = self.templates
+        return {key: rounded(host_view(saved[key], key), own[key].dtype) for key in own if key in saved}
 
 
 def _index_of(key: Key, count: int) -> int:

@@ -19,7 +19,7 @@ from kvstore.local_steps.partition import Partition
 from kvstore.local_steps.schedule import Schedule
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.values.dtypes import NDArray, accumulator
+from kvstore.values.dtypes import NDArray, accumulator, rounded
 
 
 class PeriodicSteps:
@@ -86,7 +86,8 @@ class PeriodicSteps:
 
     def resumed_weights(self, may_differ: bool) -> dict[Key, NDArray]:
         """Return the initial weights: the global ones, plus a resumed worker's unsent progress if `may_differ`."""
-        weights = self._fragments.global_weights()
+        own = self._fragments.templates
+        weights = {key: rounded(array, own[key].dtype) for key, array in self._fragments.global_weights().items()}
         unclaimed = self._kv.checkpoints.registry.unclaimed
         saved = {name: unclaimed.pop(name) for name in list(unclaimed) if name.startswith(UNSENT_PROGRESS)}
         return with_unsent_progress(weights, saved) if may_differ else weights
@@ -99,7 +100,7 @@ class PeriodicSteps:
         for key, current in read({key: weights[key] for key in pushed}):
             dtype = accumulator(current.dtype)
             out = self._memory[key].take(current.size * dtype.itemsize).view(dtype).reshape(current.shape)
-            progress[_name(key)] = np.subtract(current, pushed[key], out=out, dtype=dtype)
+            progress[_name(key)] = np.subtract(current, rounded(pushed[key], current.dtype), out=out, dtype=dtype)
         return progress
 
 

@@ -98,7 +98,9 @@ class Round:
             if not isinstance(array, np.ndarray):
                 self.sent[key] = array.clone()
                 continue
-            snapshot = spare.pop(key) if key in spare else np.empty_like(array)
+            snapshot = spare.pop(key, None)
+            if snapshot is None or snapshot.dtype != array.dtype:
+                snapshot = np.empty_like(array)
             copy_past_caches(array, snapshot)
             self.sent[key] = snapshot
         self.borrowed, self.is_reusable = False, True

@@ -278,4 +278,4 @@ class Run:
             return write(arrays, self._fragments.reset())
 
     def _validate(self, arrays: Mapping[Any, Any]) -> dict[Key, Any]:
-        return validate(arrays, self._fragments.global_weights())
+        return validate(arrays, self._fragments.templates)

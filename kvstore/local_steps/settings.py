@@ -6,7 +6,7 @@ import json
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta
 
@@ -49,6 +49,28 @@ class Settings:
     cpu_offload: bool
     auto_scale: bool
     """Whether it was asked for or is the default, even if `outer` rules it out."""
+
+
+_NAMES = frozenset({
+    "sync_every", "every", "delay", "fragments", "balance", "round_deadline", "outlier_factor", "compression_params",
+    "outer_lr", "learning_rate", "outer_momentum", "momentum", "outer_merge", "auto_scale", "cpu_offload",
+    "auto_resume", "exclude", "sync_frozen", "detect_edits", "weight_copies",
+})  # fmt: skip
+
+
+class FixedSettings:
+    """Refuses the assignment of a setting that has no setter, which would only create an unused attribute."""
+
+    if not TYPE_CHECKING:  # a type checker would accept the assignment of any name
+
+        def __setattr__(self, name: str, value: object) -> None:
+            # A script's subclass may keep attributes of its own under these names.
+            if name in _NAMES and type(self).__module__.startswith("kvstore."):
+                has_setter = getattr(getattr(type(self), name, None), "fset", None) is not None
+                if not has_setter:
+                    owner = type(self).__name__
+                    raise AttributeError(f"{owner}.{name} cannot be assigned: pass {name}={value!r} when you create it")
+            super().__setattr__(name, value)
 
 
 def check_timing(sync_every: Interval, delay: object, fragments: object, balance: object, arrays: int) -> Timing:

@@ -56,6 +56,14 @@ def accumulator(dtype: DType) -> DType:
     return _WIDE.get(dtype, dtype)
 
 
+def rounded(array: NDArray, dtype: DType) -> NDArray:
+    """Return a floating-point array in this dtype, without a copy if it has it already."""
+    if array.dtype == dtype:
+        return array
+    with np.errstate(over="ignore"):
+        return array.astype(accumulator(dtype), copy=False).astype(dtype, copy=False)
+
+
 def as_bytes_view(flat: NDArray) -> memoryview:
     """Return the raw little-endian bytes of a contiguous array, shape (nbytes,), sharing its memory where possible."""
     if sys.byteorder == "big":

@@ -29,6 +29,7 @@ from kvstore.server.shard.schedule import Schedule
 from kvstore.server.shard.stored import new_key
 from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiting
 from kvstore.shared_types import Key, Role
+from kvstore.wording import remedy
 
 
 class Declarations:
@@ -70,7 +71,7 @@ class Declarations:
                 require_rank_0(self._quorum.roster, f"initialized key {entry.key!r}")
                 return partial(self._timeout_error, message)
         for entry in message.entries:
-            check_declaration(entry, self.definitions[entry.key], message.rank)
+            check_declaration(entry, self.definitions[entry.key], message.rank, message.any_dtype)
         if message.enters:
             self._quorum.roster.note_replacement(message.rank, message.incarnation, has_entered=True)
         entries = [self._declare_key(message, entry) for entry in message.entries]
@@ -148,12 +149,13 @@ def require_rank_0(roster: RosterCopy, deed: str) -> None:
     raise PeerLeftError(f"worker 0 left before it {deed}", role=Role.WORKER.value, rank=0)
 
 
-def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int) -> None:
+def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int, any_dtype: bool = False) -> None:
     """Raise ArrayError or MismatchError if a worker's view of a key differs from rank 0's."""
-    if (definition.shape, definition.dtype) != (entry.shape, entry.dtype):
+    if definition.shape != entry.shape or not (any_dtype or definition.dtype == entry.dtype):
+        advice = remedy(script="", command=": configure the same model and adapters on all machines")
         raise ArrayError(
             f"key {entry.key!r}: worker {rank} passed shape {entry.shape} and dtype {entry.dtype}, but worker 0 passed "
-            f"{definition.shape} and {definition.dtype}",
+            f"{definition.shape} and {definition.dtype}{advice}",
             key=entry.key,
             rank=rank,
         )

@@ -20,6 +20,7 @@ log = logging.getLogger("kvstore")
 
 BATCH_BYTES = 2**26
 """Tensors are sent in batches of about this size, which bounds the host memory for their copies."""
+_FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 class Equalized(NamedTuple):
@@ -37,10 +38,17 @@ class _Summary(msgspec.Struct, array_like=True):
     with_nan: set[int]
     """Indices into `checksums`, as are those below."""
     stale: set[int]
+    precisions: list[int | None]
+    """For each tensor whose precision may differ between ranks, an index into `_FLOATS`."""
 
 
 def equalize(
-    group: Group, tensors: Mapping[str, Tensor], topic: str, always: Collection[str] = (), stale: Collection[str] = ()
+    group: Group,
+    tensors: Mapping[str, Tensor],
+    topic: str,
+    always: Collection[str] = (),
+    stale: Collection[str] = (),
+    any_precision: bool = False,
 ) -> Equalized:
     """Give all ranks the values of one, in place. Buffers also get its shapes.
 
@@ -50,13 +58,14 @@ def equalize(
         tensors: with the same names on all ranks. Those without dense elements are left alone.
         always: names that are sent even if all ranks have them, for a worker that makes this call late.
         stale: names of which this rank's values are to be used only if no other rank has good ones.
+        any_precision: floating-point tensors may differ in dtype. Each rank rounds the values to its own.
 
     Raises:
         MismatchError: the ranks' tensors differ in name, dtype or shape. Nothing has changed.
     """
     tensors = {name: tensor for name, tensor in tensors.items() if has_elements(tensor)}
     while True:
-        own = _summarize(tensors, stale)
+        own = _summarize(tensors, stale, any_precision)
         summaries = group.all_gather(own, topic, _Summary)
         if not summaries:
             return Equalized([], is_root=False)
@@ -97,6 +106,7 @@ def _equalize(
 ) -> Equalized:
     lacking: dict[str, set[int]] = {}
     outdated: set[str] = set()
+    sent_as: dict[str, torch.dtype] = {}
     targets_by_source: dict[int, dict[str, Tensor]] = {}
     for index, (name, source) in enumerate(zip(tensors, sources, strict=True)):
         wanted = summaries[source]
@@ -110,9 +120,12 @@ def _equalize(
             if own.buffer_shapes.get(name) != wanted.buffer_shapes.get(name):
                 target = target.new_empty(wanted.buffer_shapes[name])
             targets_by_source.setdefault(source, {})[name] = target
+            precision = wanted.precisions[index]
+            sent_as[name] = as_stored(target).dtype if precision is None else _FLOATS[precision]
 
     for source, targets in targets_by_source.items():
-        for names in _batches(targets):
+        nbytes = {name: as_stored(target).numel() * sent_as[name].itemsize for name, target in targets.items()}
+        for names in _batches(nbytes):
             batch = [as_stored(targets[name]) for name in names]
             receivers = set[int]().union(*(lacking[name] for name in names))
             if not outdated.isdisjoint(names):
@@ -120,10 +133,10 @@ def _equalize(
             data = None
             if group.rank == source and not summaries.is_late:
                 data = torch.cat([_as_bytes(tensor) for tensor in batch]).numpy()
-            sizes = [tensor.nbytes for tensor in batch]
+            sizes = [nbytes[name] for name in names]
             for received in group.transfer(data, {source: sum(sizes)}, receivers, topic).values():
-                for tensor, part in zip(batch, torch.from_numpy(received).split(sizes), strict=True):
-                    tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))  # the clone is aligned
+                for name, tensor, part in zip(names, batch, torch.from_numpy(received).split(sizes), strict=True):
+                    tensor.copy_(part.clone().view(sent_as[name]).view(tensor.shape))  # the clone is aligned
                 for name in names:
                     if targets[name] is not tensors[name]:
                         tensors[name].resize_(targets[name].shape).copy_(targets[name])
@@ -136,8 +149,8 @@ def _equalize(
     return Equalized([name for name in sent if lacking[name] or name in outdated], is_root)
 
 
-def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str]) -> _Summary:
-    layout, summary = [], _Summary(0, [], {}, set(), set())
+def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str], any_precision: bool) -> _Summary:
+    layout, summary = [], _Summary(0, [], {}, set(), set(), [])
     for index, (name, tensor) in enumerate(tensors.items()):
         stored = as_stored(tensor)
         shape, data = repr(tuple(stored.shape)), _as_bytes(stored)
@@ -146,11 +159,14 @@ def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str]) -> _Summar
             summary.with_nan.add(index)
         if name in stale:
             summary.stale.add(index)
+        may_differ = any_precision and stored.dtype in _FLOATS
+        summary.precisions.append(_FLOATS.index(stored.dtype) if may_differ else None)
+        dtype = "float" if may_differ else tensor.dtype
         if _may_grow(tensor):
             summary.buffer_shapes[name] = list(tensor.shape)
-            layout.append(f"{name} {tensor.dtype}")
+            layout.append(f"{name} {dtype}")
         else:
-            layout.append(f"{name} {tensor.dtype} {shape}")
+            layout.append(f"{name} {dtype} {shape}")
     summary.layout = zlib.crc32(repr(layout).encode())
     return summary
 
@@ -160,11 +176,10 @@ def _may_grow(tensor: Tensor) -> bool:
     return not (isinstance(tensor, nn.Parameter) or tensor.requires_grad or is_sharded(tensor))
 
 
-def _batches(tensors: Mapping[str, Tensor]) -> Iterator[list[str]]:
+def _batches(sizes: Mapping[str, int]) -> Iterator[list[str]]:
     batch: list[str] = []
     size = 0
-    for name, tensor in tensors.items():
-        nbytes = as_stored(tensor).nbytes
+    for name, nbytes in sizes.items():
         if batch and size + nbytes > BATCH_BYTES:
             yield batch
             batch, size = [], 0

@@ -74,19 +74,20 @@ def equalize_workers(
     topic: str,
     unknown_to_joiners: Collection[str] = (),
     stale: Collection[str] = (),
+    any_precision: bool = False,
 ) -> list[str]:
     """`equalize` among the store's current workers, which are at the same round. Return the names that differed.
 
     Args:
         unknown_to_joiners: untrained tensors that have changed since the job began. In a job that workers may join,
             the servers get them even if all current workers have them.
-        stale: as for `equalize`.
+        stale, any_precision: as for `equalize`.
     """
     if not tensors or store.num_workers == 1:
         return []
     if not store.checkpoints.workers_replaceable:
-        return equalize(store.group_at_round(), tensors, topic, stale=stale).differed
-    differed, is_root = equalize(store.group_at_round(), tensors, topic, always=unknown_to_joiners, stale=stale)
+        return equalize(store.group_at_round(), tensors, topic, stale=stale, any_precision=any_precision).differed
+    differed, is_root = equalize(store.group_at_round(), tensors, topic, unknown_to_joiners, stale, any_precision)
     if is_root:
         # Later joiners pull the frozen parameters from the keys of the initial broadcast. There is none with
         # `sync_frozen=False`, or for a parameter that is new or has a new shape.

@@ -381,3 +381,13 @@ def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str
     """
     if values := {prefix + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}:
         store.sync_initial_values(list(values), list(values.values()), in_place=True)
+
+
+def broadcast_in_any_precision(store: KVStore, tensors: Mapping[str, Tensor]) -> None:
+    """`broadcast_tensors` for floating-point dtypes that may differ. Each rank rounds rank 0's values to its own."""
+    own = {BROADCAST + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}
+    dtypes = store.differing_dtypes(own)
+    converted = {key: own[key].to("cpu", getattr(torch, dtype.name)) for key, dtype in dtypes.items()}
+    broadcast_tensors(store, own | converted, prefix="")
+    for key, value in converted.items():
+        own[key].copy_(value)

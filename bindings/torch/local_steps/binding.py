@@ -52,7 +52,7 @@ from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.run_order import begin_run
 from kvstore.local_steps.scaling import Scaling
-from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, Interval
+from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, FixedSettings, Interval
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 from torch import Tensor, nn
@@ -61,7 +61,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 
-class LocalSteps:
+class LocalSteps(FixedSettings):
     """Trains replicas of a model independently, and synchronizes every `sync_every` steps (DiLoCo, arXiv 2311.08105)::
 
         inner = torch.optim.AdamW(model.parameters())
@@ -458,7 +458,7 @@ class LocalSteps:
         Replicas may call it at different steps. An early one sets the others' `should_stop` with the next round, and
         takes part in their rounds until they call it too. All then have the furthest one's `steps`.
         """
-        self._refresh()
+        self._refresh(ends_run=True)
         with self._writing_weights():
             self._steps.finish()
         if len(self._link.status.workers) > 1:
@@ -467,7 +467,7 @@ class LocalSteps:
     def restart(self, steps: int = 0) -> None:
         """Begin a new training run at this step count, from rank 0's weights and buffers and a new outer optimizer."""
         steps = convert_value(steps, Annotated[int, Meta(ge=0)], "steps", "LocalSteps.restart")
-        self._refresh()
+        self._refresh(ends_run=True)
         self._round_check.after_load()
         with self._writing_weights(), self._link.call() as worker:
             if worker is not None:
@@ -575,7 +575,7 @@ class LocalSteps:
         self._steps.after_load()
         self._unwanted_resume = False
 
-    def _refresh(self, model: Source | None = None) -> None:
+    def _refresh(self, model: Source | None = None, ends_run: bool = False) -> None:
         """Follow changes of the model's structure and of its wrappers, or switch to another `model`."""
         self._link.check_open()
         reshard(self._parameters.source if model is None else model)
@@ -583,7 +583,7 @@ class LocalSteps:
         if change is not None:
             with self._writing_weights(), self._link.call() as worker:
                 if worker is not None:
-                    worker.rebind(change)
+                    worker.rebind(change, ends_run)
                     self._link.edits.after_rebind(change)
         if self._layout.narrow_new_wrappers(self._parameters, self._wrappers):
             check_late_wrapper(self._parameters, self._wrappers.of(self._parameters))

@@ -6,13 +6,17 @@ data, and so do some frozen parameters, such as an EMA teacher's.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.model.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters, as_stored
 from kvstore.store import KVStore
+from kvstore.values.arrays import torch_tensor
+from kvstore.values.dtypes import NDArray
+from torch import nn
 
 
 class FinalState:
@@ -31,19 +35,23 @@ class FinalState:
         self.notes: dict[int, Any] = {}
         """Those of the last `equalize`, by rank. All workers have the weights of the first."""
 
-    def equalize(self, is_stale: bool) -> list[str]:
+    def equalize(self, is_stale: bool, in_job_dtypes: Mapping[str, NDArray]) -> list[str]:
         """Return the names of the frozen parameters and buffers that may have been overwritten. All workers call it.
 
         `is_stale`: this worker's untrained state is not the job's; see `Handover`.
+        `in_job_dtypes`: they stand in for trained parameters of other dtypes, so that rounding is no difference.
         """
         frozen, buffers = self._parameters.frozen, shared_buffers(self._parameters)
         changed: list[str] = []
         if self._store.num_workers > 1:
             changed = self._changed_on_any_worker()
             untrained = {**buffers, **{name: frozen[name] for name in changed}}
-            tensors = {**self._parameters.tensors, **untrained}
+            stand_ins = {name: nn.Parameter(torch_tensor(array)) for name, array in in_job_dtypes.items()}
+            tensors = {**self._parameters.tensors, **stand_ins, **untrained}
             stale = untrained if is_stale else ()
-            equalize_workers(self._store, tensors, "the final model", unknown_to_joiners=untrained, stale=stale)
+            differed = equalize_workers(self._store, tensors, "the final model", untrained, stale, any_precision=True)
+            for name in stand_ins.keys() & differed:
+                as_stored(self._parameters.tensors[name]).copy_(stand_ins[name].detach())
         return [*changed, *(name for name in buffers if name in frozen)]
 
     def _changed_on_any_worker(self) -> list[str]:

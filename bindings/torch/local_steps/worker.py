@@ -17,7 +17,7 @@ from kvstore.bindings.torch.checkpoint.late_changes import LateChanges
 from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
-from kvstore.bindings.torch.communication.store import BindingKeys, broadcast_tensors
+from kvstore.bindings.torch.communication.store import BindingKeys, broadcast_in_any_precision
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_weights
 from kvstore.bindings.torch.edits import norms
@@ -109,7 +109,7 @@ class Worker:
         excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
         self._excluded_state = RegisteredState(excluded_keys, parameters, replicated=False)
         if sync_frozen:
-            broadcast_tensors(store, parameters.frozen)
+            broadcast_in_any_precision(store, parameters.frozen)
         self._frozen = _frozen_state(parameters)
         self.registered_state.add_frozen(self._frozen)
         self._late_changes = LateChanges(self.registered_state, self._frozen)
@@ -295,7 +295,8 @@ class Worker:
         """Give all workers one `state_dict`, at the end of a run or at its beginning. All workers call it."""
         # A straggler's BatchNorm statistics or EMA teacher lag behind the weights.
         lags = self.is_stale or 2 * self.schedule.own_steps < self.schedule.length
-        self._written.update(self._parameters.tensors, self.final_state.equalize(lags))
+        untrained = self.final_state.equalize(lags, self._local.in_job_dtypes(self._tensors()))
+        self._written.update(self._parameters.tensors, untrained)
         self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this very step gets the equal buffers
         self._checkpoint_check.check_now(self.kvstore.group_at_round())
 
@@ -303,7 +304,9 @@ class Worker:
         """Give all workers rank 0's values of these frozen tensors. All workers call it with the same names."""
         tensors = {name: self._parameters.frozen[name] for name in names}
         stale = tensors if self.is_stale else ()
-        differed = equalize_workers(self.kvstore, tensors, "edited frozen parameters", tensors, stale)
+        differed = equalize_workers(
+            self.kvstore, tensors, "edited frozen parameters", tensors, stale, any_precision=True
+        )
         if differed and self.kvstore.rank == 0:
             text = "the workers set %r, or other frozen tensors, to different values: all use worker 0's"
             log.warning(text, next(iter(tensors)))
@@ -317,11 +320,13 @@ class Worker:
         self._local.set_weights(tensors)
         self._written.update(tensors)
 
-    def rebind(self, change: Change) -> None:
-        """Exchange the parameters that the model has now."""
+    def rebind(self, change: Change, ends_run: bool) -> None:
+        """Exchange the parameters that the model has now. `ends_run`: `finish` or `restart` follows."""
         is_split = any(map(_is_split, self._parameters.tensors.values()))
         if is_split and not self._was_sharded and self.kvstore.num_workers > 1:
             raise ConfigError("the model was sharded after LocalSteps was created: call fully_shard first")
+        if ends_run:  # PEFT loads the best adapters as float32, which is a change on some machines only
+            self._local.accept_casts(self._tensors())
         self._local.rebind(self._tensors())
         _TRAINED_KEYS[self.kvstore].update(change.defined)
         self._frozen.module = self._parameters.module
@@ -452,6 +457,7 @@ class Worker:
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
         self.load_state_dict(state_dict_in(progress))
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
+        self._local.convert_restored(self._tensors(), dict(progress["weights"]["tensors"]))
 
     def _after_load(self) -> None:
         self._written.update(self._parameters.tensors)

@@ -21,8 +21,8 @@ import numpy as np
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.layouts import SavedFile, Source, read_for_resume
 from kvstore.checkpoint.periodic import WorkerFile
-from kvstore.checkpoint.state import make_dense, own_optimizers, share_of
-from kvstore.distributed.checkpoint.restore import Restorer
+from kvstore.checkpoint.state import convert_global_weights, make_dense, own_optimizers, share_of
+from kvstore.distributed.checkpoint.restore import Restorer, extents
 from kvstore.distributed.checkpoint.server_state import KeyState
 from kvstore.distributed.checkpoint.worker_state import WorkerState, codec_state
 from kvstore.distributed.key import DistKey
@@ -80,6 +80,7 @@ class Resumption:
         for key in keys:
             if key.key in self._saved.tables and not key.template.row_sparse:
                 make_dense(self._name, self._saved, key.key)
+        convert_global_weights(self._saved, extents(keys))
         found = {key: saved[key.key][VALUE] for key in keys if VALUE in saved.get(key.key, ())}
         for key, value in found.items():
             extent = np.broadcast_to(np.zeros((), value.dtype), value.shape)  # a table is not read for this check

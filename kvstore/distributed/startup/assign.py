@@ -36,7 +36,7 @@ from kvstore.shared_types import MAX_ENTRIES, Frame, Role
 from kvstore.values.arrays import host_view
 from kvstore.values.chunks import Placement
 from kvstore.values.digests import ZEROS, is_zero
-from kvstore.values.dtypes import NDArray, as_bytes_view
+from kvstore.values.dtypes import DType, NDArray, as_bytes_view, named_dtype
 from kvstore.values.rows import initial_value
 
 Supplied: TypeAlias = Mapping[tuple[DistKey, int], str]
@@ -85,6 +85,14 @@ class Assigner:
             self._give({key: None if key in tables else value for key, value in values.items()}, supplied, tables)
         else:
             self._declare(list(values))
+
+    def defined_dtypes(self, keys: Sequence[DistKey]) -> dict[DistKey, DType]:
+        """Wait for rank 0's values, and return their dtypes."""
+        if self._gives:
+            return {}
+        answers = self._send_declarations(f"rank 0's value of {listed(keys)}", keys, any_dtype=True)
+        names = {entry.definition.key: entry.definition.dtype for declared, _ in answers for entry in declared.entries}
+        return {key: named_dtype(names[key.key], key.key) for key in keys}
 
     def enter(self, keys: Collection[DistKey]) -> None:
         """Take part in the rounds of keys from now on, if this worker came in the place of a lost one.
@@ -188,7 +196,13 @@ def assignments(
 
 
 def declarations(
-    keys: Sequence[DistKey], incarnation: int, *, defines: bool = False, enters: bool = False, withdraws: bool = False
+    keys: Sequence[DistKey],
+    incarnation: int,
+    *,
+    defines: bool = False,
+    enters: bool = False,
+    withdraws: bool = False,
+    any_dtype: bool = False,
 ) -> list[Request]:
     """Return the messages that tell all servers how this rank sees the keys; see `Declare`."""
     # An entry's `round` tells servers how often this worker has pushed, which is never if it has not entered.
@@ -197,7 +211,7 @@ def declarations(
     for start in range(0, len(keys), MAX_ENTRIES):
         message = Declare(
             sequence=0, rank=keys[0].rank, entries=entries[start : start + MAX_ENTRIES], timeout=UNTIL_DEADLINE,
-            incarnation=incarnation, defines=defines, enters=enters, withdraws=withdraws,
+            incarnation=incarnation, defines=defines, enters=enters, withdraws=withdraws, any_dtype=any_dtype,
         )  # fmt: skip
         requests += to_all_servers(keys[0].num_servers, message)
     return requests

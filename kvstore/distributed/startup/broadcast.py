@@ -39,7 +39,7 @@ from kvstore.runtime.state_machine import server_address
 from kvstore.shared_types import MAX_ENTRIES, Frame, Key
 from kvstore.values.arrays import host_view
 from kvstore.values.digests import ZEROS, combined, digest_of
-from kvstore.values.dtypes import NDArray, as_bytes_view
+from kvstore.values.dtypes import DTYPES, DType, NDArray, as_bytes_view
 
 
 @dataclass
@@ -87,6 +87,12 @@ class Comparer:
         self._group = group
         self._message_bytes = config.message_bytes
         self._beside = [server for server, endpoint in enumerate(servers) if is_on_this_machine(endpoint)]
+
+    def root_dtypes(self, keys: Collection[DistKey]) -> dict[DistKey, DType]:
+        """Wait for all ranks, and return the first one's dtypes. If they name different keys, `compare` raises."""
+        keys, known = sorted(keys, key=lambda key: repr(key.key)), list(DTYPES.values())
+        codes = self._group.all_gather([known.index(key.dtype) for key in keys], "the dtypes of a broadcast", list[int])
+        return {key: known[code] for key, code in zip(keys, codes[codes.root], strict=False)}
 
     def compare(self, values: Mapping[DistKey, Any], needed: Collection[DistKey]) -> Comparison:
         """Wait for all ranks, and compare values with them. Servers get those that are `needed` in any case.

@@ -160,7 +160,8 @@ class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
 
     With `defines`, rank 0 says that it has assigned all their chunks, and is answered by Ack. Other declarations wait
     for that one, and are compared with it. With `enters`, a worker that has joined, or was late, says that it pushes
-    the rounds after `round`. With `withdraws`, it says that it pushes none until then.
+    the rounds after `round`. With `withdraws`, it says that it pushes none until then. With `any_dtype`, the
+    dtypes are not compared: the worker learns them from the answer.
     """
 
     entries: list[KeyEntry]
@@ -168,6 +169,7 @@ class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
     defines: bool = False
     enters: bool = False
     withdraws: bool = False
+    any_dtype: bool = False
 
 
 class Declared(Tagged, frozen=True, kw_only=True, tag="declared"):
