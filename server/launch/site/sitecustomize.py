@@ -1,7 +1,7 @@
 """Starts `launch --local-steps` in each Python process of a worker's command, which has this directory on PYTHONPATH.
 
 Many of those processes never train, and some may belong to another Python. So gradkv is imported only after the
-Trainer.
+Trainer or `datasets`.
 """
 
 from __future__ import annotations
@@ -18,8 +18,11 @@ from typing import Any
 EXTENSIONS = {
     "transformers.trainer": "kvstore.bindings.huggingface.automatic",
     "axolotl.train": "kvstore.bindings.huggingface.axolotl",
+    "datasets.combine": "kvstore.bindings.datasets.seeds",
 }
 """When the key has been imported, the function `install` of the value is called."""
+OPTIONAL = {"datasets.combine"}
+"""A step that only prepares data may run in an environment without gradkv."""
 
 
 class Finder:
@@ -51,6 +54,8 @@ class Loader:
         try:
             extension = importlib.import_module(EXTENSIONS[module.__name__])
         except ImportError as error:  # transformers would blame its own installation, and tools may catch that
+            if module.__name__ in OPTIONAL:
+                return
             sys.exit(f"gradkv: --local-steps needs gradkv in the environment of {sys.executable}: {error}")
         extension.install()
 

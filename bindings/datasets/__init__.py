@@ -1,0 +1,1 @@
+"""Default seeds for Hugging Face `datasets`. It imports neither PyTorch nor transformers, which import `datasets`."""

@@ -1,0 +1,52 @@
+"""Gives unseeded splits and shuffles one result on all machines, and in a resumed job, under `launch --local-steps`.
+
+The launcher's `sitecustomize` loads it. Seeding the global generators instead would also give all processes the same
+ports, names and augmentations.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+
+import numpy as np
+
+from kvstore.bindings.datasets.internals import default_seed
+from kvstore.config import ENVIRONMENT
+from kvstore.local_steps.launch_options import decode_options
+from kvstore.runtime.attachment import TRAINER_FOUND
+
+FIRST_SEED = 42
+"""That of the Trainer. A job with another one could not resume from existing checkpoints."""
+
+
+class Seeds:
+    """The seeds of one function's calls. They differ, so that two shuffles of one dataset still do."""
+
+    def __init__(self, follows_numpy: bool) -> None:
+        self._follows_numpy = follows_numpy
+        self._seeds = itertools.count(FIRST_SEED)
+
+    def __call__(self) -> int | None:
+        # During training, each forked process of a data loader would repeat the same seeds in every epoch.
+        if TRAINER_FOUND.is_set() or (self._follows_numpy and _is_numpy_seeded()):
+            return None
+        return next(self._seeds)
+
+
+def _is_numpy_seeded() -> bool:
+    """`np.random.seed` discards the entropy from which the global generator began."""
+    return np.random.get_bit_generator().seed_seq is None
+
+
+def install() -> None:
+    """Call it once `datasets.combine` has been imported, before the package exports its function."""
+    combine = sys.modules["datasets.combine"]
+    if not hasattr(combine, "interleave_datasets"):  # a project's own package of that name
+        return
+    default_seed(combine.Dataset, "train_test_split", Seeds(follows_numpy=True))
+    if decode_options(os.environ[ENVIRONMENT["local_steps"]])["share_data"]:  # otherwise the orders should differ
+        default_seed(combine.Dataset, "shuffle", Seeds(follows_numpy=True))
+        default_seed(combine.IterableDataset, "shuffle", Seeds(follows_numpy=False))
+        default_seed(combine, "interleave_datasets", Seeds(follows_numpy=False))
