@@ -39,6 +39,7 @@ class AmbiguousError(ValueError):
 
     def __init__(self, *choices: str) -> None:
         super().__init__(f"{' or '.join(choices)}; the value as written could mean either")
+        self.choices = choices
 
 
 def read_number(text: str) -> Decimal:

@@ -36,13 +36,18 @@ def together(*options: Callable[[F], F]) -> Callable[[F], F]:
 
 
 class Amount(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generic in newer releases of click
-    """An option that is a number in `unit`, or text with a unit of its own. `name` is shown in the help."""
+    """An option that is a number in `unit`, or text with a unit of its own. `name` is shown in the help.
 
-    def __init__(self, unit: Unit, name: str, *, positive: bool = False) -> None:
-        self.name, self._unit, self._positive = name, unit, positive
+    `limits`: the least and the most, for a number that is computed with. A timeout has none, and may be `inf`.
+    """
+
+    def __init__(
+        self, unit: Unit, name: str, *, positive: bool = False, limits: tuple[float, float] | None = None
+    ) -> None:
+        self.name, self._unit, self._positive, self._limits = name, unit, positive, limits
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        if self._unit is SECONDS and str(value).lower() in ("inf", "infinity"):
+        if self._unit is SECONDS and self._limits is None and str(value).lower() in ("inf", "infinity"):
             return math.inf
         try:
             amount = float(self._unit.read(str(value)))
@@ -50,6 +55,9 @@ class Amount(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generi
             self.fail(f"{value!r}, allowed: {error}", param, ctx)
         if amount < 0 or (self._positive and not amount):
             self.fail(f"{value!r}, allowed: a {self.name} {'>' if self._positive else '>='} 0", param, ctx)
+        least, most = self._limits or (0, math.inf)
+        if not least <= amount <= most:
+            self.fail(f"{value!r}, allowed: {least:g} to {most:g} {self._unit.name}", param, ctx)
         return amount
 
 
@@ -81,10 +89,12 @@ def _client_config(root: dict[str, Any]) -> Config:
     names = ("root_uri", "root_port", "gateway", "proxy", "transport", "insecure", "secret", "log")
     environment = {ENVIRONMENT[name]: os.environ.get(ENVIRONMENT[name], "") for name in names}
     if not all(root[name] or environment[ENVIRONMENT[name]] for name in ("root_uri", "root_port")):
+        tool = click.get_current_context().info_name
         raise ConfigError(
-            "the scheduler's address is missing: give --root-uri and --root-port, or set DMLC_PS_ROOT_URI and "
-            'DMLC_PS_ROOT_PORT.\n`gradkv launch` prints it: "scheduler at 127.0.0.1:PORT".\n'
-            "For a job with remote workers, run: gradkv join TOKEN -- gradkv status"
+            "the scheduler's address is missing. If `gradkv launch` has printed a token, run:\n"
+            f"  gradkv join TOKEN -- gradkv {tool}\n"
+            "Otherwise give --root-uri and --root-port, or set DMLC_PS_ROOT_URI and DMLC_PS_ROOT_PORT: `gradkv launch` "
+            'prints "scheduler at 127.0.0.1:PORT". If the job has a KVSTORE_SECRET, set that too.'
         )
     config = read_config(environment, required=("root_uri", "root_port"), num_workers=1, num_servers=1, **root)
     set_up_log(config)
@@ -193,8 +203,8 @@ def _parameter_count(text: str) -> float:
             note = f"--params {text} is read as {count:g} million; for {count:,.0f} parameters, write {count / 1e6:g}M"
             click.echo(remark(note), err=True)
         count *= 1e6
-    if not 0 < count < 1e13:
-        raise click.BadParameter(f"{text!r} means {count:g} parameters; allowed: more than 0 and fewer than 1e13")
+    if not 1 <= count < 1e13:
+        raise click.BadParameter(f"{text!r} means {count:g} parameters; allowed: at least 1 and fewer than 1e13")
     return count
 
 
@@ -221,10 +231,10 @@ def _packet_loss(text: str) -> float:
 )
 @click.option("--loss", type=_packet_loss, default="0%", metavar="PERCENT", help="Packet loss, such as 0.1%.")
 @click.option(
-    "--latency", "--rtt", type=Amount(MILLISECONDS, "duration"), default="1ms",
+    "--latency", "--rtt", type=Amount(MILLISECONDS, "duration", limits=(0, 600_000)), default="1ms",
     help="Round-trip time between workers, as ping shows it. A bare number is in ms.",
 )  # fmt: skip
-@click.option("--workers", type=click.IntRange(2), default=4, metavar="N", help="Number of workers.")
+@click.option("--workers", type=click.IntRange(2, 1_000_000), default=4, metavar="N", help="Number of workers.")
 @click.option(
     "--gpus-per-machine", type=click.IntRange(1), default=1, metavar="N",
     help="How many of the workers share a machine, and with it one link.",
@@ -234,7 +244,7 @@ def _packet_loss(text: str) -> float:
     help="Number of model parameters, such as 125M, 7B or 7e9. A bare number below 1000000 is in millions.",
 )  # fmt: skip
 @click.option(
-    "--step-time", type=Amount(SECONDS, "duration", positive=True), default="0.5s",
+    "--step-time", type=Amount(SECONDS, "duration", positive=True, limits=(1e-6, 86_400)), default="0.5s",
     help="Compute time of one training step, such as 500ms.",
 )  # fmt: skip
 @click.option(
@@ -302,8 +312,8 @@ def plan(
 )  # fmt: skip
 @click.option("-c", type=int, default=100, show_default=True, metavar="C", help="Exchange 1 in C elements per round.")
 @click.option(
-    "--elements", type=Amount(ELEMENTS, "count", positive=True), default="1663370", show_default=True,
-    help="Number of float32 model parameters, such as 25M.",
+    "--elements", type=Amount(ELEMENTS, "count", positive=True, limits=(0, 1e13)), default="1663370",
+    show_default=True, help="Number of float32 model parameters, such as 25M.",
 )  # fmt: skip
 @click.option("--rounds", type=click.IntRange(1), default=3000, show_default=True, help="Number of rounds.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Random seed for bandwidths, pairing and masks.")

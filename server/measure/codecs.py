@@ -7,6 +7,7 @@ the values come back in full precision.
 
 from __future__ import annotations
 
+import string
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -24,10 +25,11 @@ from kvstore.compression.registry import known_names, label, make_codec, parse_p
 from kvstore.compression.sent_share import share_of
 from kvstore.errors import ArrayError
 from kvstore.server.tables import console, table
-from kvstore.units import read_rate
+from kvstore.units import AmbiguousError, read_rate
 from kvstore.validation import wrong_parameter
 
 Floats = NDArray[np.float32]
+_FASTEST = 1e15  # bytes per second
 LATE_ROUND = 1_000_001
 """The round that is measured. It comes after all warm-ups, and is one in which `SentShare` counts."""
 PAYS = 0.95
@@ -69,13 +71,16 @@ class Figure:
 
 def parse_bandwidth(text: str, option: str = "--bandwidth") -> float:
     """Return the bytes per second of a rate that `units.read_rate` reads. Raises ParameterError."""
+    allowed = "a rate above 0, such as 1gbit, from 1B/s to 1000TB/s"
     try:
-        rate = float(read_rate(text))
+        if 1 <= (rate := float(read_rate(text))) <= _FASTEST:
+            return rate
+    except AmbiguousError as error:
+        if 0 < float(error.choices[0].rstrip(string.ascii_letters + "/")) <= _FASTEST:  # else no unit would mend it
+            allowed = str(error)
     except ValueError as error:
-        raise wrong_parameter(option, option.removeprefix("--"), text, str(error)) from None
-    if not 0 < rate < np.inf:
-        raise wrong_parameter(option, option.removeprefix("--"), text, "a rate above 0, such as 1gbit")
-    return rate
+        allowed = str(error)
+    raise wrong_parameter(option, option.removeprefix("--"), text, allowed)
 
 
 def parse_codec(text: str) -> Params:

@@ -21,6 +21,10 @@ from kvstore.shared_types import Role
 T = TypeVar("T")
 GONE = ("left", "lost", "vacant")
 """States of a process that answers no more."""
+NEEDS_SECRET = (
+    "if `gradkv launch` has printed a token, run `gradkv join TOKEN -- gradkv status`. Otherwise give this command the "
+    "same KVSTORE_SECRET or KVSTORE_INSECURE as the job"
+)
 
 
 @dataclass(frozen=True)
@@ -61,7 +65,7 @@ def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, confi
     wire = Wire(limits=config.limits)
     deadline = time.monotonic() + timeout
     if refused := why_refused(endpoint, config, timeout):
-        raise JoinError(": ".join(refused), address=endpoint)
+        raise JoinError(f"{refused[0]}: {NEEDS_SECRET}", address=endpoint)
     transport = ZmqTransport(config)
     try:
         transport.connect("peer", endpoint)
