@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 
 from kvstore.config import Config
-from kvstore.network.messages import AskStatus, Exited, Status
+from kvstore.network.messages import AskStatus, Exited, LauncherHeartbeat, Status
 from kvstore.network.wire import Wire
 from kvstore.runtime.state_machine import SCHEDULER
 
@@ -33,6 +33,9 @@ class SchedulerLink:
     def report(self, message: Exited) -> None:
         """Send `message`, which waits until the scheduler can be reached. Never blocks."""
         self._receive(0.0)  # late answers must not pass for those to the next question
+        self._transport.send(SCHEDULER, self._wire.encode(message))
+
+    def beat(self, message: LauncherHeartbeat) -> None:
         self._transport.send(SCHEDULER, self._wire.encode(message))
 
     def ask(self, seconds: float) -> Status | None:

@@ -137,7 +137,8 @@ class Member:
         self._fingerprints: list[dict[str, list[float]]] = []
         self._events: list[Event] = []
         self._answered = False
-        self._began = math.inf
+        self.waits_since = math.inf
+        """When the timeout for joining began, or was last extended."""
         self._silence = 0.0
         self._ticked = 0.0
         self._sent = -math.inf
@@ -182,7 +183,7 @@ class Member:
                 return False
 
     def join(self, now: float) -> list[Action]:
-        self._ticked = self._sent = self._began = now
+        self._ticked = self._sent = self.waits_since = now
         return [Connect(SCHEDULER, self.scheduler), Send(SCHEDULER, self._registration())]
 
     def receive(self, message: Message, now: float) -> list[Action]:
@@ -200,6 +201,8 @@ class Member:
         match message:
             case Waiting():
                 self.waiting_text = message.text
+                if message.extends:
+                    self.waits_since = now
             case Start() if self.state is JOINING or (self.state is ACTIVE and self.returns):
                 return self._begin(message)
             case Roster():
@@ -219,7 +222,7 @@ class Member:
             return []
         if self._answered and self._silence > silence_limit(self.config):
             self._lose_scheduler()
-        elif self.state is JOINING and self.rank is None and now >= self._began + self._patience:
+        elif self.state is JOINING and self.rank is None and now >= self.waits_since + self._patience:
             self.drop_out(self._join_error())
         is_due = now - self._sent >= self.config.heartbeat * self._pause
         if self.incarnation and not self._has_sent_step and self.step() is not None:
@@ -368,6 +371,8 @@ class Member:
     def _join_error(self) -> JoinError:
         if self._answered:
             reason = f"the last status from the scheduler at {self.scheduler} was: {self.waiting_text}"
+        elif self.config.local_steps:
+            reason = "the job has ended, or cannot be reached. To diagnose, run: gradkv join TOKEN -- gradkv check"
         else:
             reason = (
                 f"no response from the scheduler at {self.scheduler}. Likely causes: it was not started or has exited; "

@@ -3,6 +3,7 @@
 A call fails after `timeout` seconds without progress. A worker whose call has been stalled for a while says so in its
 heartbeats. If other workers are busy, the scheduler answers with `Progress` notices, which extend deadlines as those of
 a transfer do (`server/scheduler/busy.py`). The worker ends that by reporting that its `peer_timeout` is used up.
+The default of that limit does not apply to commands that are still starting (`server/scheduler/slow_start.py`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import logging
 import math
 from typing import NamedTuple
 
-from kvstore.config import Config
+from kvstore.config import DEFAULT_PEER_TIMEOUT, Config
 from kvstore.errors import listed_ranks
 from kvstore.network.messages import Progress
 from kvstore.network.messages.membership import Activity
@@ -41,13 +42,15 @@ class PeerWait:
         self._transferred_at = -math.inf
         """When a transfer anywhere in the job last made progress."""
         self._logged_at = -math.inf
+        self._has_default_limit = config.peer_timeout == DEFAULT_PEER_TIMEOUT
+        self._extended_at = -math.inf
 
     def activity(self, now: float) -> Activity:
         """Return what the next heartbeat says."""
         if self.stall is None or now - self.stall.since < self._timeout / 8:
             return Activity.BUSY
         # After the last notice, the call waits for its ordinary timeout once more.
-        has_time = now - self._since(self.stall) < self._limit - self._timeout
+        has_time = now - max(self._since(self.stall), self._extended_at) < self._limit - self._timeout
         return Activity.WAITING if has_time else Activity.TIMING_OUT
 
     def receive(self, notice: Progress, who: str, now: float) -> None:
@@ -55,13 +58,16 @@ class PeerWait:
         if not notice.busy:
             self._transferred_at = now
         elif self.stall is not None:
+            state = f"alive and busy. The limit is {self._limit:g} s (KVSTORE_PEER_TIMEOUT)"
+            if notice.starting and self._has_default_limit:
+                state, self._extended_at = "still starting", now
             since = self._since(self.stall)
             pause = min(max(self._logged_at - since, FIRST_LOG), LONGEST_LOG_PAUSE)
             if now >= max(since, self._logged_at) + pause:
                 self._logged_at = now
                 log.warning(
-                    "%s has waited %.0f s in %s: %s alive and busy. The limit is %g s (KVSTORE_PEER_TIMEOUT)",
-                    who, now - since, self.stall.what, _subject(notice.busy), self._limit,
+                    "%s has waited %.0f s in %s: %s %s",
+                    who, now - since, self.stall.what, _subject(notice.busy), state,
                 )  # fmt: skip
 
     def _since(self, stall: Stall) -> float:

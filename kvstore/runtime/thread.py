@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import math
 import os
 import sys
 import threading
@@ -14,14 +15,17 @@ from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
 from kvstore.config import Config
-from kvstore.errors import AddressError, ClosedError, JoinError, KVStoreError
+from kvstore.errors import AddressError, ClosedError, ConfigError, JoinError, KVStoreError
 from kvstore.network.addresses import scheduler_endpoint
+from kvstore.network.messages.launch import CommandState
 from kvstore.network.security import why_refused
 from kvstore.network.transport import PacedTransport, Transport
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.command_file import SECOND_STAGE, CommandFile
 from kvstore.runtime.interrupts import report_briefly
 from kvstore.runtime.loop import Loop
 from kvstore.runtime.member import MemberStateMachine, silence_limit
+from kvstore.runtime.peer_wait import LONGEST_LOG_PAUSE
 from kvstore.runtime.state_machine import SCHEDULER, Action
 from kvstore.runtime.transfer import TransferDisplay
 
@@ -48,6 +52,7 @@ class StateMachineThread(Generic[M]):
 
     def __init__(self, config: Config, state_machine: M) -> None:
         self._config = config
+        self._command = CommandFile.of_worker(config)
         self._tasks: deque[tuple[Task, OnFailure]] = deque()
         self._handover = threading.Lock()
         self._ended = True
@@ -68,21 +73,19 @@ class StateMachineThread(Generic[M]):
         """Join the job, and return when all its processes are there. Logs who is missing, and when that changes.
 
         Raises JoinError, MismatchError, AddressError, PeerLostError: the job did not come together, or refused us.
+        ConfigError: an earlier process of this command has finished in the job.
         """
         if os.environ.get("DMLC_ROLE") and not log.isEnabledFor(logging.DEBUG):  # a launcher started this program
             report_briefly()
+        config, has_finished = self._config, self._command.read() is CommandState.FINISHED
+        # A script may leave an elastic or gossip job early, and return while the others train.
+        may_return = (config.max_workers or not config.num_servers) and not config.local_steps
+        if has_finished and not may_return:
+            raise ConfigError(SECOND_STAGE)
         self._ended = False
         try:
             self._thread.start()
-            deadline = time.monotonic() + max(self._config.timeout, self._config.join_timeout or 0.0) + 2.0
-            last_reason = ""
-            while not self._settled.wait(SAY_EVERY):
-                reason = self._why_refused() or self.state_machine.member.waiting_text
-                if reason != last_reason:
-                    log.warning("waiting to join the job: %s", reason)
-                last_reason = reason
-                if time.monotonic() > deadline:  # the state machine ends by itself before that
-                    raise JoinError(f"could not join the job: {reason} (KVSTORE_JOIN_TIMEOUT sets the limit)")
+            self._await_start(has_finished)
             error = self._failure or self.state_machine.member.error
             if isinstance(error, JoinError) and (reason := self._why_refused()):
                 raise JoinError(f"{error.text}. Diagnosis: {reason}", **error.facts)
@@ -91,6 +94,24 @@ class StateMachineThread(Generic[M]):
         except BaseException:  # Ctrl-C too: nothing of a store that was never made stays in the job
             self.close(leave=False)
             raise
+        self._command.write(CommandState.JOINED)
+
+    def _await_start(self, has_finished: bool) -> None:
+        member = self.state_machine.member
+        timeout = max(self._config.timeout, self._config.join_timeout or 0.0) + 2.0
+        began = said_at = time.monotonic()
+        last_reason = ""
+        while not self._settled.wait(SAY_EVERY):
+            if has_finished and member.silence_text:  # the scheduler has exited with the job's last worker
+                raise ConfigError(SECOND_STAGE)
+            reason, now = self._why_refused() or member.waiting_text, time.monotonic()
+            if reason != last_reason or now >= said_at + LONGEST_LOG_PAUSE:
+                log.warning("waiting to join the job: %s", reason)
+                last_reason, said_at = reason, now
+            if math.isfinite(member.waits_since):
+                began = member.waits_since
+            if now > began + timeout:  # the state machine ends by itself before that
+                raise JoinError(f"could not join the job: {reason} (KVSTORE_JOIN_TIMEOUT sets the limit)")
 
     def post(self, task: Task, on_failure: OnFailure = _ignore) -> None:
         """Let the thread call `task(now)` and perform what it returns, or call `on_failure` with the error."""
@@ -103,14 +124,18 @@ class StateMachineThread(Generic[M]):
 
     def close(self, leave: bool = True) -> None:
         """Leave the job and end the thread, in bounded time. `leave=False` tells the others of an end by an error."""
+        error = sys.exception() or getattr(sys, "last_value", None)
+        if not leave:
+            self._command.note_failure(error)
         if self._stop.is_set() or not self._thread.is_alive():
             self._stop.set()
             return
         if leave and self.state_machine.member.joined and self.state_machine.member.error is None:
+            self._command.write(CommandState.FINISHED)
             self.post(self.state_machine.member.leave)
             self._thread.join(silence_limit(self._config) if self._config.gateway else FLUSH)  # an outage may delay it
         elif not leave:
-            if isinstance(sys.exception() or getattr(sys, "last_value", None), KeyboardInterrupt):
+            if isinstance(error, KeyboardInterrupt):
                 time.sleep(HEAD_START)
             self.post(lambda now: self.state_machine.member.abort())
         self._stop.set()

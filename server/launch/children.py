@@ -15,10 +15,13 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from kvstore.config import environment_of
 from kvstore.errors import KVStoreError
 from kvstore.launchers import guard
+from kvstore.network.messages.launch import CommandState
+from kvstore.runtime import command_file
 from kvstore.server.launch.output import Lines, Process, Sink, prefix
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.tables import remark
@@ -54,6 +57,7 @@ class Children:
         self._all: list[subprocess.Popen[bytes]] = []  # including those that were replaced
         self._streams: dict[int, tuple[Lines, Sink]] = {}  # open output pipes, by descriptor
         self._ready_pipes: dict[Process, int] = {}  # on which children will report their endpoints
+        self._commands: dict[int, command_file.CommandFile] = {}  # of the latest worker of each rank
         self._mark = plan.job
         if plan.share is not None:
             # Another launcher's workers carry the job id too, so only our own process groups may be ended.
@@ -84,6 +88,9 @@ class Children:
 
     def exit_code(self, process: Process) -> int | None:
         return exit_code(self._latest[process])
+
+    def command_states(self) -> dict[int, CommandState]:
+        return {rank: file.read() for rank, file in self._commands.items()}
 
     def group_runs(self, process: Process) -> bool:
         return guard.group_runs(self._latest[process].pid)
@@ -141,6 +148,10 @@ class Children:
         if process.role is Role.SERVER:
             inherited["TMPDIR"] = self._server_tmpdir
         environment = plan.environment(process, root_port, inherited)
+        if process.role is Role.WORKER:
+            path = Path(self._server_tmpdir, f"command-{len(self._all)}")
+            self._commands[process.rank] = command_file.CommandFile(path)
+            environment[command_file.VARIABLE] = str(path)
         if self._err.colour:  # we write to a terminal, but the child sees only a pipe
             environment = environment_of(progress="bar") | environment
         if process.role is Role.SCHEDULER and plan.page is not None:

@@ -22,7 +22,7 @@ from kvstore.config import ENVIRONMENT
 from kvstore.errors import JoinError
 from kvstore.launchers.link import SchedulerLink
 from kvstore.launchers.supervised import Answer
-from kvstore.network.messages import Exited, Status
+from kvstore.network.messages import Exited, LauncherHeartbeat, Status
 from kvstore.server.launch.children import TICK, Children, say
 from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.gateway import Gateway
@@ -39,6 +39,8 @@ ROSTER_EVERY = 1.0
 """Seconds between requests for the roster, while a job is elastic, may never start, or has a checkpoint to send."""
 ROSTER_TIMEOUT = 3.0
 """Seconds for the scheduler to answer such a request; longer than it takes to exit."""
+HEARTBEAT_EVERY = 1.0
+"""Seconds after which an unchanged heartbeat is repeated, for a scheduler that was replaced."""
 HANDOVER = 0.5
 """Seconds for the scheduler to confirm the loss of this machine's servers, before they are stopped."""
 STOPPING = "stopping the job: "
@@ -71,6 +73,8 @@ class EventLoop:
         self._link: SchedulerLink | None = None
         self._scheduler_port = self._plan.port
         self._roster_due = 0.0
+        self._heartbeat = LauncherHeartbeat()
+        self._heartbeat_due = self._states_due = 0.0
         self._parent = os.getppid()
         if self._ssh is not None:
             self._children.selector.register(self._ssh, selectors.EVENT_READ, self._ssh.copy_output)
@@ -168,7 +172,10 @@ class EventLoop:
             self._perform(supervision.orphaned())
         if (resources.out.broken or resources.err.broken) and not supervision.verdict:
             self._perform(supervision.signalled(signal.SIGPIPE, now))
-        for exit in self._local_exits():
+        exits = self._local_exits()
+        if exits or now >= self._states_due:
+            supervision.local_states, self._states_due = self._children.command_states(), now + TICK
+        for exit in exits:
             self._children.ignore_endpoint(exit.process)
             if self._gateway is not None:
                 self._gateway.remove(exit.process)
@@ -179,6 +186,15 @@ class EventLoop:
             supervision.update_roster(self._ask_status())
             self._roster_due = time.monotonic() + ROSTER_EVERY
         self._perform(supervision.tick(now))
+        self._send_heartbeat(now)
+
+    def _send_heartbeat(self, now: float) -> None:
+        if self._link is None or self._plan.share is not None or SCHEDULER not in self._supervision.alive:
+            return
+        heartbeat = self._supervision.heartbeat()
+        if heartbeat != self._heartbeat or now >= self._heartbeat_due:
+            self._heartbeat, self._heartbeat_due = heartbeat, now + HEARTBEAT_EVERY
+            self._link.beat(heartbeat)
 
     def _local_exits(self) -> list[Exit]:
         exits = []
@@ -208,6 +224,9 @@ class EventLoop:
             self._remote.follow(supervision.roster)
             for withdrawal in self._remote.take_exits():
                 self._on_exit(withdrawal, now)
+        roster = supervision.roster
+        if self._plan.is_elastic and roster.is_final and roster.has_finished and not supervision.is_stopped:
+            self._remote.dismiss_starting(roster)
         if self._ssh is not None:
             self._perform(self._ssh.poll(supervision, now))
 

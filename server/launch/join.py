@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from pathlib import Path
 
 from kvstore.config import REQUIRED_FOR_GOSSIP, Config, environment_of, read_config
 from kvstore.errors import ConfigError, JoinError
@@ -14,8 +17,10 @@ from kvstore.launchers import guard
 from kvstore.launchers.machine import this_machine
 from kvstore.network.addresses import is_loopback, join_gateway
 from kvstore.network.messages import JoinAssignment, JoinHeartbeat
+from kvstore.network.messages.launch import CommandState
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime import command_file
 from kvstore.runtime.member import silence_limit
 from kvstore.runtime.transfer import Transfer, TransferDisplay
 from kvstore.server.launch.address import is_private, join_address
@@ -85,6 +90,7 @@ class _Join:
         self.last_rank: int | None = None  # of the latest worker
         self.last_local_rank: int | None = None
         self.child: subprocess.Popen[bytes] | None = None
+        self.command_file = command_file.CommandFile()  # of that child
         self.terminated: subprocess.Popen[bytes] | None = None  # the latest child that was told to stop by SIGTERM
         self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
         self.display = TransferDisplay(self.config.progress)
@@ -119,9 +125,12 @@ class _Join:
             return self._stop(self.signals.pop(0))
         if self.assignment.code:
             return self.assignment.code
-        if self.assignment.run:
-            return shell_code(self._worker_code or 0)
-        return 0
+        if not self.assignment.run:
+            return 0
+        is_over_ssh = self.config.worker_id is not None  # then its output is the launcher's, which has a closing line
+        if self._worker_code == 0 and self.command_file.read() is CommandState.FINISHED and not is_over_ssh:
+            _say(self.assignment.outcome or "this worker has finished; `gradkv launch` reports the job's result")
+        return shell_code(self._worker_code or 0)
 
     def close(self) -> None:
         self._end_worker(Plan.kill_after)
@@ -168,6 +177,7 @@ class _Join:
         message = JoinHeartbeat(
             run=self.assignment.run,
             code=code,
+            state=self.command_file.read(),
             leaves=leaves,
             machine=self.machine,
             round_trip=self.transport.link(LAUNCHER).round_trip,
@@ -318,10 +328,13 @@ class _Join:
         if self.child is None and (text := self.gpus.remark(assignment.local_rank + 1)):
             _say(text)
         try:
+            directory = tempfile.mkdtemp(prefix="kv-")
+            self.command_file = command_file.CommandFile(Path(directory, "command"))
+            variables[command_file.VARIABLE] = str(self.command_file.path)
             self.child = subprocess.Popen(self.command, env={**self.environment, **variables}, start_new_session=True)
         except (OSError, ValueError) as error:  # ValueError: a NUL in the assignment
             raise ConfigError(f"cannot run {self.command[0]!r}: {error}") from error
-        self.guard = guard.Guard(self.mark)
+        self.guard = guard.Guard(self.mark, directory)
         self.guard.watch(self.child.pid)
 
     def _end_worker(self, kill_after: float) -> None:
@@ -329,6 +342,9 @@ class _Join:
             guard.end(self.mark, [self.child.pid], kill_after, hurries=self._hurries)
             self.child.poll()
         self.terminated = None
+        if self.command_file.path is not None:
+            shutil.rmtree(self.command_file.path.parent, ignore_errors=True)
+            self.command_file = command_file.CommandFile()
         if self.guard is not None:
             self.guard.dismiss()
             self.guard = None

@@ -128,12 +128,15 @@ def launch(options: Mapping[str, Any]) -> int:
 
 def _supervise(plan: Plan, make_ssh: Callable[[Plan], SshWorkers] | None) -> int:
     if make_ssh is None:
-        return supervisor.supervise(plan)
+        return supervisor.supervise(plan, on_success=_say)
+    closing_lines: list[str] = []
     ssh, code = make_ssh(plan), 1
     try:
-        code = supervisor.supervise(plan, ssh=ssh)
+        code = supervisor.supervise(plan, ssh=ssh, on_success=closing_lines.append)
     finally:
         code = ssh.close(code)
+    if closing_lines and code == 0:  # only now have the hosts' scripts ended
+        _say(closing_lines[0])
     return code
 
 

@@ -19,6 +19,7 @@ from msgspec import structs
 from kvstore.config import ENVIRONMENT
 from kvstore.launchers.machine import free_local_rank
 from kvstore.network.messages import JoinAssignment, JoinHeartbeat
+from kvstore.network.messages.launch import CommandState
 from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.checkpoint_files import files_to_resume
 from kvstore.server.launch.exits import Exit
@@ -81,6 +82,7 @@ class RemoteWorkers:
 
     Attributes:
         by_node: all of them, by the id of the connection.
+        states: of the latest command of each rank, also after it has exited.
         files: path and size of the files that a remote worker 0 resumes from, until the job has started.
         expects_more: False if the launcher starts all remote workers itself, and will start no more.
         over_ssh: the launcher itself starts the remote workers that the job begins with.
@@ -94,6 +96,7 @@ class RemoteWorkers:
         So each launcher has to count from another number.
         """
         self.by_node: dict[str, RemoteWorker] = {}
+        self.states: dict[int, CommandState] = {}
         self.files: list[tuple[str, int]] = []
         self.expects_more = True
         self.over_ssh = False
@@ -118,6 +121,10 @@ class RemoteWorkers:
     def running(self) -> int:
         """How many workers are known to be running."""
         return sum(worker.assignment.run > worker.last_ended_run for worker in self.responding)
+
+    @property
+    def running_ranks(self) -> list[int]:
+        return [rank for rank, worker in self.placed.items() if worker.assignment.run > worker.last_ended_run]
 
     def started_by_ssh(self, ssh_rank: int) -> RemoteWorker | None:
         """Return the `join` of an ssh session, if it is connected and has not been told to exit."""
@@ -146,6 +153,8 @@ class RemoteWorkers:
         if worker.silence > SILENT and worker.rank is not None:
             self._news.append(f"{worker} is back after {worker.silence:.0f} s")
         worker.silence = 0.0
+        if worker.rank is not None and heartbeat.run == worker.assignment.run and not heartbeat.leaves:
+            self.states[worker.rank] = heartbeat.state
         if heartbeat.interrupted:
             self._note_interruption(worker)
         self._note_exit(worker, heartbeat)
@@ -211,7 +220,9 @@ class RemoteWorkers:
             worker.local_rank = heartbeat.local_rank
         worker.rank = rank
         self._start(worker)
-        self._news.append(f"{worker} has joined; {round_trip_text(heartbeat.round_trip)}")
+        self._news.append(
+            f"{worker} has connected, and is starting its command; {round_trip_text(heartbeat.round_trip)}"
+        )
 
     def _free_rank(self, plan: Plan, heartbeat: JoinHeartbeat, closed_ranks: Collection[int]) -> int | None:
         """Return a free rank, or else that of a silent `join`; None if there is neither."""
@@ -262,6 +273,7 @@ class RemoteWorkers:
         """A job starts or restarts. Each `join` keeps its rank, unless that is the rank of a local worker."""
         self._plan = plan
         self.expects_more = True
+        self.states = {}
         self.files = []
         resume = plan.env.get(ENVIRONMENT["resume"])
         if resume and not plan.local_workers:
@@ -303,7 +315,9 @@ class RemoteWorkers:
         if worker is None:
             return
         last = structs.replace(worker.assignment, code=code, text=text)
-        if exit.code != 0:
+        if exit.code != 0 and self.states.get(exit.process.rank) in (CommandState.REFUSED, CommandState.FINISHED):
+            last = structs.replace(last, text=str(exit))
+        elif exit.code != 0:
             last = structs.replace(last, text=f"{exit}; the job does not restart it")
         worker.release(last)
 
@@ -312,6 +326,12 @@ class RemoteWorkers:
         finished = roster.workers(SlotState.LEFT)
         for worker in self.by_node.values():
             if worker.assignment.code is None and worker.rank not in finished:
+                worker.release(JoinAssignment(code=0, text=TOO_LATE))
+
+    def dismiss_starting(self, roster: RosterView) -> None:
+        """End those workers sooner, since the launcher's own command may run for long after the training."""
+        for rank, worker in self.placed.items():
+            if self.states[rank] is CommandState.STARTING and roster.state_of(rank) != SlotState.LEFT:
                 worker.release(JoinAssignment(code=0, text=TOO_LATE))
 
     def give_up(self, ssh_rank: int) -> int | None:
@@ -347,6 +367,7 @@ class RemoteWorkers:
     def _start(self, worker: RemoteWorker, text: str = "") -> None:
         plan, rank = self._plan, worker.rank
         assert plan is not None and rank is not None
+        self.states[rank] = CommandState.STARTING
         files = []
         if rank == 0:
             files = self.files

@@ -8,6 +8,9 @@
 Each replacement or restart uses one of `--max-restarts`. A worker that fails because a server is lost counts as that
 server. The job also restarts, even without checkpoints, if the scheduler exits with `MUST_RESTART`.
 
+A worker that is refused for its settings, model or data is not replaced, since that would happen again. If the launcher
+has started it, the job ends with the last running command, and waits for no joiner.
+
 Once the training of an elastic job has finished, only a script that finished it and then fails sets the exit code.
 
 A remote worker's failure alone neither stops the job nor sets its exit code, since users can start another `join`.
@@ -20,7 +23,7 @@ fails the workers, and their launcher restarts the job.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from kvstore.runtime.roster import SlotState
@@ -44,6 +47,7 @@ NO_TRAINER = (
     "without training a Hugging Face Trainer, so --local-steps attached nothing. The command has to call "
     "Trainer.train, and to keep its PYTHONPATH, which `python -I`, sudo and containers do not"
 )
+REFUSED = "cannot train with these settings: see its error"
 TOO_FEW = "too few workers were left, and none joined in time"
 
 
@@ -71,11 +75,15 @@ class RestartJob:
 
 @dataclass(frozen=True)
 class StopJob:
-    """Give the workers `grace` seconds to save, and end the job. `advice` says how it would have survived."""
+    """Give the workers `grace` seconds to save, and end the job. `advice` says how it would have survived.
+
+    `code`: the job's exit code, if that is not the process's.
+    """
 
     reason: str
     grace: float
     advice: str = ""
+    code: int = 0
 
 
 Decision = Continue | Replace | RestartJob | StopJob
@@ -91,6 +99,7 @@ class Situation:
         remote_workers_run: at least one remote worker is running.
         is_draining: the local workers have exited, so a restart of the job would be too late.
         worker_0_vacated: it has left an elastic job on purpose.
+        refused: the workers whose latest commands were refused.
     """
 
     now: float
@@ -100,6 +109,7 @@ class Situation:
     remote_workers_run: bool
     is_draining: bool
     worker_0_vacated: bool
+    refused: Collection[int]
 
     def count(self, role: Role) -> int:
         """Return how many processes of this role run on this machine."""
@@ -113,6 +123,7 @@ class RestartPolicy:
         self._plan = plan
         self.restarts_left = restarts_left
         self._workers_replaced_at: list[float] = []
+        self._own_refusal = ""  # the first of a worker that the launcher has started
         self._failed_starts: Counter[str] = Counter()  # by the node of a `join`
 
     def decide(self, exit: Exit, job: Situation) -> Decision:
@@ -156,7 +167,9 @@ class RestartPolicy:
         if exit.code == MUST_RESTART:
             if job.worker_0_vacated:  # leaving uses no restart
                 return RestartJob("worker 0 left before the first round")
-            if self._plan.is_elastic:  # as when worker 0 refuses the checkpoint
+            if 0 in job.refused and (self._plan.local_workers or not self.restarts_left):
+                return StopJob(f"worker 0 {REFUSED}", self._plan.grace, code=1)
+            if self._plan.is_elastic:
                 return self._service_lost(exit, job, "a worker that the job needs has failed: see its output")
             return self._service_lost(exit, job, "a lost worker cannot be replaced")
         if exit.code == 0:
@@ -197,6 +210,8 @@ class RestartPolicy:
         is_ours = not exit.is_remote or exit.ssh_rank is not None  # a user can start another `join`
         if plan.local_steps and is_ours and self.had_no_store(exit, job.roster):
             return StopJob(f"{exit.process} exited {NO_TRAINER}", 0.0)
+        if exit.code != 0 and exit.process.rank in job.refused and is_missed and not job.roster.lost_servers:
+            return self._refused(exit, job, is_ours)
         if plan.is_elastic and job.roster.awaits_start and not exit.is_remote and not job.is_draining:
             # The start of an elastic job needs all local workers.
             too_early = f"{exit} before the job had started"
@@ -211,7 +226,7 @@ class RestartPolicy:
 
         halts_job = is_missed and self._halts_job(exit, job)
         if plan.is_elastic and exit.is_remote and not halts_job and job.roster.failed_before_push(exit.process.rank):
-            return self._failed_to_start(exit, job.roster)  # for example, it was refused for its model or its data
+            return self._failed_to_start(exit, job.roster)  # for example, its first step ran out of memory
         counts_as_failure = halts_job or not exit.is_remote
         if counts_as_failure:
             reason = _with_root_cause(str(exit), exit, job)
@@ -240,6 +255,21 @@ class RestartPolicy:
         if plan.is_elastic and job.roster.has_finished:
             return Continue(f"{reason}; the training has finished without it")
         return Continue(failure=reason)
+
+    def _refused(self, exit: Exit, job: Situation, is_ours: bool) -> Decision:
+        plan, reason = self._plan, str(exit)
+        if exit.is_remote:
+            reason = f"{exit.process} {REFUSED} on its machine"
+        if is_ours:
+            self._own_refusal = self._own_refusal or reason
+        if self._own_refusal and not (job.count(Role.WORKER) or job.remote_workers_run):
+            return self.stop(exit, self._own_refusal)
+        if exit.is_remote:
+            return Continue(reason)
+        are_too_few = job.count(Role.WORKER) + plan.remote_workers < plan.min_workers
+        if are_too_few or job.roster.awaits_start or not plan.tolerates_lost_workers:
+            return self.stop(exit, reason)
+        return Continue(reason, failure="" if plan.is_elastic else reason)
 
     def _failed_to_start(self, exit: Exit, roster: RosterView) -> Decision:
         """Decide on a remote worker that has failed before it was part of the job.

@@ -20,7 +20,8 @@ from enum import Enum, auto
 
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import listed_ranks
-from kvstore.network.messages import Exited, Status
+from kvstore.network.messages import Exited, LauncherHeartbeat, Status
+from kvstore.network.messages.launch import CommandState
 from kvstore.runtime.roster import SlotState
 from kvstore.server.grace import EXPLAIN_AFTER
 from kvstore.server.launch.exits import Exit, describe_loss, shell_code
@@ -31,6 +32,7 @@ from kvstore.server.launch.restart_policy import (
     ALL_LOST,
     NO_STORE,
     NO_TRAINER,
+    REFUSED,
     Continue,
     Decision,
     Replace,
@@ -40,10 +42,13 @@ from kvstore.server.launch.restart_policy import (
     StopJob,
 )
 from kvstore.server.launch.roster_view import RosterView
+from kvstore.server.observe.shares import shares_text
 from kvstore.server.process import STOPPED
 from kvstore.shared_types import Role
 
 SCHEDULER = Process(Role.SCHEDULER, 0)
+AWAITS_OUTCOME = 30.0
+"""Seconds for which the `join` of a finished Trainer stays to show the job's result, while the others save."""
 
 
 class Phase(Enum):
@@ -96,6 +101,7 @@ class Supervision:
         roster: the scheduler's, as of its latest answer.
         roster_before_stop: the same until the job is stopped. It lacks the workers that are lost because of the stop.
         alive: the processes that run on this machine.
+        local_states: of the latest command of each local worker.
         exit_code: that of the first process that failed (128 + n for signal n), or of the launcher's own failure or
             interruption. `verdict` explains it. Both are final once the phase is OVER.
         closing_message: the verdict with its advice, if it is to be shown after the processes' last output.
@@ -115,6 +121,7 @@ class Supervision:
         self.roster = RosterView()
         self.roster_before_stop = self.roster
         self.alive: list[Process] = []
+        self.local_states: dict[int, CommandState] = {}
         self.exit_code = 0
         self.verdict = ""
         self.closing_message = ""
@@ -126,6 +133,7 @@ class Supervision:
         self._signals: set[int] = set()
         self._exits: list[Exit] = []  # of the processes that were not replaced
         self._without_store: list[int] = []  # workers of this launcher whose commands ended before the job's start
+        self._dismiss_at: dict[Exit, float] = {}
         self._first_failure: tuple[str, int] | None = None  # verdict and exit code, of a job that continued
         self._deadline = math.inf  # of the current phase
         self._explain_at = math.inf
@@ -179,7 +187,11 @@ class Supervision:
             elif not self.plan.is_elastic:
                 self._without_store.append(process.rank)
         if exit.is_remote and not self._needs_join(exit):
-            actions.append(Dismiss(exit, remark, code))
+            has_finished = exit.code == 0 and self.roster.state_of(process.rank) == SlotState.LEFT
+            if has_finished and self.plan.local_steps and exit.ssh_rank is None:
+                self._dismiss_at[exit] = now + AWAITS_OUTCOME
+            else:
+                actions.append(Dismiss(exit, remark, code))
         return actions + self.tick(now)
 
     def signalled(self, number: int, now: float) -> list[Action]:
@@ -243,6 +255,12 @@ class Supervision:
             self._first_failure = text, code
 
     def tick(self, now: float) -> list[Action]:
+        due = [exit for exit, deadline in self._dismiss_at.items() if now >= deadline]
+        for exit in due:
+            del self._dismiss_at[exit]
+        return [*map(Dismiss, due), *self._tick_phase(now)]
+
+    def _tick_phase(self, now: float) -> list[Action]:
         """Enter the next phase if the processes and the time allow."""
         if self.may_never_start:
             self._tick_without_store(now)
@@ -263,6 +281,24 @@ class Supervision:
     @property
     def local_workers(self) -> list[Process]:
         return [process for process in self.alive if process.role is Role.WORKER]
+
+    @property
+    def running_ranks(self) -> set[int]:
+        """The workers whose commands run, on any machine."""
+        return {worker.rank for worker in self.local_workers} | set(self.remote.running_ranks)
+
+    def ranks_in(self, state: CommandState) -> set[int]:
+        """Return the workers whose latest command is, or has exited, in this state."""
+        states = self.local_states | self.remote.states  # a `join` may have taken the place of a local worker
+        return {rank for rank in states if states[rank] is state}
+
+    def heartbeat(self) -> LauncherHeartbeat:
+        if self.is_stopped:
+            return LauncherHeartbeat(is_ending=True)
+        return LauncherHeartbeat(
+            starting=sorted(self.running_ranks & self.ranks_in(CommandState.STARTING)),
+            is_ending=bool(self.running_ranks & self.ranks_in(CommandState.REFUSED)),
+        )
 
     @property
     def takes_workers(self) -> bool:
@@ -307,12 +343,32 @@ class Supervision:
     def describe_losses(self) -> str:
         """Return the last line of a job with remote workers, whose own output is not shown here; '' if it lost none."""
         lost = self.roster_before_stop.workers(SlotState.LOST)
+        refused = self.ranks_in(CommandState.REFUSED)
+        if self.is_interrupted or (self.exit_code and refused):
+            return ""  # the verdict says why the job has ended
+        lost = {rank: slot for rank, slot in lost.items() if rank not in refused}
         if self.is_stopped or len(lost) == 1:  # the verdict then explains the local workers
             lost = {rank: slot for rank, slot in lost.items() if rank >= self.plan.local_workers}
         if not lost:
             return ""
         losses = [describe_loss(lost[rank], self._exits) for rank in sorted(lost)]
         return f"the job lost {'; '.join(losses)}"
+
+    def describe_success(self) -> str:
+        """Return the closing line of a job that has trained to its end; '' if it has not, or a script failed later."""
+        if self.exit_code or self.is_stopped or not self.roster.has_finished:
+            return ""
+        codes = {exit.process.rank: exit.code for exit in self._exits if exit.process.role is Role.WORKER}
+        ended = set(self.roster.workers(SlotState.LEFT)) - self.running_ranks
+        known = [codes[rank] for rank in ended if rank in codes]
+        if any(known):
+            return ""
+        # If all scripts still run on other machines, none is known to have saved the model.
+        text = "the job has succeeded" if known else "the training has finished"
+        if shares := shares_text(self.roster.slots):
+            since = "since the resume, " if self.plan.env.get(ENVIRONMENT["resume"]) else ""
+            text += f": {since}{shares}"
+        return text
 
     # --- exits -------------------------------------------------------------------------------------------------------
 
@@ -329,6 +385,7 @@ class Supervision:
             remote_workers_run=self.remote.running > 0,
             is_draining=self.phase is Phase.DRAINING,
             worker_0_vacated=any(earlier.vacates and earlier.process.rank == 0 for earlier in self._exits),
+            refused=self.ranks_in(CommandState.REFUSED),
         )
         return self.policy.decide(exit, situation)
 
@@ -347,8 +404,8 @@ class Supervision:
                 self.verdict, self.exit_code = reason, exit_code
                 self._enter_grace(now, 0.0)
                 return [Say(f"{reason}; restarting the job")]
-            case StopJob(reason, grace, advice):
-                self.verdict, self.exit_code = reason, exit_code
+            case StopJob(reason, grace, advice, code):
+                self.verdict, self.exit_code = reason, code or exit_code
                 self._enter_grace(now, grace)
                 if self.plan.share is not None:  # the workers' launcher may kill this process before the job's end
                     return [Say(reason + advice)]
@@ -437,6 +494,11 @@ class Supervision:
             return []
         if now < self._explain_at:
             return []
+        if self.running_ranks and self.running_ranks <= self._outsiders():
+            self._end()
+            return []
+        if self.running_ranks and self.running_ranks <= self.ranks_in(CommandState.REFUSED) | self._outsiders():
+            return []  # they are printing their errors
         self._explain_at = math.inf
         if self.local_workers:
             awaited = f"worker {listed_ranks([worker.rank for worker in self.local_workers])}"
@@ -446,6 +508,13 @@ class Supervision:
         return [
             Say(f"{self.verdict}; waiting up to {seconds:.0f} s more for {awaited} to exit. Ctrl-C ends the job now")
         ]
+
+    def _outsiders(self) -> set[int]:
+        """Return the workers that a failed job never had. They have nothing to save, and would not notice its end."""
+        if self.is_interrupted:
+            return set()
+        states = {rank: self.roster.state_of(rank) for rank in self.ranks_in(CommandState.STARTING)}
+        return {rank for rank in states if states[rank] in (SlotState.JOINING, SlotState.VACANT)}
 
     def _all_workers_finished(self) -> bool:
         """Return whether a job with remote workers has no running worker, and expects none."""
@@ -481,7 +550,8 @@ class Supervision:
     def _end(self) -> None:
         self._enter(Phase.OVER)
         if self.plan.remote_workers and self.roster.all_workers_lost:
-            self.fail_at_end(ALL_LOST, 1)
+            refused = self.ranks_in(CommandState.REFUSED)
+            self.fail_at_end(f"worker {min(refused)} {REFUSED}" if refused else ALL_LOST, 1)
         if self._first_failure is not None and not self.verdict:
             self._set_verdict(*self._first_failure)
 

@@ -44,6 +44,7 @@ def supervise(
     connect: Callable[[str, str], SchedulerLink] | None = None,
     adapter: Connection | None = None,
     ssh: SshWorkers | None = None,
+    on_success: Callable[[str], None] = lambda line: None,
 ) -> int:
     """Run the plan's job to its end; when this returns or raises, no process of the job is left.
 
@@ -54,6 +55,7 @@ def supervise(
         connect: opens a link to the scheduler, given its endpoint and the job id; by default with the job's settings.
         adapter: the connection to `Supervised`, for a plan with a `share`.
         ssh: starts the remote workers, which otherwise users do. The caller closes it.
+        on_success: gets the closing line of a job that has trained to its end.
 
     Returns:
         0, or the exit code of the first process that failed (128 + n for signal n), or 128 + n if signal n stopped
@@ -89,17 +91,20 @@ def supervise(
             ssh=ssh,
         )
         supervision = Supervision(plan, plan.restarts, remote)
-        has_crashed = True
+        has_crashed, outcome = True, ""
         try:
             EventLoop(supervision, resources).run(endpoint)
             while supervision.restarts_job:
                 plan = _plan_of_restart(plan, remote, messages)
                 supervision = Supervision(plan, supervision.policy.restarts_left, remote)
                 EventLoop(supervision, resources).run(endpoint)
-            has_crashed = False
+            has_crashed, outcome = False, supervision.describe_success()
         finally:
             if gateway is not None:
+                remote.halt(outcome=outcome)
                 _end_remote_workers(gateway, supervision, resources, has_crashed)
+        if outcome:
+            on_success(outcome)
         return supervision.exit_code
 
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import JoinError, MismatchError
-from kvstore.network.messages import Register
+from kvstore.network.messages import Register, Waiting
 from kvstore.server.scheduler.policy import Policy
 from kvstore.server.scheduler.process import Identity, Process
 from kvstore.server.scheduler.roster import Slot, SlotTable
@@ -70,7 +70,7 @@ def check_after_start(config: Config, policy: Policy, table: SlotTable, register
     raise _no_room(config, register, "the job has already started", holders)
 
 
-def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | str:
+def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | Waiting:
     """Return the slot that a new worker takes in a running job, or the reason why it has to wait.
 
     A worker gets the rank that it asks for. One that asks for no rank replaces a worker that asked for none, since
@@ -84,11 +84,11 @@ def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | st
     # A restarted scheduler learns the servers' addresses, and the latest incarnations, only as the servers reconnect.
     knows_all_servers = all(server.endpoint for server in table.servers.values())
     if not free or not knows_all_servers:
-        return "the job has no free slot for this worker yet"
+        return Waiting(text="the job has no free slot for this worker yet")
     # Until the first push, the servers may lack the job's keys and settings. An earlier joiner proves that push.
     has_pushed = any(slot.has_entered or slot.incarnation > 0 for slot in table.workers.values())
     if policy.is_elastic and not has_pushed:
-        return "the job has not begun its first round yet"
+        return Waiting(text="the job has not begun its first round yet", extends=bool(table.live_workers()))
     return free[0]
 
 

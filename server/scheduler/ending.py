@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Collection
 
 from kvstore.runtime.roster import SlotState
 from kvstore.server.scheduler.policy import Policy
@@ -13,6 +14,8 @@ log = logging.getLogger("kvstore.server")
 
 LINGER = 5.0
 """Seconds the scheduler stays for servers that have not left after the job is over."""
+EXPLAIN_SHORTAGE = 2.0
+"""Seconds after which a lack of workers is logged. By then the launcher has said whether it ends the job."""
 
 
 class Ending:
@@ -22,6 +25,20 @@ class Ending:
         self._policy = policy
         self._table = table
         self._short_since = math.inf
+        self._has_explained = False
+        self._extended_at = -math.inf
+
+    def awaited(self, starting: Collection[int], quorum: int) -> list[int]:
+        """Return the `starting` workers, if rounds lack their `quorum` and will have it with them; else none."""
+        if not self._policy.replaces_workers or (self._policy.is_elastic and self._finished_workers()):
+            return []
+        coming = [rank for rank, slot in self._table.workers.items() if slot.is_free and rank in starting]
+        live = len(self._table.live_workers())
+        return coming if live < quorum <= live + len(coming) else []
+
+    def extend(self, now: float) -> None:
+        """Give the wait for a joiner or a replacement its timeout again."""
+        self._extended_at = now
 
     @property
     def job_is_over(self) -> bool:
@@ -40,7 +57,7 @@ class Ending:
             return last_change + LINGER
         if self.waits_for_joiners:
             return math.inf  # `check_minimum` has the deadline
-        return last_change + self._policy.return_timeout
+        return max(last_change, self._extended_at) + self._policy.return_timeout
 
     def _workers_may_come(self) -> bool:
         if not self._policy.replaces_workers:
@@ -87,19 +104,20 @@ class Ending:
             return []  # they are about to finish too
         return workers
 
-    def check_minimum(self, now: float) -> str:
+    def check_minimum(self, now: float, is_quiet: bool) -> str:
         """Log when the wait for joiners begins and ends. Once it has timed out, return why the job fails; else ''."""
         minimum, timeout = self._policy.min_workers, self._policy.join_timeout
         if not self.waits_for_joiners:
-            if self._short_since < math.inf and not self._is_below_minimum:
+            if self._has_explained and not self._is_below_minimum:
                 log.warning("the job has its minimum of workers again (--min-workers %d)", minimum)
-            self._short_since = math.inf
+            self._short_since, self._has_explained = math.inf, False
             return ""
         shortage = (
             f"the job has {len(self._table.live_workers())} of the {minimum} workers that it needs (--min-workers)"
         )
-        if self._short_since == math.inf:
-            self._short_since = now
+        self._short_since = max(min(self._short_since, now), self._extended_at)
+        if now >= self._short_since + EXPLAIN_SHORTAGE and not (self._has_explained or is_quiet):
+            self._has_explained = True
             log.warning("%s; rounds wait up to %g s for a joiner (KVSTORE_JOIN_TIMEOUT)", shortage, timeout)
         if now < self._short_since + timeout:
             return ""

@@ -15,6 +15,8 @@ import logging
 import math
 from collections.abc import Iterable, Sequence
 
+from msgspec import structs
+
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, PeerLostError, ProtocolError
 from kvstore.group.identical_batches import IdenticalWorkers
@@ -31,6 +33,7 @@ from kvstore.server.scheduler.policy import Policy
 from kvstore.server.scheduler.process import Process
 from kvstore.server.scheduler.rendezvous import Rendezvous
 from kvstore.server.scheduler.roster import Event, Slot, SlotTable
+from kvstore.server.scheduler.slow_start import SlowStart
 from kvstore.shared_types import Failure, Frame, Role
 
 log = logging.getLogger("kvstore.server")
@@ -42,6 +45,7 @@ class Membership:
     Attributes:
         finished: the scheduler should exit.
         restart_reason: why the launcher has to restart the whole job; else empty.
+        launcher: the latest heartbeat of `gradkv launch`; None under other launchers.
     """
 
     def __init__(self, config: Config, job: str, table: SlotTable | None = None) -> None:
@@ -53,6 +57,8 @@ class Membership:
         self.started = False
         self.finished = False
         self.restart_reason = ""
+        self.launcher: messages.LauncherHeartbeat | None = None
+        self._slow_start = SlowStart()
         self._ending = Ending(self.policy, self.table)
         self._detector = FailureDetector(config, self.policy)
         self._progress = ProgressNotices(config)
@@ -76,6 +82,9 @@ class Membership:
                     return [failed(sender, refusal)]
             case Exited():
                 return self.exited(sender, message, now)
+            case messages.LauncherHeartbeat():
+                self.launcher = message
+                return []
             case messages.Progress():
                 slot = self.table.of_node(sender)
                 if slot is not None and slot.is_live:
@@ -100,6 +109,7 @@ class Membership:
         return []
 
     def tick(self, now: float) -> Iterable[Action]:
+        self._slow_start.follow(self._awaited_commands(), now)
         if self.started:
             actions = self._tick_running(now)
         else:
@@ -113,7 +123,11 @@ class Membership:
         """Announce that the scheduler ends before the job does; else processes would learn it after `dead_after`."""
         text = f"the scheduler exited before the job finished: {reason}"
         error = PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=0.0)
-        return [failed(process.node, error) for process in self._connected()]
+        receivers = self._connected()
+        if self.launcher is not None and (self.launcher.is_ending or self.restart_reason):
+            # The launcher stops the servers, whose complaints would bury the cause.
+            receivers = [process for process in receivers if process.register.role is Role.WORKER]
+        return [failed(process.node, error) for process in receivers]
 
     @property
     def is_needed(self) -> bool:
@@ -150,6 +164,13 @@ class Membership:
         return [*self.rendezvous.processes.values(), *members]
 
     # --- joining ---------------------------------------------------------------------------------------------------
+
+    def _awaited_commands(self) -> list[int]:
+        if self.launcher is None or not self.launcher.starting:
+            return []
+        if self.started:
+            return self._ending.awaited(set(self.launcher.starting), self.config.min_workers)
+        return self.rendezvous.awaited(set(self.launcher.starting))
 
     def _register(self, sender: str, register: Register, now: float) -> list[Action]:
         """Handle a first or repeated `Register`. Raises the error by which the sender is refused."""
@@ -204,8 +225,8 @@ class Membership:
     def admit(self, process: Process, now: float) -> list[Action]:
         """Give a new worker a slot in the running job, or say why it has to wait."""
         slot = admission.free_slot(self.policy, self.table, process.register)
-        if isinstance(slot, str):
-            return [Send(process.node, messages.Waiting(text=slot))]
+        if isinstance(slot, messages.Waiting):
+            return [Send(process.node, slot)]
         self.table.occupy(slot, Event.REPLACE, process, now)
         return self.send_start(slot, now) + self.update_collectives()
 
@@ -250,7 +271,8 @@ class Membership:
         """Return what the job waits for, as a text for people, and the nodes that should show it."""
         if self.started:
             return "", []
-        return self.rendezvous.waiting_text(), list(self.rendezvous.processes)
+        text = self._slow_start.text if self._slow_start.awaited else self.rendezvous.waiting_text()
+        return text, list(self.rendezvous.processes)
 
     def _send_waiting(self, now: float) -> list[Action]:
         # Only at a tick: if it were sent at every arrival, a job of n processes would start with n * n messages.
@@ -259,7 +281,7 @@ class Membership:
         if not text or (text == self._waiting_text and now - self._waiting_sent_at < self.config.heartbeat):
             return []
         self._waiting_text, self._waiting_sent_at = text, now
-        return [Send(node, messages.Waiting(text=text)) for node in nodes]
+        return [Send(node, messages.Waiting(text=text, extends=bool(self._slow_start.awaited))) for node in nodes]
 
     # --- running ---------------------------------------------------------------------------------------------------
 
@@ -333,6 +355,9 @@ class Membership:
         notice = self._progress.take(self.table.live_workers(), now)
         if notice is None:
             return []
+        if self.launcher is not None and self.config.num_servers and notice.busy:
+            has_pushed = any(self.table.workers[rank].has_entered for rank in notice.busy)
+            notice = structs.replace(notice, starting=not has_pushed)
         self.extend_deadlines(now)
         return [Send(slot.node, notice) for slot in self.table.active()]
 
@@ -399,7 +424,7 @@ class Membership:
         first = self.table.workers[0]
         is_needed = first.incarnation == 0 and not first.has_entered
         if self.policy.replaces_workers and first in removed and first.is_free and is_needed:
-            return self._restart_job("worker 0 was lost before its first push")
+            return self._restart_job("worker 0 ended before the first round")
         self.finished |= now >= self._ending.exit_at()
         return self.announce(removed) + self.update_collectives()
 
@@ -423,12 +448,14 @@ class Membership:
             actions += self._broadcast_roster()
         stranded = self._ending.stranded_joiners()
         actions += self._dismiss(stranded, Event.VACATE, "the training finished before this worker entered it", now)
-        failure = self._ending.check_minimum(now)
+        if self._slow_start.awaited:
+            self._ending.extend(now)
+        failure = self._ending.check_minimum(now, is_quiet=self.launcher is not None and self.launcher.is_ending)
         if failure:
             log.error("%s", failure)
             actions += self._dismiss(self.table.live_workers(), Event.LOSE, failure, now)
             self.finished = True
-        elif self._ending.waits_for_joiners:
+        elif self._ending.waits_for_joiners or self._slow_start.awaited:
             self._progress.pending = messages.Progress(every=min(self.config.heartbeat, self.config.timeout / 8))
         return actions
 

@@ -7,6 +7,7 @@ asked for, which is known only at the end. So nothing depends on a waiting proce
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 
 from kvstore.config import Config
 from kvstore.errors import listed_ranks
@@ -60,6 +61,13 @@ class Rendezvous:
             return True
         self._has_minimum_since = min(self._has_minimum_since, now)
         return bool(self._config.resume) and now >= self._has_minimum_since + self._config.dead_after
+
+    def awaited(self, starting: Collection[int]) -> list[int]:
+        """Return the `starting` workers that have not registered, if the job can start with them; else none."""
+        coming = [rank for rank in self._missing(Role.WORKER) if rank in starting]
+        needed = self._policy.min_workers if self._config.resume else self._policy.initial_workers
+        are_enough = len(self.of_role(Role.WORKER)) + len(coming) >= needed
+        return coming if are_enough and set(self._missing_required_workers()) <= set(coming) else []
 
     def waiting_text(self) -> str:
         """Say who has not registered: '1 of 2 servers registered; missing: server 1'."""

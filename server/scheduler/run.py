@@ -68,8 +68,10 @@ def run_scheduler(
             grace = GracePeriod(config.signal_grace, "the scheduler")
             loop.run(lambda: grace.is_over(caught, scheduler.is_needed, time.monotonic()), after_step)
             if scheduler.restart_reason:
-                reason = f"{scheduler.restart_reason}, so the job must restart"
-                _log.error(reason)
+                reason = scheduler.restart_reason
+                if scheduler.launcher is None:  # `gradkv launch` knows more, and says what follows
+                    reason += ", so the job must restart"
+                    _log.error(reason)
                 loop.perform(scheduler.abandon(reason))  # the others' launcher may not see that this process ended
                 return MUST_RESTART
             if scheduler.finished:

@@ -36,7 +36,7 @@ from kvstore.network.messages.data import (
     WriteState,
 )
 from kvstore.network.messages.gossip import GossipMessage
-from kvstore.network.messages.launch import JoinAssignment, JoinHeartbeat
+from kvstore.network.messages.launch import JoinAssignment, JoinHeartbeat, LauncherHeartbeat
 from kvstore.network.messages.membership import (
     Beat,
     Exited,
@@ -57,8 +57,8 @@ from kvstore.network.messages.rows import ReadRows, WriteRows
 __all__ = [
     "PROTOCOL_VERSION", "WITHOUT_JOB", "Ack", "Again", "AllGather", "AllGathered", "AnnounceSnapshot", "AskStatus",
     "Assign", "AssignEntry", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
-    "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "JoinAssignment", "JoinHeartbeat", "KeyEntry", "Leave",
-    "Message", "Piece", "Probe",
+    "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "JoinAssignment", "JoinHeartbeat", "KeyEntry",
+    "LauncherHeartbeat", "Leave", "Message", "Piece", "Probe",
     "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Replacement",
     "Roster",
     "SetCompression", "SetLearningRate", "SetOptimizer", "Start", "State", "Status", "TakeSnapshot", "ValueEntry",
@@ -69,7 +69,7 @@ PROTOCOL_VERSION = 16
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress
-    | Barrier | AllGather | AllGathered | PutPiece | GetPiece | Piece | DropParcel
+    | LauncherHeartbeat | Barrier | AllGather | AllGathered | PutPiece | GetPiece | Piece | DropParcel
     | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
     | WriteSnapshot | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage

@@ -1,12 +1,35 @@
-"""Messages between `gradkv launch` and `gradkv join`, which runs a remote worker.
+"""Messages between `gradkv launch` and `gradkv join`, which runs a remote worker, and from `launch` to its scheduler.
 
-Both describe the current state and not a change, so a lost message does no harm. Each start of a worker is a *run*,
+All describe the current state and not a change, so a lost message does no harm. Each start of a worker is a *run*,
 and has a number of its own.
 """
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 from kvstore.shared_types import Count, Rank, Tagged
+
+
+class CommandState(StrEnum):
+    """How far a worker's command has come: see `runtime/command_file.py`."""
+
+    STARTING = "starting"
+    JOINED = "joined"
+    FINISHED = "finished"  # it has left the job in good order, and may still run
+    REFUSED = "refused"  # it fails because of its settings, model or data
+
+
+class LauncherHeartbeat(Tagged, frozen=True, kw_only=True, tag="launcher_heartbeat"):
+    """From `gradkv launch` to the scheduler. Not answered.
+
+    Attributes:
+        starting: the workers whose commands run, on any machine, and have not joined the job yet.
+        is_ending: the job is being stopped, or a refusal may be about to stop it. The launcher explains that itself.
+    """
+
+    starting: list[Rank] = []
+    is_ending: bool = False
 
 
 class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
@@ -14,6 +37,7 @@ class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
 
     Attributes:
         run, code: the worker's run, and its exit code once it has exited.
+        state: of that run's command.
         leaves: `join` itself exits.
         machine: where `join` runs.
         round_trip: of its link, in seconds.
@@ -25,6 +49,7 @@ class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
 
     run: Count = 0
     code: int | None = None
+    state: CommandState = CommandState.STARTING
     leaves: bool = False
     machine: str = ""
     round_trip: float = 0.0
@@ -48,6 +73,7 @@ class JoinAssignment(Tagged, frozen=True, kw_only=True, tag="join_assignment"):
         code: set in the last assignment. 0: `join` waits for its worker to exit. Otherwise it ends the worker, and
             exits with this code.
         text: for the user.
+        outcome: the closing line of a job that has ended well. `join` shows it if its own command succeeds too.
         has_left: this answers a heartbeat that `leaves`, which `join` repeats until then.
     """
 
@@ -60,4 +86,5 @@ class JoinAssignment(Tagged, frozen=True, kw_only=True, tag="join_assignment"):
     signal: Count = 0
     code: Count | None = None
     text: str = ""
+    outcome: str = ""
     has_left: bool = False

@@ -79,9 +79,13 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
 
 
 class Waiting(Tagged, frozen=True, kw_only=True, tag="waiting"):
-    """The job is not complete: what has registered so far and who is missing, for people."""
+    """The job is not complete: what has registered so far and who is missing, for people.
+
+    `extends`: the awaited workers are alive and starting, so the receiver gets its timeout again.
+    """
 
     text: str
+    extends: bool = False
 
 
 class Start(Tagged, frozen=True, kw_only=True, tag="start"):
@@ -137,11 +141,13 @@ class Progress(Tagged, frozen=True, kw_only=True, tag="progress"):
 
     A worker tells the scheduler, at most once in `every` seconds. The scheduler tells all processes as often, and each
     server tells the workers whose requests it keeps waiting. With `busy`, no data has moved: the scheduler extends the
-    deadlines because these workers are alive and have no stalled call.
+    deadlines because these workers are alive and have no stalled call. `starting`: they are commands of `gradkv launch`
+    or `gradkv join` that have not pushed yet.
     """
 
     every: Seconds
     busy: list[Rank] = []
+    starting: bool = False
 
 
 class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):

@@ -106,6 +106,8 @@ class SshWorkers:
             worker.channel, worker.rank = None, remote.give_up(rank)
             if self._is_elastic:  # also while it restarts, since it will not ask for this worker then
                 is_missed = not worker.is_done and (not supervision.is_stopped or supervision.restarts_job)
+                if channel.code == 0 and supervision.roster.has_finished:  # it was dismissed, since it came too late
+                    worker.is_done, is_missed = True, False
             else:
                 is_missed = _is_needed(worker, supervision) and rank not in supervision.finished_ranks
             if is_missed:

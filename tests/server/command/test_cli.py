@@ -70,7 +70,7 @@ def planned(monkeypatch: pytest.MonkeyPatch) -> list[Plan]:
     """The plan that would have been launched."""
     found: list[Plan] = []
 
-    def record(plan: Plan) -> int:
+    def record(plan: Plan, **_: object) -> int:
         found.append(plan)
         return 7
 
@@ -298,7 +298,7 @@ def test_checkpoint_options_that_would_do_nothing_are_refused() -> None:
 
 @pytest.mark.parametrize(("code", "kept"), [(0, False), (130, False), (1, True)])
 def test_temporary_checkpoints_are_kept_only_after_a_failure(code, kept, tmp_path, monkeypatch) -> None:
-    def job(plan: Plan) -> int:
+    def job(plan: Plan, **_: object) -> int:
         write_part(PeriodicCheckpoint(Path(plan.checkpoint_dir), 100, "00000000", 1), 0, [], {}, {})
         return code
 

@@ -10,7 +10,6 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.server.cli import cli
-from kvstore.shared_types import MUST_RESTART
 from tests.launched import GRADKV, TOKEN, Commands
 
 pytestmark = pytest.mark.slow
@@ -72,7 +71,8 @@ def test_workers_come_and_go_and_a_new_launch_resumes_with_fewer(commands, tmp_p
 
     saved = {file: file.read_bytes() for file in tmp_path.glob("saved/round-*")}
     refused = "import kvstore; kv = kvstore.create('dist_sync'); raise kvstore.MismatchError('another model')"
-    printed = launch(commands, f"-n 1 --max-restarts 1 {options}", refused)[0].finish(MUST_RESTART)
+    printed = launch(commands, f"-n 1 --max-restarts 1 {options}", refused)[0].finish(1)
+    assert not re.search(r"lost|restart|replace|wait|server 0|scheduler [|]", printed)
     assert "the next launch with this directory resumes" in printed and "--resume" not in printed
     assert saved == {file: file.read_bytes() for file in tmp_path.glob("saved/round-*")}
 
@@ -130,7 +130,7 @@ def test_a_joiner_that_crashes_while_it_starts_is_restarted(commands, tmp_path):
     printed = commands.join("", token, "raise SystemExit(3)").finish(3)
     assert printed.count("starting worker 1") == 2 and "exited with code 3; the job does not restart it" in printed
     printed = commands.join("", token, PROGRAM.replace("sync_every=2", "sync_every=3")).finish(1)
-    assert printed.count("starting worker 1") == 2 and "sync_every=3" in printed
+    assert printed.count("starting worker 1") == 1 and "sync_every=3" in printed
     crashes_once = f"import os; os.path.exists('{tmp_path}/m') or (os.mkdir('{tmp_path}/m'), os.kill(os.getpid(), 9))"
     joiner = commands.join("", token, crashes_once + PROGRAM)
     joiner.expect("worker 1 was killed by SIGKILL; starting a replacement")

@@ -82,7 +82,7 @@ def test_a_mapped_port_carries_the_whole_job(commands, port, relay, more):
     assert 2 * 2_400_000 < len(relay.carried) < 3 * 2_400_000, "the remote worker's push and pull, and not the other's"
     assert (b"a key's name" in relay.carried) == ("--insecure" in more)
     assert f"localhost:{relay.port} must lead to port {port} of this machine" in launcher.printed
-    assert re.search(rf"worker 1 on {HOST} has joined; round trip [\d.]+ ms", launcher.printed)
+    assert re.search(rf"worker 1 on {HOST} has connected, .*; round trip [\d.]+ ms", launcher.printed)
     assert re.search(rf"connected to the launcher at localhost:{relay.port}; round trip [\d.]+ ms", joined.printed)
     assert "starting worker 1 of 2" in joined.printed and "lost" not in launcher.printed
 
@@ -181,7 +181,7 @@ def test_a_wrong_secret_is_refused(commands):
     joined = commands.join("", stale, SUMS)
     joined.expect("cannot reach the launcher at .*different secret.*Ask for the `join` command")
     launcher.process.send_signal(signal.SIGINT)
-    assert "starting worker" not in joined.finish(1) and "has joined" not in launcher.finish(130)
+    assert "starting worker" not in joined.finish(1) and "has connected" not in launcher.finish(130)
 
 
 def test_join_gives_up_after_the_timeout(commands, port):

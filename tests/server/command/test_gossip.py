@@ -81,7 +81,7 @@ def test_scheduler_of_a_gossip_job_needs_no_servers(monkeypatch: pytest.MonkeyPa
 def test_launch_of_a_gossip_job_has_no_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     found: list[Plan] = []
 
-    def record(plan: Plan) -> int:
+    def record(plan: Plan, **_: object) -> int:
         found.append(plan)
         return 7
 

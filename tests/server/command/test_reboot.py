@@ -84,7 +84,7 @@ def test_after_a_shutdown_each_join_of_a_fixed_job_resumes_with_its_rank(command
     first.process.send_signal(signal.SIGSTOP)  # so that the second one is back first
     launcher = commands.start(*launch)
     assert launcher.expect(TOKEN)[0] == token
-    launcher.expect("has joined")
+    launcher.expect("has connected")
     first.process.send_signal(signal.SIGCONT)
     assert (resumed_rank(first), resumed_rank(second)) == (1, 2)
 

@@ -182,7 +182,7 @@ def test_arrivals_and_outages_are_shown_once():
     for _ in range(2):
         heartbeat(job, "a", run=1)
     assert job.remote.take_news() == [
-        "worker 1 on laptop has joined; round trip 150 ms",
+        "worker 1 on laptop has connected, and is starting its command; round trip 150 ms",
         "worker 1 on laptop has not responded for 5 s: its link or its machine is down",
         "worker 1 on laptop is back after 8 s",
     ]

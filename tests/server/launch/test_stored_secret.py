@@ -20,7 +20,7 @@ def launch(tmp_path, monkeypatch):
 
     def launch(options=RESUMABLE, code=137, **variables):
         plans = []
-        monkeypatch.setattr("kvstore.server.launch.supervisor.supervise", lambda plan: plans.append(plan) or code)
+        monkeypatch.setattr("kvstore.server.launch.supervisor.supervise", lambda plan, **_: plans.append(plan) or code)
         monkeypatch.setattr("kvstore.server.launch.launch._latest_round", lambda directory: 0)
         result = CliRunner().invoke(cli, ["launch", "-n", "2", *options.split(), "--", "true"], env=variables)
         assert result.exit_code == code, result.output

@@ -55,6 +55,9 @@ class Link(SchedulerLink):
             with suppress(OSError), socket.create_connection(("127.0.0.1", self.port)) as connection:
                 connection.send(b"x")
 
+    def beat(self, message) -> None:
+        pass
+
     def ask(self, seconds: float) -> Status:
         return status(*["active"] * self.workers)
 

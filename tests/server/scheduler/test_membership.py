@@ -419,11 +419,12 @@ def test_the_last_worker_of_an_elastic_job_may_finish_below_the_minimum():
 
 
 def test_a_joiner_ends_the_wait_for_the_minimum(caplog):
-    driver = training(0, 1, min_workers=2, max_workers=2, join_timeout=1.0)
+    driver = training(0, 1, min_workers=2, max_workers=2, join_timeout=3.0)
     driver.receive("launcher", Exited(role=Role.WORKER, rank=1, code=1), 0.1)
     driver.tick(0.2)
-    driver.receive("new", register(Role.WORKER, 1), 0.3)
-    driver.tick(2.0)
+    driver.tick(2.2)
+    driver.receive("new", register(Role.WORKER, 1), 2.3)
+    driver.tick(4.0)
     assert caplog.messages[-1] == "the job has its minimum of workers again (--min-workers 2)"
     assert not driver.scheduler.finished
 

@@ -261,7 +261,7 @@ def test_hosts_start_an_elastic_job_that_others_join_and_that_outlasts_them(mach
     launcher.expect("waiting as a spare")
     joiner.expect("with 0 1[.]")
     send_signal(1, "ssh.remote_join", signal.SIGTERM)  # a pre-emption, which makes room for the other host
-    launcher.expect(r"worker 0 on \S+ has joined")
+    launcher.expect(r"worker 0 on \S+ has connected")
     launcher.expect(r"worker 0 \| begins at")
     launcher.expect(r"worker 0 \| step .* with 0 1[.]")
     (tmp_path / "done").touch()

@@ -1,0 +1,65 @@
+"""The file in which a worker records how far its command has come. `launch` and `join` name one for each command.
+
+The launcher sees only that a command runs, and the scheduler sees only the processes that have registered. The file
+also outlasts the job, so a later process of a shell script learns from it that the training is over.
+A command that cannot write it, as in a container, counts as starting whenever it is not in the job.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from kvstore.config import Config, environment_of
+from kvstore.errors import AddressError, ConfigError
+from kvstore.network.messages.launch import CommandState
+
+VARIABLE = "GRADKV_COMMAND_FILE"
+SECOND_STAGE = (
+    "this command has already finished its training in this job, and cannot join it a second time. Launch each stage "
+    "with its own `gradkv launch` and `gradkv join`, and give each its own --checkpoint-dir"
+)
+
+
+class CommandFile:
+    """Without a path, it records nothing."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        self.path = path
+
+    @classmethod
+    def of_worker(cls, config: Config) -> CommandFile:
+        """Return the file of this process's command, unless `config` is that of another job or another worker."""
+        path = os.environ.get(VARIABLE)
+        place = environment_of(root_port=config.root_port, worker_id=config.worker_id)
+        if not path or any(os.environ.get(name) != value for name, value in place.items()):
+            return cls()
+        return cls(Path(path))
+
+    def read(self) -> CommandState:
+        if self.path is not None:
+            with suppress(OSError, ValueError):
+                return CommandState(self.path.read_text())
+        return CommandState.STARTING
+
+    def write(self, state: CommandState) -> None:
+        if self.path is not None:
+            draft = self.path.with_suffix(f".{os.getpid()}")
+            with suppress(OSError):
+                draft.write_text(state)
+                draft.replace(self.path)
+
+    def note_failure(self, error: BaseException | None) -> None:
+        """Record a refusal: an error that the same command would raise again. An address may resolve next time."""
+        is_refusal = isinstance(error, ConfigError) and not isinstance(error, AddressError)
+        if is_refusal and self.read() is not CommandState.FINISHED:
+            self.write(CommandState.REFUSED)
+
+
+def note_failure_at_exit() -> None:
+    """Also record a refusal that ends this process before it has a store."""
+    if path := os.environ.get(VARIABLE):
+        atexit.register(lambda: CommandFile(Path(path)).note_failure(getattr(sys, "last_value", None)))
