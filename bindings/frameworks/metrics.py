@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-_COUNTERS = ("raw_bytes", "sent_bytes", "wait_seconds")
+_COUNTERS = ("raw_bytes", "sent_bytes", "wait_seconds", "straggler_seconds")
 
 
 class Counting(Protocol):
     """A codec hook, a `Compressor`, a `LocalSteps` or a store."""
 
     def stats(self) -> Mapping[str, Any]:
-        """Return cumulative counters: 'raw_bytes', 'sent_bytes' and 'wait_seconds', under 'total'."""
+        """Return cumulative counters: 'raw_bytes', 'sent_bytes' and 'wait_seconds', under 'total'.
+
+        Local steps add 'straggler_seconds', a part of 'wait_seconds'.
+        """
 
 
 class IntervalMetrics:
@@ -22,6 +25,7 @@ class IntervalMetrics:
         """`now`: a monotonic time in seconds, at which the first interval begins."""
         self._source = source
         self._counts, self._time = self._count(), now
+        self._total_sent = 0.0
 
     def read(self, now: float) -> dict[str, float]:
         """Return the metrics of the interval that ends `now`, and begin the next.
@@ -29,21 +33,31 @@ class IntervalMetrics:
         | name | meaning |
         |---|---|
         | `gradkv/sent_bytes` | bytes that this rank sent |
+        | `gradkv/total_sent_bytes` | their sum over all intervals, many of which have no round of local steps |
         | `gradkv/compression_ratio` | uncompressed size over sent size; absent if nothing was sent |
         | `gradkv/communication_seconds` | how long training was blocked by communication, stragglers included |
-        | `gradkv/communication_fraction` | that time over the length of the interval |
+        | `gradkv/communication_fraction` | that time over the length of the interval, less the next value |
+        | `gradkv/waiting_fraction` | the part of the interval in which local steps waited for others; absent if 0 |
         """
         counts = self._count()
-        raw, sent, waited = (new - old for new, old in zip(counts, self._counts, strict=True))
+        raw, sent, waited, for_stragglers = (new - old for new, old in zip(counts, self._counts, strict=True))
         elapsed = now - self._time
         self._counts, self._time = counts, now
+        self._total_sent += sent
         metrics = {
+            "gradkv/total_sent_bytes": self._total_sent,
             "gradkv/sent_bytes": sent,
             "gradkv/communication_seconds": waited,
-            "gradkv/communication_fraction": min(waited / elapsed, 1.0) if elapsed > 0 else 0.0,
+            "gradkv/communication_fraction": _fraction(waited - for_stragglers, elapsed),
         }
+        if for_stragglers > 0:
+            metrics["gradkv/waiting_fraction"] = _fraction(for_stragglers, elapsed)
         return metrics | ({"gradkv/compression_ratio": raw / sent} if sent else {})
 
     def _count(self) -> list[float]:
         total = self._source.stats()["total"]
-        return [float(total[name]) for name in _COUNTERS]
+        return [float(total.get(name, 0)) for name in _COUNTERS]
+
+
+def _fraction(seconds: float, elapsed: float) -> float:
+    return min(max(seconds / elapsed, 0.0), 1.0) if elapsed > 0 else 0.0

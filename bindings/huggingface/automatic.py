@@ -11,6 +11,7 @@ from weakref import WeakSet
 
 import torch
 
+from kvstore.bindings.huggingface import publishing
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.internals import before_any_training, callbacks_of
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
@@ -27,6 +28,7 @@ _seen: WeakSet[Any] = WeakSet()
 
 def install() -> None:
     before_any_training(attach)
+    publishing.install()
 
 
 def job_settings() -> dict[str, Any]:
@@ -50,7 +52,7 @@ def attach(trainer: Any) -> None:
         arguments = ", ".join(f"{setting}={value!r}" for setting, value in settings.items())
         report = f"attached LocalStepsCallback({arguments}) to {name}"
         if _shares_output_dir(trainer):
-            own = Path(trainer.args.output_dir, f"worker-{os.environ[ENVIRONMENT['worker_id']]}")
+            own = Path(trainer.args.output_dir, publishing.own_subdirectory())
             own.mkdir(exist_ok=True)
             trainer.args.output_dir = str(own)
             report += f"; it saves to {own}, because another worker uses {own.parent}"

@@ -15,6 +15,7 @@ from torch import nn
 from kvstore.bindings.accelerate.internals import replace_initial_broadcast
 from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
+from kvstore.bindings.huggingface import publishing
 from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.checkpoint.versions import discard, previous_versions, supersede
@@ -87,7 +88,8 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             self._before_save()
 
     def _prepare(self, trainer: Any) -> None:
-        """Change how the Trainer will wrap its model. A second call changes nothing more."""
+        """Change how the Trainer will wrap its model, and what it publishes. A second call changes nothing more."""
+        publishing.prepare(trainer)
         replace_initial_broadcast(trainer.accelerator, partial(_own_tensors, trainer))
 
     def _own_tensors(self, module: nn.Module) -> set[int]:

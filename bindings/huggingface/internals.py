@@ -14,7 +14,11 @@
 | TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
 | `optimizer_dict` of a layer-wise optimizer | read, if it exists | nothing else lists the real optimizers |
 | `callback_handler` | read, and given a new scheduler | nothing else lists the callbacks |
-| its `on_step_begin` | wrapped | no callback is sure to run before the others |
+| its `on_train_begin`, `on_step_begin`, `on_step_end` | wrapped | no callback is sure to run before the others |
+| its `callbacks`; `tqdm` of `trainer_callback` | set for one event | the bar is drawn before the job is known |
+| `on_step_end` of `DefaultFlowCallback` | wrapped | it knows only intervals of fixed length |
+| `_total_loss_scalar`, `_tr_loss` | read, if they exist | the summary comes after the last exchange |
+| `init_hf_repo`, `push_to_hub`, `_push_from_checkpoint` | replaced, except on worker 0 | each has a process zero |
 | `_initial_num_input_tokens_seen` | set | the throughput counts the tokens since |
 | `get_train_dataloader`, `_created_lr_scheduler` | wrapped and read, with `share_data` | no hook precedes the loader |
 | `get_batch_samples` | wrapped, for compression under `launch` | it counts the tokens of one machine |
@@ -53,6 +57,34 @@ def before_any_training(callback: Callable[[Any], None]) -> None:
         return original(self, *args, **kwargs)
 
     trainer_class.train = train
+
+
+def keep_all_trainers_from_hub(instead_of_repository: Callable[[Any], None]) -> None:
+    trainer_class = sys.modules["transformers.trainer"].Trainer
+    trainer_class.init_hf_repo = lambda self, *args, **kwargs: instead_of_repository(self)
+    trainer_class.push_to_hub = _only_save
+
+
+def keep_from_hub(trainer: Any) -> None:
+    """Have this Trainer act like a process other than zero, except that it writes its files."""
+    patches = Patches()
+    patches.wrap(trainer, "push_to_hub", lambda *args, **kwargs: _only_save(trainer))
+    patches.wrap(trainer, "_push_from_checkpoint", lambda *args, **kwargs: None)
+
+
+def _only_save(trainer: Any, *args: Any, **kwargs: Any) -> None:
+    save_without_upload(trainer, trainer.args.output_dir)
+
+
+def save_without_upload(trainer: Any, directory: str) -> None:
+    trainer.save_model(directory, _internal_call=True)
+
+
+def loss_sum(trainer: Any) -> float | None:
+    """Return the sum of the losses of this run's steps. None if the training loop keeps it in a local variable."""
+    if not hasattr(trainer, "_tr_loss"):
+        return None
+    return float(trainer._total_loss_scalar) + float(trainer._tr_loss)
 
 
 def keep_all_packed_batches(loader: Any) -> None:
@@ -123,6 +155,31 @@ def repeat_default_flow(args: Any, state: Any, control: Any) -> None:
     sys.modules["transformers"].DefaultFlowCallback().on_step_end(args, state, control)
 
 
+def around_event(patches: Patches, trainer: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Turn an event of all callbacks into `wrapper(method, *args, **kwargs)`, which returns the control."""
+    patches.wrap(trainer.callback_handler, name, wrapper)
+
+
+def begin_with_bars_last(trainer: Any, event: Callable[[], Any]) -> Any:
+    """Run `on_train_begin` so that progress bars are first drawn with the step and the total that it has set."""
+    module = sys.modules["transformers.trainer_callback"]
+    bars = callbacks_of(trainer, module.ProgressCallback)
+    with Patches() as patches:
+        for bar in bars:
+            patches.set(bar, "on_train_begin", lambda *args, **kwargs: None)
+        control = event()
+    if not bars:
+        return control
+    with Patches() as patches:
+        patches.set(trainer.callback_handler, "callbacks", bars)
+        patches.set(module, "tqdm", functools.partial(module.tqdm, initial=trainer.state.global_step))
+        control = trainer.callback_handler.call_event("on_train_begin", trainer.args, trainer.state, control)
+    for bar in bars:
+        if bar.training_bar is not None:
+            bar.current_step = bar.training_bar.n
+    return control
+
+
 def set_progress_bar_total(trainer: Any, steps: int) -> None:
     for callback in callbacks_of(trainer, sys.modules["transformers"].ProgressCallback):
         if callback.training_bar is not None:
@@ -151,7 +208,10 @@ class AttachedTrainer(Patches):
 
         def training_loop(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             with context():
-                return method(*args, **kwargs)
+                output = method(*args, **kwargs)
+            if "train_loss" in (getattr(output, "metrics", None) or ()):  # `before_log` may have changed it
+                output = output._replace(training_loss=output.metrics["train_loss"])
+            return output
 
         self.wrap(self.trainer, "_inner_training_loop", training_loop)
 
@@ -181,6 +241,7 @@ class TrainerRun(Patches):
         if train_arguments["resume_from_checkpoint"]:
             self.resumed_from = Path(train_arguments["resume_from_checkpoint"])
         self.output_dir = Path(trainer._get_output_dir(train_arguments["trial"]))
+        self.ignore_keys_for_eval: list[str] | None = train_arguments.get("ignore_keys_for_eval")
         self._state = trainer.state
 
     @property
@@ -228,9 +289,14 @@ class TrainerRun(Patches):
         require("transformers", self.trainer, "get_batch_samples")
         self.wrap(self.trainer, "get_batch_samples", wrapper)
 
-    def around_event(self, name: str, wrapper: Callable[..., Any]) -> None:
-        """Turn an event of all callbacks into `wrapper(method, *args, **kwargs)`, which returns the control."""
-        self.wrap(self.trainer.callback_handler, name, wrapper)
+    def show_default_flow(self, shown: Callable[[], Any]) -> None:
+        """Have the Trainer decide on `shown()`, instead of its state, what follows a step."""
+
+        def on_step_end(method: Callable[..., Any], args: Any, state: Any, control: Any, **others: Any) -> Any:
+            return method(args, shown() if state is self._state else state, control, **others)
+
+        for callback in callbacks_of(self.trainer, sys.modules["transformers"].DefaultFlowCallback):
+            self.wrap(callback, "on_step_end", on_step_end)
 
     def around_collective(self, name: str, wrapper: Callable[..., Any]) -> None:
         """Turn calls of a method of the Trainer's accelerator into `wrapper(method, *args, **kwargs)`."""

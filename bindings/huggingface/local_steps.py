@@ -30,6 +30,7 @@ from kvstore.bindings.huggingface.internals import (
     callbacks_of,
     optimizers_of,
 )
+from kvstore.bindings.huggingface.publishing import configured_output_dir
 from kvstore.bindings.huggingface.shared_data import SharedData
 from kvstore.bindings.huggingface.state import load_state, save_state
 from kvstore.bindings.huggingface.step_flow import StepFlow
@@ -132,10 +133,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             finally:
                 self._data = None
 
-    def _begin_training(self, trainer: Any, event: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
+    def _begin_training(self, trainer: Any, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._data is not None:
             self._data.before_callbacks()
-        return begin_with_bars_last(trainer, event, args, state, control)
+        return begin_with_bars_last(trainer, partial(event, *args, **kwargs))
 
     def _prepare(self, trainer: Any) -> None:
         super()._prepare(trainer)
@@ -160,7 +161,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             raise ConfigError("share_data=True has to replace the Trainer's loader: use callback.attach(trainer)")
         self._close()
         first, self._started, self._collectives, self._before_finish = not self._started, False, None, None
-        self._report = None
+        self._flow = self._report = None
         run = self._new_run(state)
         if run is None:
             log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
@@ -176,7 +177,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 optimizers=partial(optimizers_of, run.trainer),
                 ddp=ddp_around(run.trainer.model_wrapped),
             )
-        self._started = self._cycle.start(training, sync_frozen=None)
+        run_name = None if run is None else configured_output_dir(args)
+        self._started = self._cycle.start(training, sync_frozen=None, run_name=run_name)
         if not self._started:
             return
         local, self._run = self._cycle.local, run  # if restoring fails, the next run closes this one
@@ -287,10 +289,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._report.adopt_best()
         TRAINING_UNFINISHED.clear()
         self._close()
-
-    def _close(self) -> None:
-        super()._close()
-        self._flow = None
 
     def _needs_best_model_broadcast(self, args: Any) -> bool:
         """Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that setting."""

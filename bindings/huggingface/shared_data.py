@@ -20,12 +20,13 @@ from kvstore.bindings.huggingface import internals
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like
 from kvstore.errors import ConfigError
+from kvstore.wording import remedy
 
 
 class SharedData:
     """One call of `train`. It is also the Trainer's loader.
 
-    The Trainer is patched from the constructor until `close`, which has to precede `start`.
+    The Trainer is patched from the constructor until `before_callbacks`, which has to precede `start`.
     """
 
     loader: SharedLoader
@@ -49,6 +50,16 @@ class SharedData:
 
     def __iter__(self) -> Iterator[Any]:
         return self.loader.batches()
+
+    def before_callbacks(self) -> None:
+        """The Trainer has set up its loop. Trackers are about to record its arguments, so it gets the user's back."""
+        self.close()
+        args, state = self._trainer.args, self._trainer.state
+        if self._epochs is not None and isinstance(getattr(self._original, "dataset", None), Sized):
+            # Until the job is known, callbacks see the length of the run without other workers.
+            per_epoch = math.ceil(len(self._original) / (args.world_size * args.gradient_accumulation_steps))
+            state.max_steps, state.num_train_epochs = math.ceil(self._epochs * per_epoch), math.ceil(self._epochs)
+            state.compute_steps(args, state.max_steps)
 
     def start(self, cycle: LocalTraining) -> None:
         """Divide the data. Raises as `LocalSteps.share_data`."""
@@ -78,6 +89,11 @@ class SharedData:
         state.compute_steps(trainer.args, steps)
         self._completed_epochs = math.floor(self.loader.epoch)
         self.update(trainer.control)
+
+    def end_step(self, event: Callable[..., Any], args: Any, state: Any, control: Any, **others: Any) -> Any:
+        """Run `on_step_end`. The Trainer has just derived the epoch from a length that this loader lacks."""
+        state.epoch = self.loader.epoch_at(state.global_step)
+        return event(args, state, control, **others)
 
     def update(self, control: Any) -> None:
         """Copy the job's progress into the Trainer's state, after a step."""
@@ -124,11 +140,13 @@ def _with_its_batches(loader: Any) -> Any:
 def _check_stretchable(trainer: Any) -> None:
     if internals.has_own_scheduler(trainer) and is_schedule(trainer.lr_scheduler):
         raise ConfigError(
-            "with share_data=True the number of steps in num_train_epochs depends on the workers, so the scheduler "
-            "that was passed to the Trainer cannot end with the job: use lr_scheduler_type, override "
-            "create_scheduler, or set max_steps"
+            "with shared data the number of steps in num_train_epochs depends on the workers, so the scheduler "
+            "that was passed to the Trainer cannot end with the job: "
+            + remedy(
+                script="use lr_scheduler_type, override create_scheduler, or set max_steps", command="set max_steps"
+            )
         )
     if internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"):
         raise ConfigError(
-            "with share_data=True the schedule of a layer-wise optimizer cannot follow num_train_epochs: set max_steps"
+            "with shared data the schedule of a layer-wise optimizer cannot follow num_train_epochs: set max_steps"
         )

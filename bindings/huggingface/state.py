@@ -24,9 +24,19 @@ _OF_THIS_RUN = frozenset(
 """The fields of `TrainerState` that follow from the job, the arguments or the process. All others are saved."""
 
 
-def save_state(trainer: Any) -> dict[str, Any]:
+def own_counters(trainer: Any, of_others: Mapping[str, float]) -> dict[str, float]:
+    """Return the fields of the state that count this worker's work. At the end they include that `of_others`."""
+    pending_flos = trainer.current_flos * trainer.args.world_size  # the Trainer adds them at its next log
+    counters = {
+        "total_flos": float(trainer.state.total_flos + pending_flos),
+        "num_input_tokens_seen": int(trainer.state.num_input_tokens_seen),
+    }
+    return {name: count - of_others.get(name, 0) for name, count in counters.items()}
+
+
+def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> dict[str, Any]:
     fields = {name: value for name, value in vars(trainer.state).items() if name not in _OF_THIS_RUN}
-    fields["total_flos"] += trainer.current_flos * trainer.args.world_size  # the Trainer adds them at its next log
+    fields |= own_counters(trainer, of_others or {})
     # The history of logs grows to many thousands of numbers, and is copied in every round.
     parts: dict[str, Any] = {"state": msgspec.msgpack.encode(fields, enc_hook=_plain)}
     for name, callback in _stateful_callbacks(trainer).items():

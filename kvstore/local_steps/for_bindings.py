@@ -29,7 +29,7 @@ class BoundLocalSteps(LocalSteps):
     def __init__(self, *args: Any, balance: bool | None, **settings: Any) -> None:
         super().__init__(*args, balance=bool(balance), **settings)
         self.ledger: LedgerPiggyback | None = None
-        self.intervals: set[int] = set()
+        self.intervals: set[float] = set()
         self._balances_by_default = balance is None and self._schedule.length_adapts and self.kvstore.num_workers > 1
         self._job_runs_loop = False
         self._set_up_balance()

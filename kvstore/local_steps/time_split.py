@@ -46,7 +46,7 @@ class TimeSplit:
         self.blocked_seconds = 0.0
         self.waited_seconds = 0.0
         self.straggler_seconds = 0.0
-        self.last_idle = 0.0
+        self.last_idle: float | None = None
         self.least_idle = math.inf
         self._last_wait = 0.0
         self.steps = 0

@@ -25,7 +25,7 @@ class Fact(IntEnum):
     STOP = 4
     """1 if the worker's loop has ended, and it waits for the others to finish; see `LastStep`."""
     IDLE_MICROSECONDS = 5
-    """See `TimeSplit.last_idle`."""
+    """One more than those of `TimeSplit.last_idle`."""
 
 
 class RoundFacts(Piggyback):
@@ -51,8 +51,9 @@ class RoundFacts(Piggyback):
 
     def compare_idle_times(self, time: TimeSplit) -> None:
         """Call it before each round. A worker that is alone has no straggler."""
-        self.set(Fact.IDLE_MICROSECONDS, math.ceil(1e6 * time.last_idle))
-        measured = [value / 1e6 for value in self.received(Fact.IDLE_MICROSECONDS).values() if value]
+        if time.last_idle is not None:
+            self.set(Fact.IDLE_MICROSECONDS, 1 + round(1e6 * time.last_idle))
+        measured = [(value - 1) / 1e6 for value in self.received(Fact.IDLE_MICROSECONDS).values() if value]
         time.least_idle = min(measured) if len(measured) > 1 else math.inf
 
     def received(self, fact: Fact) -> dict[int, int]:

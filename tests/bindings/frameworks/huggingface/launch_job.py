@@ -4,6 +4,7 @@ import pytest
 import torch
 import transformers
 from probes import run_checks, warnings_logged, weights
+from safetensors.torch import load_file
 from shared_data_job import AccelerateScript, Events
 from trainer_job import DATA, local_steps, trainer_for
 
@@ -72,7 +73,47 @@ def check_workers_may_save_at_different_steps():
 
 def check_all_end_with_the_best_model_of_rank_0():
     best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": kv.rank == 0}
-    trained(eval_strategy="steps", eval_steps=4, save_steps=4, **best)
+    trainer = own_trainer(eval_strategy="steps", eval_steps=3, save_steps=3, **best)
+    trainer.train()
+    assert_same_on_both(weights(trainer.model))
+    assert_same_on_both(torch.tensor(trainer.state.best_global_step))
+    assert_best_is_the_model(trainer)
+
+
+def own_trainer(*callbacks, **options):
+    callback = local_steps(compression_params=None)
+    return trainer_for(callback, *callbacks, name=f"out{kv.rank}", data=DATA[kv.rank :: 2], **options)
+
+
+def assert_best_is_the_model(trainer):
+    assert trainer.state.best_metric == trainer.evaluate()["eval_loss"]
+    for name, saved in load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors").items():
+        assert torch.equal(trainer.model.state_dict()[name], saved)
+
+
+def check_the_last_evaluation_is_that_of_the_merged_model_after_an_early_stop():
+    class GoodEnough(transformers.TrainerCallback):
+        def on_evaluate(self, args, state, control, **others):
+            control.should_training_stop |= kv.rank == 0
+
+    for loads_best in (False, True):
+        options = {"eval_strategy": "steps", "eval_steps": 3, "save_steps": 3, "load_best_model_at_end": loads_best}
+        trainer = own_trainer(GoodEnough(), **options)
+        assert trainer.train().global_step == 4
+        assert trainer.state.log_history[-2]["eval_loss"] == trainer.evaluate()["eval_loss"]
+    assert_best_is_the_model(trainer)
+
+
+def check_the_summary_counts_the_work_of_all_workers():
+    options = {"max_steps": -1, "num_train_epochs": 1, "include_num_input_tokens_seen": "all", "logging_steps": 1}
+    alone = trainer_for(name=f"out{kv.rank}", **options)
+    expected = alone.train()
+    trainer = own_trainer(**options)
+    output = trainer.train()
+    for name in ("total_flos", "num_input_tokens_seen"):
+        assert output.metrics[name] == getattr(trainer.state, name) == expected.metrics[name]
+    losses = kv.group.all_gather([log["loss"] for log in trainer.state.log_history[:-1]], "the losses")
+    assert output.training_loss == output.metrics["train_loss"] == pytest.approx(sum(losses[0] + losses[1]) / 22)
 
 
 if __name__ == "__main__":

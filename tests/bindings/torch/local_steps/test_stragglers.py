@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from msgspec import structs
 
+from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError
@@ -221,6 +222,36 @@ def test_a_straggler_visits_intervals_and_the_ends_of_epochs(make_job, clock, se
     slow, fast = make_job(2, 1).parallel(train)
     assert {67, 134, 201} <= set(slow.times) and len(slow.times) < 40
     assert slow.epoch_ends == fast.epoch_ends
+
+
+@pytest.mark.parametrize("settings", [{}, SHORT_ROUNDS], ids=["slow", "on standby"])
+def test_a_straggler_visits_the_shares_of_the_job(make_job, clock, settings):
+    def train(store):
+        machine = Machine(store, clock, (10, 1)[store.rank], size=200, **settings)
+        count, reached_at = machine.loader.count_intervals(0.1, is_common=True), {}
+
+        def before_update(*arguments):
+            reached_at.setdefault(count(), machine.local.steps)
+
+        machine.optimizer.register_step_pre_hook(before_update)
+        machine.train()
+        return reached_at | {count(): machine.local.steps}
+
+    slow, fast = make_job(2, 1).parallel(train)
+    assert slow == fast and list(fast) == list(range(11))
+
+
+def test_the_wait_for_a_straggler_is_not_logged_as_communication(make_job, clock):
+    def train(store):
+        machine = Machine(store, clock, (5, 1)[store.rank], sync_every=2).train(until=6)
+        metrics = IntervalMetrics(machine.local, clock.now)
+        machine.train(until=12)
+        return metrics.read(clock.now)
+
+    slow, fast = make_job(2, 1).parallel(train)
+    for logs in (slow, fast):
+        assert logs["gradkv/communication_fraction"] == pytest.approx(EXCHANGE / (10 + EXCHANGE))
+    assert fast["gradkv/waiting_fraction"] == pytest.approx(8 / (10 + EXCHANGE))
 
 
 def test_a_slow_joiner_never_takes_a_whole_round_of_steps(make_job, clock):

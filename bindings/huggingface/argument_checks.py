@@ -1,0 +1,54 @@
+"""Refuses or warns of `TrainingArguments` that do not suit the settings of local steps."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.model.parameters import refused
+from kvstore.errors import ConfigError
+from kvstore.local_steps.settings import Interval
+
+log = logging.getLogger("kvstore")
+
+
+def check_common_steps(args: Any, state: Any, settings: Mapping[str, Any], sync_every: Interval) -> None:
+    """Refuse settings with which one replica would skip a step at which the Trainer waits for all of its processes."""
+    remedy = "or make each machine a Trainer of its own: gradkv launch (or join) ... -- torchrun --standalone ..."
+    if settings.get("round_deadline") is not None:
+        allowed = f"None where one Trainer spans several replicas, since a late one skips steps; {remedy}"
+        raise refused("round_deadline", settings["round_deadline"], allowed)
+    if not settings.get("balance"):
+        return
+    if sync_every == "auto":
+        allowed = f"a number of steps with balance=True, since one Trainer has to log and save at rounds; {remedy}"
+        raise refused("sync_every", sync_every, allowed)
+    problem = f"with balance=True, replicas have only the multiples of sync_every, {sync_every}, in common"
+    if args.max_steps <= 0 or args.max_steps % sync_every:
+        raise ConfigError(f"{problem}: set max_steps to such a multiple, {remedy}")
+    for kind in ("logging", "eval", "save"):
+        strategy = getattr(args, f"{kind}_strategy")
+        if strategy == "epoch" or (strategy == "steps" and getattr(state, f"{kind}_steps") % sync_every):
+            raise ConfigError(f"{problem}: set {kind}_strategy='steps' and {kind}_steps to such a multiple, {remedy}")
+
+
+def warn_of_shared_gpus(args: Any, local: LocalSteps) -> None:
+    with contextlib.suppress(ConfigError):  # workers that were started by hand have no local rank
+        if getattr(args, "n_gpu", 0) > 1 and local.kvstore.local_rank > 0:
+            log.warning(
+                "several workers on this machine each use all %d GPUs: launch them with --gpus-per-worker 1", args.n_gpu
+            )
+
+
+def warn_of_evaluation(args: Any, state: Any, sync_every: Interval) -> None:
+    if sync_every == "auto":  # its rounds are as short as they can be, and no interval would match them
+        return
+    between_rounds = args.eval_strategy == "epoch" or (args.eval_strategy == "steps" and state.eval_steps % sync_every)
+    if args.metric_for_best_model is not None and between_rounds:
+        log.warning(
+            "replicas differ between rounds, so %r does not describe one model: set eval_steps to a multiple of "
+            "sync_every, %d", args.metric_for_best_model, sync_every,
+        )  # fmt: skip

@@ -1,0 +1,118 @@
+"""`FinalReport`: makes what a Trainer reports at the end describe the job's model, where each worker has a Trainer."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import msgspec
+
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.huggingface.internals import TrainerRun, loss_sum, save_without_upload
+from kvstore.bindings.huggingface.state import own_counters
+
+BEST_MODEL = "best-model"
+"""In the output directory. Tools take every `checkpoint-*` for a step from which they can resume."""
+
+
+class _Note(msgspec.Struct):
+    """What a worker sends with `finish`. JSON turns a number that is not finite into None."""
+
+    counters: dict[str, int | float]
+    samples: int
+    mean_loss: float | None
+    has_stale_evaluation: bool
+    loaded_best: tuple[float | None, int | None] | None
+    """The metric and the step, with `load_best_model_at_end`."""
+
+
+class FinalReport:
+    """All processes of a replica make the same calls.
+
+    Attributes:
+        added: the other workers' part of the counters in the Trainer's state.
+    """
+
+    def __init__(self, run: TrainerRun, cycle: LocalTraining) -> None:
+        self.added: dict[str, float] = {}
+        self._run = run
+        self._trainer = run.trainer
+        self._cycle = cycle
+        self._steps = 0
+        self._notes: dict[int, _Note] = {}
+        self._evaluated_own = self._evaluated_merged = self._saved_merged = False
+
+    def after_step(self) -> None:
+        self._steps += 1
+        self._evaluated_own = self._evaluated_merged = self._saved_merged = False
+
+    def after_evaluation(self) -> None:
+        self._evaluated_own, self._evaluated_merged = self._cycle.unfinished, not self._cycle.unfinished
+
+    def after_save(self) -> None:
+        self._saved_merged = not self._cycle.unfinished
+
+    def finish(self) -> None:
+        """Merge the replicas, and exchange the workers' figures."""
+        local = self._cycle.local
+        local.set_final_note(msgspec.to_builtins(self._own_note()))
+        self._cycle.finish()
+        # A worker with another loop than the Trainer's sends no note.
+        self._notes = {worker: msgspec.convert(note, _Note) for worker, note in local.final_notes().items() if note}
+
+    def complete_summary(self, logs: dict[str, Any]) -> None:
+        """Call it after `finish`, before the Trainer logs its summary and loads its best model."""
+        state = self._trainer.state
+        saved_as_best = self._saved_merged and state.best_global_step == state.global_step
+        self._run.skip_to(self._cycle.local.steps)  # the others have trained on after this worker stopped
+        if self._cycle.loader is not None:
+            state.epoch = self._cycle.loader.epoch
+        if any(note.has_stale_evaluation for note in self._notes.values()):
+            self._evaluate_merged(saved_as_best)
+        others = [note for worker, note in self._notes.items() if worker != self._cycle.local.replica]
+        if not others or self.added:
+            return
+        self.added = {name: sum(note.counters[name] for note in others) for name in others[0].counters}
+        state.total_flos += self.added["total_flos"]
+        state.num_input_tokens_seen += self.added["num_input_tokens_seen"]
+        logs["total_flos"] = state.total_flos
+        losses = [(note.mean_loss, note.samples) for note in self._notes.values() if note.mean_loss is not None]
+        if losses and math.isfinite(logs["train_loss"]):
+            logs["train_loss"] = sum(loss * count for loss, count in losses) / sum(count for _, count in losses)
+
+    def adopt_best(self) -> None:
+        """Call it once this worker has the first one's best model, which is in none of its own checkpoints."""
+        first = next(iter(self._notes), self._cycle.local.replica)
+        if first == self._cycle.local.replica or not self._trainer.args.load_best_model_at_end:
+            return
+        state, best = self._trainer.state, self._notes[first].loaded_best
+        if best is None:
+            state.best_metric = state.best_global_step = state.best_model_checkpoint = None
+            return
+        state.best_metric, state.best_global_step = best
+        state.best_model_checkpoint = str(self._run.output_dir / BEST_MODEL)
+        save_without_upload(self._trainer, state.best_model_checkpoint)
+
+    def _evaluate_merged(self, saved_as_best: bool) -> None:
+        """The evaluation that stopped the job has seen one replica's weights, which the last round has replaced."""
+        args = self._trainer.args
+        if self._evaluated_merged or args.eval_strategy == "no":
+            return
+        metrics = self._trainer.evaluate(ignore_keys=self._run.ignore_keys_for_eval)
+        if saved_as_best:
+            self._trainer.state.best_metric = metrics["eval_" + args.metric_for_best_model.removeprefix("eval_")]
+
+    def _own_note(self) -> _Note:
+        args, state = self._trainer.args, self._trainer.state
+        mean_loss = loaded_best = None
+        if self._steps and (losses := loss_sum(self._trainer)) is not None:
+            mean_loss = losses / self._steps
+        if args.load_best_model_at_end and state.best_model_checkpoint is not None:
+            loaded_best = float(state.best_metric), state.best_global_step
+        return _Note(
+            counters=own_counters(self._trainer, self.added),
+            samples=self._steps * args.train_batch_size * args.gradient_accumulation_steps * args.world_size,
+            mean_loss=mean_loss,
+            has_stale_evaluation=self._evaluated_own,
+            loaded_best=loaded_best,
+        )

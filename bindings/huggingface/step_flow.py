@@ -1,0 +1,61 @@
+"""`StepFlow`: decides after which of the job's steps the Trainer logs, evaluates, saves and stops."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Callable, Container
+from typing import Any
+
+from kvstore.bindings.huggingface.internals import TrainerRun, repeat_default_flow
+from kvstore.bindings.huggingface.shared_data import SharedData
+from kvstore.bindings.torch.local_steps import LocalSteps
+
+
+class StepFlow:
+    """The Trainer's `DefaultFlowCallback` still decides, but on the job's step and progress.
+
+    In a job of so many epochs, an interval that is a share of the run is no fixed number of steps.
+    """
+
+    def __init__(self, run: TrainerRun, local: LocalSteps, data: SharedData | None) -> None:
+        self._run = run
+        self._local = local
+        self._data = data
+        self._counters: dict[str, Callable[[], int]] = {}
+        """For each interval that is a share, such as 'eval_steps'."""
+        args, state = run.trainer.args, run.trainer.state
+        for kind in ("logging", "eval", "save"):
+            name = f"{kind}_steps"
+            if getattr(args, f"{kind}_strategy") != "steps" or not getattr(state, name):
+                continue
+            is_common = kind != "logging"  # a log is not worth the job's wait for a straggler's step
+            if data is not None and args.max_steps <= 0 and 0 < getattr(args, name) < 1:
+                self._counters[name] = data.loader.count_intervals(getattr(args, name), is_common)
+            elif is_common:
+                local.add_interval(int(getattr(state, name)))
+        self._counts = {name: count() for name, count in self._counters.items()}
+        if self._counters:
+            run.show_default_flow(self._state_with)
+
+    def after_step(self, control: Any) -> None:
+        """The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step."""
+        args, state = self._run.trainer.args, self._run.trainer.state
+        before = state.global_step, state.max_steps
+        skipped = range(state.global_step, self._local.steps)
+        logs_by_steps = args.logging_strategy == "steps" and "logging_steps" not in self._counters
+        if logs_by_steps and any(step % state.logging_steps == 0 for step in skipped):
+            control.should_log = True
+        self._run.skip_to(self._local.steps)
+        if self._data is not None:
+            self._data.update(control)
+        due = {name: count() for name, count in self._counters.items() if count() > self._counts[name]}
+        self._counts |= due
+        if due or (state.global_step, state.max_steps) != before:
+            repeat_default_flow(args, self._state_with(due), control)
+
+    def _state_with(self, due: Container[str] = ()) -> Any:
+        """Return a copy of the Trainer's state in which, of the shares, exactly these end at the current step."""
+        state = copy.copy(self._run.trainer.state)
+        vars(state).update({name: 1 if name in due else sys.maxsize for name in self._counters})
+        return state
