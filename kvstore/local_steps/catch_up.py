@@ -53,6 +53,12 @@ class CatchUp:
         """The servers' replies say whether the round has completed without this worker."""
         self.is_behind = self._kv.participation.is_behind(pull_targets(ended))
 
+    def notice_missed_finish(self, steps: int) -> None:
+        """Fall behind again if the others have finished, at a step that this joiner has passed."""
+        finished_at = self._kv.participation.missed_finish(next(iter(pull_targets(self._fragments))))
+        if finished_at is not None and finished_at <= steps:
+            self.is_behind, self.has_announced = True, False
+
     def enter(self, steps: int, rounds_adapt: bool) -> Entry:
         """Pull the current global weights, and drop the pending rounds. `steps` is this worker's own count."""
         kv, fragments = self._kv, self._fragments
@@ -84,4 +90,5 @@ class CatchUp:
             kv.participation.first_step = new_steps
             log.warning("worker %d begins to train at step %d", kv.rank, new_steps)
         keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
-        return Entry(new_steps, is_final=position is not None and position.final, keeps_step=keeps_step)
+        is_final = position is not None and position.final
+        return Entry(new_steps, is_final, keeps_step and not is_final)

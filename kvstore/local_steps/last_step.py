@@ -3,6 +3,9 @@
 A worker that wants to finish tells the scheduler its step. The answer is that step once all workers are there, or a
 later one as soon as any worker has passed it (`server/scheduler/collective.py`). The worker then counts *idle* steps
 up to that one, so that the others' rounds complete, and asks again. DDP's `Join` treats uneven inputs in the same way.
+
+The others may agree on their last step just before the scheduler hears of a joiner. That one asks the servers before
+its first round, and returns to their step.
 """
 
 from __future__ import annotations
@@ -27,7 +30,13 @@ class LastStep:
     def __init__(self, local: LocalSteps) -> None:
         self._local = local
         self._kv = local.kvstore
+        self._may_be_overlooked = local._is_behind
         self.reset()
+
+    @property
+    def others_have_finished(self) -> bool:
+        """Whether this worker has caught up with others that have called `finish`, and has yet to call it."""
+        return self._local._entered_at_finish and not self._finishes
 
     def reset(self) -> None:
         """Call it before the step count is set, as by a checkpoint."""
@@ -39,6 +48,9 @@ class LastStep:
 
     def before_step(self) -> None:
         """The step is reported before it is counted, since its round may wait for a worker that wants to finish."""
+        if self._may_be_overlooked and not self._local._is_behind and self._local.syncs_next:
+            self._may_be_overlooked = False
+            self._local._catch_up.notice_missed_finish(self._local.steps)
         if not self._local._is_behind:
             self._kv.participation.step = self._local._schedule.next_step(self._local.steps)
         self._finishes, self._has_asked = 0, False
@@ -53,8 +65,7 @@ class LastStep:
         while self._kv.num_workers > 1:
             while local.steps < max(target, local._schedule.common_step()):
                 idle_step()
-            others_have_finished = local._entered_at_finish and not self._finishes
-            if others_have_finished or self._has_asked:  # the second: `finish` is repeated after Ctrl-C
+            if self.others_have_finished or self._has_asked:  # the second: `finish` is repeated after Ctrl-C
                 break
             self._has_asked = True
             target = self._furthest(local.steps, f"finish {self._finishes + 1}")

@@ -46,6 +46,10 @@ class Participation:
         """Return whether this worker has joined a running job, or a pull has shown that it was late."""
         return False
 
+    def missed_finish(self, key: Key) -> int | None:
+        """Ask the servers for the step at which other workers have finished since this one's last position, if any."""
+        return None
+
     def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
         """Pull the keys until they are up to date, and take part in their rounds from the start of the next one.
 

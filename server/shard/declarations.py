@@ -75,12 +75,13 @@ class Declarations:
         if message.enters:
             self._quorum.roster.note_replacement(message.rank, message.incarnation, has_entered=True)
         entries = [self._declare_key(message, entry) for entry in message.entries]
+        position, latest = self._schedule.reached(), self._schedule.latest
         wait = 0.0  # if rounds cannot continue without this worker, it must not wait for one
         if all(self._quorum.has_enough_workers(entry.key) for entry in message.entries):
             wait = self._schedule.next_expected_in(now)
-        answer = messages.Declared(
-            sequence=message.sequence, entries=entries, position=self._schedule.reached(), wait=wait
-        )
+            if latest is not None and latest.final:  # the others have agreed to finish without it
+                position = latest
+        answer = messages.Declared(sequence=message.sequence, entries=entries, position=position, wait=wait)
         self._out.add(Send(sender, answer))
         return None
 

@@ -179,7 +179,7 @@ class Worker:
             straggler_seconds=self.schedule.time.straggler_seconds,
             times_left_out=self._times_left_out,
             workers=self._workers,
-            should_stop=bool(self.facts.result[:, Fact.STOP].any()),
+            should_stop=bool(self.facts.result[:, Fact.STOP].any()) or self._last_step.others_have_finished,
             stands_by=self.schedule.stands_by,
             scaling=self.scaling if self.schedule.auto_scale else None,
         )
@@ -248,13 +248,13 @@ class Worker:
     def step(self) -> None:
         if self._late_changes.is_watching:
             self._late_changes.close()
+        self._last_step.before_step()
         syncs = self.syncs_next
         writes = syncs and self.writes_next
         if syncs:
             self._before_round()
         if writes:
             self._byte_counts = None
-        self._last_step.before_step()
         self._local.step(self._tensors())
         self._last_step.after_step()
         if not syncs:

@@ -190,6 +190,16 @@ class DistParticipation(Participation):
     def is_behind(self, keys: Collection[Key]) -> bool:
         return self._behind or any(self._keys[name].receiver.late for name in keys)
 
+    def missed_finish(self, key: Key) -> int | None:
+        def steps() -> Generator[Step, None, Position | None]:
+            answers = yield from _ask(keys, self._incarnation)
+            return _latest([self._position, answers.position])
+
+        with self._locked():
+            keys = [self._keys[key]]
+            latest = self._run(steps(), keys)
+        return latest.step if latest is not None and latest is not self._position and latest.final else None
+
     def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
         with self._locked():
             self._behind = True  # until it has succeeded

@@ -2,12 +2,15 @@
 
 import copy
 import math
+import threading
 
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, NonFiniteError, OperationTimeoutError
+from kvstore.server.shard.schedule import Schedule
 from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.local_steps.test_catch_up import WAIT, replace, together
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -176,6 +179,42 @@ def test_a_loop_that_ends_early_stops_the_job_after_the_next_round(make_job, job
 
     for results in zip(*make_job(3, 1, heartbeat=0.05, **job).parallel(work), strict=True):
         assert_all_equal(results)
+
+
+def train_until_stopped(run):
+    """Return the number of steps that it takes."""
+    for taken in range(50):
+        if run.local.should_stop:
+            run.finish()
+            return taken
+        run.local.step()
+    return math.inf
+
+
+@pytest.mark.parametrize("last", [8, 10])
+def test_a_joiner_that_enters_after_an_early_stop_ends_at_once(make_job, last):
+    job = make_job(2, 1, min_workers=1)
+    first, _ = job.parallel(lambda store: Run(store).train(4))
+    joiner = Run(replace(job, 1))
+    first.train(last).finish()
+    job.stores[0].close()
+    assert (train_until_stopped(joiner), joiner.local.steps, joiner.local.should_stop) == (1, last, False)
+    assert torch.equal(joiner.net.student[0].weight, first.net.student[0].weight)
+
+
+@pytest.mark.parametrize(("last", "settings"), [(8, {}), (10, {}), (10, {"delay": 1})])
+def test_a_joiner_that_the_scheduler_hears_of_too_late_returns_to_the_last_step(make_job, monkeypatch, last, settings):
+    job = make_job(2, 1, min_workers=1)
+    first, _ = job.parallel(lambda store: Run(store, **settings).train(5))
+    joiner = Run(replace(job, 1), **settings)
+    monkeypatch.setattr(job.stores[1]._member, "step", lambda: None)
+    first.train(last)
+    joiner.local.step()
+    announced, announce = threading.Event(), Schedule.announce
+    monkeypatch.setattr(Schedule, "announce", lambda *args: (announce(*args), args[1].final and announced.set()))
+    _, taken = together(first.finish, lambda: announced.wait(WAIT) and train_until_stopped(joiner))
+    assert (taken, joiner.local.steps, first.local.steps) == (4, last, last)
+    assert torch.equal(joiner.net.student[0].weight, first.net.student[0].weight)
 
 
 def test_a_loop_that_ignores_the_stop_runs_to_its_end(make_job, caplog):
