@@ -22,6 +22,7 @@ from kvstore.group.mismatch import abridged
 
 log = logging.getLogger("kvstore")
 
+DATASET_LENGTH, STREAM_SHARDS = "len(dataset)", "num_shards"
 _ROUNDING = 2**-7
 """Twice the relative error of bfloat16, the coarsest format whose weights are compared."""
 _DECODING = 0.02
@@ -107,6 +108,12 @@ def differences(own: Part, other: Part) -> list[str]:
         if not all(are_same):
             found.append(f"another {name} in {are_same.count(False)} of {len(are_same)} compared samples")
     return found
+
+
+def has_grown(data: Part, earlier: Part) -> bool:
+    """Whether there is more data. Then the two have read other samples, so nothing else can be compared."""
+    sizes = {DATASET_LENGTH, STREAM_SHARDS} & data.settings.keys() & earlier.settings.keys()
+    return any(int(data.settings[name]) > int(earlier.settings[name]) for name in sizes)
 
 
 def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> str:

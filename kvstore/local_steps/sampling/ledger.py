@@ -6,6 +6,9 @@ round has counted it. What a lost, late or faulty worker drew is therefore drawn
 
 With each round a worker sends its view of the ledger as one row of a table, and marks the shards that it keeps because
 it has prefetched from them. All workers derive the next ledger from that table alone, and so can one that joins.
+
+In a job's last epoch, shards *taper*: half of each is read, then half of the rest, and so on. So the last samples lie
+in many shards, and the workers can complete them in the same step.
 """
 
 from __future__ import annotations
@@ -13,6 +16,8 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Container, Mapping, Sequence
+from statistics import median_high
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -27,25 +32,38 @@ MARGIN = 2
 """A rank is supplied for this many rounds at its last speed, before others get more."""
 _HEADER = 2
 """A row is the version and the speed, then one cell for each shard. All are above 0 if the whole row has arrived."""
+_STAGES = 64
+"""In an epoch: more than the number of times that a shard can be halved."""
 
 
 class BatchCount(int):
-    """The number of batches in an epoch over `samples` samples. It is the ledger's size if batches are shared whole."""
+    """The number of batches in an epoch over `samples` samples. It is the ledger's size if batches are shared whole.
+
+    `parts`: a step may use any multiple of 1 / `parts` batches.
+    """
 
     samples: int
+    parts: int
 
-    def __new__(cls, batches: int, samples: int) -> BatchCount:
+    def __new__(cls, batches: int, samples: int, parts: int = 1) -> BatchCount:
         count = super().__new__(cls, batches)
-        count.samples = samples
+        count.samples, count.parts = samples, parts
         return count
+
+
+class Goal(msgspec.Struct, frozen=True):
+    """Every sample has to count in so many `epochs`. `tapering`: how many shards taper, counted from the last."""
+
+    epochs: int
+    tapering: int
 
 
 class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state of a dataset of `size` samples after `version` rounds, in a job with ranks 0 to `workers` - 1.
 
     `cursors`: by shard, how many of its samples have counted, in all epochs. `owners`: the rank that may draw from it.
-    Every rank owns a shard, also an absent one, so that a worker can begin before its first round.
-    `plan`: None unless the script has said when the job ends.
+    An absent rank owns some too, so that a worker can begin before its first round. With a `goal` it does so only if
+    the others can spare them. `plan`: None unless the script has said when the job ends. `goal`: it ends by epochs.
     """
 
     size: int
@@ -55,6 +73,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
     cursors: list[int]
     owners: list[int]
     plan: Plan | None = None
+    goal: Goal | None = None
 
     @classmethod
     def new(cls, size: int, seed: int, workers: int) -> Ledger:
@@ -65,9 +84,9 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
         places = {shard: place for place, shard in enumerate(sorted(self.shards, key=self._urgency))}
         return msgspec.structs.replace(self, workers=workers, owners=[places[shard] % workers for shard in self.shards])
 
-    def dealt_by(self, speeds: Mapping[int, int]) -> Ledger:
-        """Return the ledger for a new job of these ranks, given their samples per round."""
-        return msgspec.structs.replace(self, owners=self._deal(self.shards, speeds))
+    def dealt_by(self, speeds: Mapping[int, int], free: Sequence[int] | None = None) -> Ledger:
+        """Return the ledger after dealing the `free` shards, or all, given the present ranks' samples per round."""
+        return msgspec.structs.replace(self, owners=self._deal(self.shards if free is None else free, speeds))
 
     def _deal(self, free: Sequence[int], speeds: Mapping[int, int]) -> list[int]:
         """Return the owners, after assigning the free shards. `speeds` has the ranks that are present."""
@@ -113,15 +132,35 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
             cursors.append(epochs * new.length(shard) + in_last_epoch)
         return msgspec.structs.replace(new, cursors=cursors).dealt_evenly(self.workers)
 
+    def missing(self, shard: int, cursor: int) -> int:
+        """Return how many samples a shard has from `cursor` to the goal; 0 without one."""
+        if self.goal is None:
+            return 0
+        return max(self.goal.epochs * self.length(shard) - cursor, 0)
+
     def remaining(self, shard: int, cursor: int) -> int:
-        """Return how many samples a shard has from `cursor` to the end of that epoch."""
+        """Return how many samples a shard has from `cursor` to the end of that stage."""
         length = self.length(shard)
-        return length - cursor % length
+        epoch, offset = divmod(cursor, length)
+        rest = length - offset
+        if self._tapers(shard, epoch):
+            return rest - 2 ** (rest.bit_length() - 1) + 1
+        return rest
 
     def urgency(self, shard: int, cursor: int) -> tuple[int, int, int]:
-        """Return the key by which shards are read: the earliest epoch first, and there those that are begun."""
-        epoch, offset = divmod(cursor, self.length(shard))
-        return epoch, -offset, shard
+        """Return the key by which shards are read: the earliest stage first, and there those that are begun.
+
+        A *stage* is an epoch. While a shard tapers, one ends whenever its rest falls below a power of two.
+        """
+        length = self.length(shard)
+        epoch, offset = divmod(cursor, length)
+        if self._tapers(shard, epoch):
+            return (epoch + 1) * _STAGES - (length - offset).bit_length(), -offset, shard
+        return epoch * _STAGES, -offset, shard
+
+    def _tapers(self, shard: int, epoch: int) -> bool:
+        goal = self.goal
+        return goal is not None and epoch == goal.epochs - 1 and shard >= len(self.cursors) - goal.tapering
 
     def _urgency(self, shard: int) -> tuple[int, int, int]:
         return self.urgency(shard, self.cursors[shard])
@@ -137,16 +176,31 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def after(self, table: NDArray) -> Ledger:
         """Return the ledger after the round of this table; this one, if the table is empty or older."""
+        merged = self.merged(table)
+        return self if merged is None else merged.ledger.dealt_by(merged.speeds, merged.free)
+
+    def merged(self, table: NDArray) -> Merged | None:
+        """Return the result of a round, before its free shards are dealt; None if the table is empty or older."""
         ranks = np.flatnonzero(table.all(axis=1))
         if not ranks.size or table[ranks, 0].max() <= self.version:
-            return self
+            return None
         newest = table[ranks[table[ranks, 0].argmax()]]
         cursors, owners = (table[ranks, _HEADER:] >> 16).max(axis=0), newest[_HEADER:] >> 2 & 0x3FFF
         speeds = {rank: max(int(table[rank, 1]) - 1, 1) for rank in ranks.tolist()}
-        merged = type(self)(self.size, self.seed, self.workers, int(newest[0]), cursors.tolist(), owners.tolist())
+        merged = msgspec.structs.replace(
+            self, version=int(newest[0]), cursors=cursors.tolist(), owners=owners.tolist(), plan=None
+        )
         kept = (table[:, _HEADER:] & 2).tolist()
         free = [shard for shard, owner in enumerate(merged.owners) if owner not in speeds or not kept[owner][shard]]
-        return msgspec.structs.replace(merged, owners=merged._deal(free, speeds))
+        return Merged(merged, free, speeds)
+
+
+class Merged(NamedTuple):
+    """`free`: the shards that no rank has kept. `speeds`: the samples per round of the ranks that have counted."""
+
+    ledger: Ledger
+    free: Sequence[int]
+    speeds: dict[int, int]
 
 
 class _Dealer:
@@ -155,19 +209,28 @@ class _Dealer:
     def __init__(self, ledger: Ledger, free: Sequence[int], speeds: Mapping[int, int]) -> None:
         self._ledger, self._present = ledger, list(speeds)
         self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
+        self._typical_supply = ledger.length(0)
+        if ledger.goal is not None and free:
+            supplies = [ledger.remaining(shard, ledger.cursors[shard]) for shard in free]
+            self._typical_supply = median_high(supplies)
+            # Present ranks that run short begin later epochs, even beyond the goal. Joiners take the lowest slots.
+            spare = max(sum(supplies) // 2 - sum(speeds.values()), 0)
+            del self._absent[spare // (MARGIN * max(speeds.values())) :]
         self._speeds = dict.fromkeys(self._absent, max(speeds.values())) | dict(speeds)
         self._owners = list(ledger.owners)
         self._supply = [0] * ledger.workers
-        self._without_shard, epoch = set(range(ledger.workers)), ledger.epoch
+        self._without_shard = set(self._speeds)
+        urgency = list(map(ledger.urgency, ledger.shards, ledger.cursors))
+        earliest_stage, *_ = min(urgency)
         for shard in set(ledger.shards).difference(free):
             self._without_shard.discard(ledger.owners[shard])
-            if ledger.urgency(shard, ledger.cursors[shard])[0] == epoch:  # a later one must not keep it from this epoch
+            if urgency[shard][0] == earliest_stage:  # a later one must not keep it from this stage
                 self._give(shard, ledger.owners[shard])
 
         def order(shard: int) -> tuple[int, ...]:
-            # An absent rank may be drawing already, so its shards are the last of their epoch to be taken.
-            epoch, *rest = ledger.urgency(shard, ledger.cursors[shard])
-            return epoch, ledger.owners[shard] not in speeds, *rest
+            # An absent rank may be drawing already, so its shards are the last of their stage to be taken.
+            stage, *rest = urgency[shard]
+            return stage, ledger.owners[shard] not in speeds, *rest
 
         self._free = deque(sorted(free, key=order))
 
@@ -185,7 +248,7 @@ class _Dealer:
 
     def _fill(self, ranks: Sequence[int], rounds: float) -> None:
         """Give each shard to the rank that would complete it first, until all have enough for so many rounds."""
-        length = self._ledger.length(0)
+        length = self._typical_supply
         heap = sorted((self._rounds(rank, length), rank) for rank in ranks)
         while self._free and heap:
             _, rank = heapq.heappop(heap)

@@ -10,10 +10,10 @@ from typing import Literal
 import msgspec
 
 from kvstore.errors import CheckpointError
+from kvstore.group.description import DATASET_LENGTH, STREAM_SHARDS
 from kvstore.local_steps.sampling import plan
-from kvstore.local_steps.sampling.ledger import MAX_WORKERS, BatchCount, Ledger
+from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
 from kvstore.local_steps.sampling.plan import Planner, Report
-from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
 from kvstore.local_steps.schedule import Schedule
@@ -23,20 +23,18 @@ from kvstore.store import KVStore
 from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import LEDGER
+from kvstore.wording import remedy
 
 log = logging.getLogger("kvstore")
-
-LAST_ROUNDS = 4
-"""So many rounds before the job ends, stragglers stop keeping shards, which the others would have to wait for."""
 
 
 class _Saved(msgspec.Struct, omit_defaults=True):
     """The format in checkpoints, as JSON. `arrived` is the ledger of a round that is not applied yet.
 
-    In format 2 the ledgers have a plan. Format 3 is that of a stream.
+    In format 2 the ledgers have a plan. Format 3 is that of a stream. In format 4 they have a goal too.
     """
 
-    format: Literal[1, 2, 3]
+    format: Literal[1, 2, 3, 4]
     ledger: Ledger
     reader: Reader | None = None
     arrived: Ledger | None = None
@@ -56,12 +54,12 @@ def data_settings(size: int, seed: int) -> dict[str, int]:
     """Return the values that all processes must agree on, under the names that a mismatch reports."""
     if isinstance(size, ShardCount):
         return {
-            "num_shards": size,
+            STREAM_SHARDS: size,
             "checksum of seed, the stream's file names and its seeds, as in shuffle(seed=)": seed,
         }
     if isinstance(size, BatchCount):
         return {"len(loader)": int(size), "seed": seed}
-    return {"len(dataset)": size, "seed": seed}
+    return {DATASET_LENGTH: size, "seed": seed}
 
 
 class LedgerPiggyback(Piggyback):
@@ -76,25 +74,29 @@ class LedgerPiggyback(Piggyback):
 
         For a stream, `size` is a `ShardCount`.
         """
-        kv.group.check_settings("ElasticSampler", data_settings(size, seed))
+        kv.group.check_settings("the shared data", data_settings(size, seed))
         if kv.num_workers > MAX_WORKERS:
-            raise wrong_parameter("ElasticSampler", "num_workers", kv.num_workers, f"at most {MAX_WORKERS} replicas")
+            allowed = f"at most {MAX_WORKERS} workers: lower -n or --max-workers"
+            raise wrong_parameter("share_data or ElasticSampler", "num_workers", kv.num_workers, allowed)
         is_stream = isinstance(size, ShardCount)
         if is_stream and size < 2 * kv.num_workers:
             allowed = (
-                f"at least {2 * kv.num_workers}, two for each replica that the job may have: split the data into more "
-                "files, call reshard() or to_iterable_dataset(num_shards=...), or lower --max-workers. In datasets "
-                "5.0, shuffle() merges shards unless it gets max_buffer_input_shards=1"
+                f"at least {2 * kv.num_workers}, two for each worker that the job may have: split the data into more "
+                "files, or lower --max-workers"
+            ) + remedy(
+                script=". reshard() and to_iterable_dataset(num_shards=...) make more shards. In datasets 5.0, "
+                "shuffle() merges shards unless it gets max_buffer_input_shards=1",
+                command=", or turn streaming off",
             )
             raise wrong_parameter("share_data", "loader.dataset.num_shards", size, allowed)
         if isinstance(size, BatchCount) and size < 2 * kv.num_workers:
             allowed = (
-                f"at least {2 * kv.num_workers} batches, two for each replica: lower the batch size or --max-workers"
+                f"at least {2 * kv.num_workers} batches, two for each worker: lower the batch size or --max-workers"
             )
             raise wrong_parameter("share_data", "len(loader)", size, allowed)
         if size < 2 * kv.num_workers:
             allowed = (
-                f"at least {2 * kv.num_workers} samples, two for each replica that the job may have: use more data, "
+                f"at least {2 * kv.num_workers} samples, two for each worker that the job may have: use more data, "
                 "or lower --max-workers"
             )
             raise wrong_parameter("share_data or ElasticSampler", "len(dataset)", size, allowed)
@@ -125,22 +127,23 @@ class LedgerPiggyback(Piggyback):
         if agreed:  # a scheduler that was replaced has no record
             self._initial_throughputs = dict(agreed[agreed.root])
         if self.result.any():  # the job has completed rounds before this worker joined
-            self._set_ledger(self._planned(self.reader.ledger, self.result))
-        else:
-            self.plan_start()
+            self._adopt(self._after(msgspec.structs.replace(self.reader.ledger, version=0), self.result))
+            return
+        if kv.checkpoints.resuming:
+            planner.check_not_passed(self.reader.ledger, self.step)
+        self.plan_start()
 
     def plan_start(self) -> None:
         """Plan the steps until the first round, from `step`. Call it again after a checkpoint was loaded."""
         if self._planner is None:
             return
-        ledger = self.reader.ledger
-        if ledger.version == 0 and ledger.plan is None:
-            ledger = ledger.dealt_by(self._initial_throughputs)
-            self.reader.adopt(ledger)
         reports = {rank: self._report_at(self.step, samples) for rank, samples in self._initial_throughputs.items()}
-        self._set_ledger(_with_plan(ledger, self._planner.at_start(ledger, reports)))
+        ledger = self._planner.at_start(self._with_goal(self.reader.ledger), reports)
+        if ledger.owners != self.reader.ledger.owners:
+            self.reader.adopt(ledger)
+        self._set_ledger(ledger)
         if self._arrived is not None:
-            self._arrived = _with_plan(self._arrived, self._planner.at_start(self._arrived, reports))
+            self._arrived = self._planner.at_start(self._with_goal(self._arrived), reports)
 
     def count_samples(self, count: int) -> None:
         """Add a step's samples to this worker's reports."""
@@ -148,23 +151,31 @@ class LedgerPiggyback(Piggyback):
 
     def before_round(self) -> NDArray:
         self._arrived = None
-        reader, row = self.reader, self.own[self._kv.rank]
-        delay = self.schedule.max_delay
-        if self._planner is not None and reader.ledger.plan is not None:
-            self._reported = self._report()
-            row[self._ledger_columns :] = plan.row(reader.ledger.plan, self._reported)
-            delay = max(delay, self._reported.straggler_delay)
-        if self._releases_shards():
-            row[: self._ledger_columns] = reader.releasing_row()
+        reader, ledger, row = self.reader, self.reader.ledger, self.own[self._kv.rank]
+        if self._planner is None or ledger.plan is None:
+            row[: self._ledger_columns] = reader.row(self.schedule.max_delay / self._last_length())
+            return self.own
+        report = self._report()
+        in_flight = math.ceil(self._own_steps_in(report.delay) * self._throughput / self._planner.period)
+        report = report._replace(until_new_shards=report.prefetched + in_flight)
+        if not report.throughput:
+            cells = reader.releasing_row()
+        elif ledger.goal is None:
+            cells = reader.row(max(self.schedule.max_delay, report.straggler_delay) / self._last_length())
         else:
-            row[: self._ledger_columns] = reader.row(delay / self._last_length())
+            fair_share = math.ceil(len(ledger.shards) * report.throughput / ledger.plan.throughput)
+            cells = reader.row_for_goal(in_flight, fair_share)
+            report = report._replace(until_complete=reader.until_complete())
+            if self._planner.delays_the_end(ledger, report):
+                cells, report = reader.releasing_row(), report._replace(until_complete=0)
+        self._reported = report
+        row[:] = [*cells, *plan.row(ledger.plan, report)]
         return self.own
 
     def after_round(self) -> None:
         super().after_round()
-        self.reader.adopt(self._next_ledger())
+        self._adopt(self._next_ledger())
         self._arrived = None
-        self._set_ledger(self.reader.ledger)
         balancer, new_plan = self.schedule.balancer, self.reader.ledger.plan
         reported, self._reported = self._reported, None
         if balancer and new_plan and reported and new_plan.end <= reported.next_plan_at:
@@ -194,7 +205,7 @@ class LedgerPiggyback(Piggyback):
             data = f"{own.size} samples and seed {own.seed}"
             if isinstance(own, StreamLedger):
                 data = f"a stream of {own.size} shards with these file names and seeds"
-            log.warning("ElasticSampler starts from the beginning: the checkpoint has no state for %s", data)
+            log.warning("the data and its epochs start from the beginning: the checkpoint has no state for %s", data)
             saved = _saved(own.new(own.size, own.seed, kv.num_workers))
         if saved.ledger.workers != kv.num_workers:
             saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
@@ -218,19 +229,13 @@ class LedgerPiggyback(Piggyback):
         own, length = schedule.own_steps, schedule.length
         report = self._report_at(schedule.steps, math.ceil(self._throughput * own / length), prefetched)
         if 1 < own < length:
-            own_steps_in_flight = math.ceil(report.delay * own / length)
-            return report._replace(straggler_delay=math.ceil(own_steps_in_flight * length / own))
+            return report._replace(straggler_delay=math.ceil(self._own_steps_in(report.delay) * length / own))
         return report
 
-    def _releases_shards(self) -> bool:
-        """Whether this is a straggler whose shards should pass to faster workers, even those that it has begun."""
-        schedule, ledger, planner = self.schedule, self.reader.ledger, self._planner
-        if planner is None or ledger.plan is None or 2 * schedule.own_steps > schedule.length:
-            return False
-        if not schedule.own_steps:
-            return True
-        per_round = ledger.plan.throughput * schedule.length / planner.period
-        return planner.epochs is not None and ledger.plan.end_samples - sum(ledger.cursors) <= LAST_ROUNDS * per_round
+    def _own_steps_in(self, delay: int) -> int:
+        """Return the most steps that this worker takes while a round is in flight."""
+        own, length = self.schedule.own_steps, self.schedule.length
+        return min(math.ceil(delay * own / length), max(own - 1, 0))
 
     def _report_at(self, step: int, throughput: int, prefetched: int = 0) -> Report:
         next_round = self.schedule.grid.next_start(step)
@@ -240,6 +245,20 @@ class LedgerPiggyback(Piggyback):
     def _last_length(self) -> int:
         """Return the length of the round whose steps are being sent."""
         return self.schedule.grid.length(self.schedule.steps - 1)
+
+    def _with_goal(self, ledger: Ledger) -> Ledger:
+        if self._planner is None or self._planner.epochs is None:
+            return msgspec.structs.replace(ledger, goal=None)
+        tapering = SHARDS
+        if ledger.workers == 1:
+            tapering = 0
+        elif isinstance(self._size, BatchCount):  # their order may matter
+            tapering = SHARDS // 8
+        return msgspec.structs.replace(ledger, goal=Goal(math.floor(self._planner.epochs), tapering))
+
+    def _adopt(self, ledger: Ledger) -> None:
+        self.reader.adopt(ledger)
+        self._set_ledger(ledger)
 
     def _set_ledger(self, ledger: Ledger) -> None:
         self.reader.ledger = ledger
@@ -254,33 +273,27 @@ class LedgerPiggyback(Piggyback):
     def _next_ledger(self) -> Ledger:
         if self._arrived is not None:
             return self._arrived
-        ledger = self.reader.ledger.after(self.table[:, : self._ledger_columns])
-        if ledger is self.reader.ledger:
-            return ledger
-        return self._planned(ledger, self.table)
+        return self._after(self.reader.ledger, self.table)
 
-    def _planned(self, ledger: Ledger, table: NDArray) -> Ledger:
+    def _after(self, ledger: Ledger, table: NDArray) -> Ledger:
         """Return the ledger that results from this table, with its plan."""
-        if self._planner is None:
+        merged = self._with_goal(ledger).merged(table[:, : self._ledger_columns])
+        if merged is None:
             return ledger
-        rows = {}
-        for rank, row in enumerate(table):
-            if row[: self._ledger_columns].all():
-                rows[rank] = row[self._ledger_columns :].tolist()
-        return _with_plan(ledger, self._planner.after_round(ledger, rows))
+        if self._planner is None:
+            return merged.ledger.dealt_by(merged.speeds, merged.free)
+        return self._planner.after_round(merged, table[:, self._ledger_columns :].tolist())
 
 
 def _data_of(ledger: Ledger) -> tuple[type, int, int]:
     return type(ledger), ledger.size, ledger.seed
 
 
-def _with_plan(ledger: Ledger, plan: Plan) -> Ledger:
-    return msgspec.structs.replace(ledger, plan=plan)
-
-
 def _saved(ledger: Ledger, reader: Reader | None = None) -> _Saved:
     if isinstance(ledger, StreamLedger):
         return _Saved(3, ledger, reader)
+    if ledger.goal is not None:
+        return _Saved(4, ledger, reader)
     if ledger.plan is None:
         return _Saved(1, ledger, reader)
     return _Saved(2, ledger, reader)
@@ -298,4 +311,4 @@ def _decode(text: str) -> _Saved | None:
             return msgspec.json.decode(text, type=_SavedStream)
         return msgspec.json.decode(text, type=_Saved)
     except msgspec.DecodeError as error:
-        raise CheckpointError(f"the state of ElasticSampler in the checkpoint cannot be read: {error}") from error
+        raise CheckpointError(f"the checkpoint's position in the data cannot be read: {error}") from error

@@ -15,8 +15,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from kvstore.local_steps.sampling.ledger import Ledger
+from kvstore.errors import ConfigError
+from kvstore.local_steps.sampling.ledger import MARGIN, Ledger, Merged
 from kvstore.local_steps.sampling.progress import Plan
+
+LAST_ROUNDS = 4
+"""So many rounds before the job ends, workers stop keeping shards that the others would have to wait for."""
 
 
 class Report(NamedTuple):
@@ -32,6 +36,10 @@ class Report(NamedTuple):
     prefetched: int = 0
     straggler_delay: int = 0
     """In place of `delay` if it is more: a straggler gets the result only between two of its steps."""
+    until_complete: int = 0
+    """The samples that it trains on until the shards that it keeps have reached the goal."""
+    until_new_shards: int = 0
+    """The most samples that it trains on before the first of a shard that this round gives it."""
 
 
 _PLAN_COLUMNS = 6
@@ -54,34 +62,83 @@ class Planner:
     steps: int | None
     period: int
 
-    def at_start(self, ledger: Ledger, reports: Mapping[int, Report]) -> Plan:
-        """Return the plan of a job that begins or resumes. That of a checkpoint stays unless the job has changed."""
+    def check_not_passed(self, ledger: Ledger, step: int) -> None:
+        """Raise ConfigError if a checkpoint at this step has trained for longer than this job should."""
+        saved = ledger.plan
+        if saved is None:
+            return
+        if self.steps is not None and self.steps < min(step, saved.end):
+            unit, trained, asked = "steps", str(step), str(self.steps)
+        elif self.epochs is not None and math.ceil(self.epochs * ledger.size) < saved.samples_at(step):
+            unit, trained, asked = "epochs", f"{ledger.epochs_at(step):.5g}", f"{self.epochs:g}"
+        else:
+            return
+        raise ConfigError(
+            f"the job's checkpoint has trained for {trained} {unit}, but this run asks for only {asked}: raise the "
+            f"number of {unit} to continue it, or choose an empty --checkpoint-dir for a new training"
+        )
+
+    def at_start(self, ledger: Ledger, reports: Mapping[int, Report]) -> Ledger:
+        """Return the ledger of a job that begins or resumes. That of a checkpoint stays unless the job has changed."""
         saved = ledger.plan
         step = max(report.step for report in reports.values())
         throughput = _throughput(reports)
+        free: Sequence[int] = []
+        if ledger.version == 0 and saved is None:
+            free = ledger.shards
+        elif ledger.goal is not None:  # a present rank may have read further than the ledger says
+            free = [shard for shard, owner in enumerate(ledger.owners) if owner not in reports]
+        dealt, loads = self._deal(Merged(ledger, free, {rank: reports[rank].throughput for rank in reports}), reports)
+
         if saved is not None and self._has_same_goal(saved, ledger):
             if saved.throughput == throughput or saved.end <= step:
-                return saved
-            return self._plan(ledger, reports, step, saved.samples_at(step), saved.initial_steps)
-        plan = self._plan(ledger, reports, step, ledger.progress(step), initial_steps=0)
-        if self.epochs is None:
-            return msgspec.structs.replace(plan, initial_steps=plan.end)
-        return msgspec.structs.replace(plan, initial_steps=self._steps_for(plan.end_samples, throughput))
+                has_new_slots = ledger == ledger.dealt_evenly(ledger.workers)
+                return dealt if has_new_slots else ledger
+            plan = self._plan(dealt, reports, loads, step, saved.samples_at(step), saved.initial_steps)
+            return msgspec.structs.replace(dealt, plan=plan)
+        plan = self._plan(dealt, reports, loads, step, ledger.progress(step), initial_steps=0)
+        initial_steps = plan.end if self.epochs is None else self._steps_for(plan.end_samples, throughput)
+        return msgspec.structs.replace(dealt, plan=msgspec.structs.replace(plan, initial_steps=initial_steps))
 
-    def after_round(self, ledger: Ledger, rows: Mapping[int, Sequence[int]]) -> Plan:
-        """Return the next plan, given the ledger after a round and the rows of the ranks that counted in it."""
-        reports = {rank: Report(*cells[_PLAN_COLUMNS:]) for rank, cells in rows.items()}
+    def after_round(self, merged: Merged, rows: Sequence[Sequence[int]]) -> Ledger:
+        """Return the next ledger with its plan, given a round's result and each rank's `row`."""
+        reports = {rank: Report(*rows[rank][_PLAN_COLUMNS:]) for rank in merged.speeds}
         fastest = max(reports, key=lambda rank: reports[rank].step)
         start, start_samples, end, end_samples, initial_steps, throughput = rows[fastest][:_PLAN_COLUMNS]
         earlier = Plan(start, start_samples, end, end_samples, initial_steps, throughput)
         applied_at = reports[fastest].step + reports[fastest].delay
-        if earlier.end <= applied_at:  # the workers stop before they have this round's result
-            return earlier
         reports = {rank: report for rank, report in reports.items() if report.throughput}
-        if not reports:  # only workers on standby are left, and their next reports will have their throughput
-            return earlier
-        plan = self._plan(ledger, reports, applied_at, earlier.samples_at(applied_at), initial_steps)
-        return msgspec.structs.replace(plan, earlier=earlier)
+        ledger, loads = self._deal(merged, reports)
+        # The workers may stop before they have this result. Or only some on standby are left, whose throughput follows.
+        if earlier.end <= applied_at or not reports:
+            return msgspec.structs.replace(ledger, plan=earlier)
+        plan = self._plan(ledger, reports, loads, applied_at, earlier.samples_at(applied_at), initial_steps)
+        return msgspec.structs.replace(ledger, plan=msgspec.structs.replace(plan, earlier=earlier))
+
+    def delays_the_end(self, ledger: Ledger, report: Report) -> bool:
+        """Whether a worker should give up even the shards that it has begun, although some samples then repeat."""
+        assert ledger.plan is not None
+        steps = self._steps_for(ledger.plan.end_samples - sum(ledger.cursors), ledger.plan.throughput)
+        if ledger.plan.end <= report.step + report.delay or steps > LAST_ROUNDS * (report.next_plan_at - report.step):
+            return False
+        return self._steps_for(report.until_complete - report.until_new_shards, report.throughput) > max(steps, 1)
+
+    def _deal(self, merged: Merged, reports: Mapping[int, Report]) -> tuple[Ledger, dict[int, int]]:
+        """Assign the free shards. Near the goal, also return how many samples each rank trains on until then."""
+        ledger, free, speeds = merged
+        if ledger.goal is None or not reports:
+            return ledger.dealt_by(speeds, free), {}
+        # The next round may be much longer than the last one.
+        steps = max(report.next_plan_at for report in reports.values()) - min(one.step for one in reports.values())
+        speeds = {
+            rank: math.ceil(report.throughput * steps / self.period) + report.prefetched // MARGIN
+            for rank, report in reports.items()
+        }
+        missing = list(map(ledger.missing, ledger.shards, ledger.cursors))
+        if sum(missing) > MARGIN * sum(speeds.values()):
+            return ledger.dealt_by(speeds, free), {}
+        ledger, loads = _deal_last_samples(ledger, free, missing, reports)
+        return ledger.dealt_by(speeds, [shard for shard in free if not missing[shard]]), loads
 
     def _has_same_goal(self, plan: Plan, ledger: Ledger) -> bool:
         if self.epochs is None:
@@ -89,7 +146,13 @@ class Planner:
         return plan.end_samples == math.ceil(self.epochs * ledger.size)
 
     def _plan(
-        self, ledger: Ledger, reports: Mapping[int, Report], start: int, samples: float, initial_steps: int
+        self,
+        ledger: Ledger,
+        reports: Mapping[int, Report],
+        loads: Mapping[int, int],
+        start: int,
+        samples: float,
+        initial_steps: int,
     ) -> Plan:
         throughput = _throughput(reports)
         if self.epochs is None:
@@ -97,18 +160,16 @@ class Planner:
             end = self.steps
             end_samples = round(samples + max(end - start, 0) * throughput / self.period)
         else:
-            end = max(self._last_step(ledger, reports, self.epochs), start)
+            end = max(self._last_step(ledger, reports, loads, self.epochs), start)
             end_samples = math.ceil(self.epochs * ledger.size)
         return Plan(start, min(round(samples), end_samples), end, end_samples, initial_steps, throughput)
 
-    def _last_step(self, ledger: Ledger, reports: Mapping[int, Report], epochs: float) -> int:
+    def _last_step(self, ledger: Ledger, reports: Mapping[int, Report], loads: Mapping[int, int], epochs: float) -> int:
         """Return the step at which each sample has counted in all whole epochs, and enough have in a partial one."""
         step = max(report.step for report in reports.values())
         throughput = _throughput(reports)
-        missing: Counter[int] = Counter()
-        for shard, owner in enumerate(ledger.owners):
-            missing[owner] += max(math.floor(epochs) * ledger.length(shard) - ledger.cursors[shard], 0)
-        remaining = max(missing.total(), math.ceil(epochs * ledger.size) - sum(ledger.cursors))
+        missing = sum(map(ledger.missing, ledger.shards, ledger.cursors))
+        remaining = max(missing, math.ceil(epochs * ledger.size) - sum(ledger.cursors))
         last_step = step + self._steps_for(remaining, throughput)
         next_plan_at = max(report.next_plan_at for report in reports.values())
         if last_step > next_plan_at:
@@ -116,21 +177,28 @@ class Planner:
 
         last_step = max(last_step, step + max(report.straggler_delay for report in reports.values()))
         # No later plan could correct this one, and no shard changes hands before the next. So the slowest owner counts.
-        for owner, count in missing.items():
-            if count == 0:
-                continue
-            if owner in reports:
-                # It first trains on what it has prefetched, and during the delay on the shards that it had before.
-                report = reports[owner]
-                delay = max(report.delay, report.straggler_delay)
-                done_at = step + delay + self._steps_for(count + report.prefetched, report.throughput)
-            else:
-                done_at = next_plan_at + self._steps_for(count, throughput)
-            last_step = max(last_step, done_at)
+        for rank, load in loads.items():
+            last_step = max(last_step, step + self._steps_for(load, reports[rank].throughput))
         return last_step
 
     def _steps_for(self, samples: int, throughput: int) -> int:
         return math.ceil(samples * self.period / throughput)
+
+
+def _deal_last_samples(
+    ledger: Ledger, free: Sequence[int], missing: Sequence[int], reports: Mapping[int, Report]
+) -> tuple[Ledger, dict[int, int]]:
+    """Give each free shard that is `missing` samples to the rank that would complete it first, longest first."""
+    owners = list(ledger.owners)
+    kept: Counter[int] = Counter()
+    for shard in set(ledger.shards).difference(free):
+        kept[owners[shard]] += missing[shard]
+    loads = {rank: max(kept[rank], report.until_complete) for rank, report in reports.items()}
+    for shard in sorted(filter(missing.__getitem__, free), key=lambda shard: -missing[shard]):
+        with_shard = {rank: max(loads[rank], reports[rank].until_new_shards) + missing[shard] for rank in reports}
+        _, owner = min((load / reports[rank].throughput, rank) for rank, load in with_shard.items())
+        owners[shard], loads[owner] = owner, with_shard[owner]
+    return msgspec.structs.replace(ledger, owners=owners), loads
 
 
 def _throughput(reports: Mapping[int, Report]) -> int:

@@ -62,7 +62,7 @@ class Reader(msgspec.Struct):
             shard = self.current = min(self.next, key=self._urgency) if self.current is None else self.current
             sample = shard, self.next[shard]
             self.next[shard] += 1
-            if self.next[shard] % self.ledger.length(shard) == 0:
+            if self.ledger.remaining(*sample) == 1:
                 self.current = None
             if sample not in self.skip:
                 self.drawn.append(sample)
@@ -86,6 +86,39 @@ class Reader(msgspec.Struct):
         kept = busy.union(self._needed_in_flight(by_urgency, share_in_flight)) or set(by_urgency[:1])
         if len(kept) == len(self.next) and not self._may_keep_all():
             kept = set(sorted(by_urgency, key=lambda shard: shard not in busy)[: (len(kept) + 1) // 2])
+            if len(busy) < len(self.next) or not self._has_exhausted_shards():
+                kept |= busy  # the next owner would repeat what this worker has prefetched
+        return self._row_keeping(kept)
+
+    def row_for_goal(self, in_flight: int, fair_share: int) -> list[int]:
+        """As `row`, for a ledger with a goal. This worker draws up to `in_flight` samples before `adopt`.
+
+        It keeps more than its `fair_share` of the shards only if it would otherwise draw beyond the goal.
+        """
+        ledger, busy = self.ledger, {shard for shard, _ in (*self.drawn, *self.ahead)}
+        kept: set[int] = set()
+        supply = until_goal = 0
+        for shard in sorted(self.next, key=lambda shard: (shard not in busy, self._urgency(shard))):
+            has_enough = supply >= in_flight and shard not in busy
+            has_its_share = len(kept) >= fair_share and until_goal >= in_flight + len(self.drawn)
+            if kept and (has_enough or has_its_share):
+                break
+            kept.add(shard)
+            until_goal += ledger.missing(shard, self.cursors[shard])
+            if shard not in busy:
+                supply += ledger.remaining(shard, self.next[shard])
+        return self._row_keeping(kept)
+
+    def until_complete(self) -> int:
+        """Return how many samples this worker will have trained on when the shards that it keeps reach the goal."""
+        ledger = self.ledger
+        own = {shard for shard in self.next if ledger.owners[shard] == self.rank}
+        if undrawn := sum(ledger.missing(shard, self.next[shard]) for shard in own):
+            return len(self.drawn) + undrawn
+        counts = (count for count, sample in enumerate(self.drawn, 1) if sample[0] in own and ledger.missing(*sample))
+        return max(counts, default=0)
+
+    def _row_keeping(self, kept: set[int]) -> list[int]:
         self.next, self.current = {shard: self.next[shard] for shard in sorted(kept)}, None
         # Its supply has to cover the prefetched samples too, or it would run ahead into later epochs.
         demand = self.speed + len(self.drawn) // MARGIN
@@ -103,7 +136,12 @@ class Reader(msgspec.Struct):
         self.ahead = {(shard, cursor) for shard, cursor in self.ahead if cursor >= self.cursors[shard]}
         for shard in {shard for shard, _ in self.ahead}:
             self._close_gap(shard)
-        self.next = {shard: self.cursors[shard] for shard, owner in enumerate(ledger.owners) if owner == self.rank}
+        shards = [shard for shard, owner in enumerate(ledger.owners) if owner == self.rank]
+        if not shards and ledger.goal is not None:
+            # No step waits for a round. It borrows the shards that their owners will read last, and its draws count.
+            by_urgency = sorted(ledger.shards, key=lambda shard: ledger.urgency(shard, ledger.cursors[shard]))
+            shards = by_urgency[len(by_urgency) // 2 :]
+        self.next = {shard: self.cursors[shard] for shard in shards}
         self.current, self.skip = None, {*self.drawn, *self.ahead}
         for shard in self.next:
             while (shard, self.next[shard]) in self.skip:
@@ -127,10 +165,22 @@ class Reader(msgspec.Struct):
         """With a tiny dataset all workers would keep all shards, and those of absent ranks would stay unread."""
         return len(self.next) <= len(self.ledger.shards) // self.ledger.workers
 
+    def _has_exhausted_shards(self) -> bool:
+        """Whether it has drawn each of its shards to the end since the last round. Then all may stay busy forever."""
+        ledger = self.ledger
+        return all(
+            cursor // ledger.length(shard) > ledger.cursors[shard] // ledger.length(shard)
+            for shard, cursor in self.next.items()
+        )
+
     def _close_gap(self, shard: int) -> None:
         while (sample := (shard, self.cursors[shard])) in self.ahead:
             self.ahead.remove(sample)
             self.cursors[shard] += 1
 
     def _urgency(self, shard: int) -> tuple[int, int, int]:
-        return self.ledger.urgency(shard, self.next[shard])
+        ledger = self.ledger
+        if ledger.owners[shard] == self.rank:
+            return ledger.urgency(shard, self.next[shard])
+        stage, order, _ = ledger.urgency(shard, self.next[shard])
+        return stage, order, shuffled(shard, len(self.cursors), self.rank, 0)  # several ranks may borrow at once

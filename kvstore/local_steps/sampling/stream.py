@@ -217,10 +217,10 @@ class StreamReader(Reader):
             super()._close_gap(shard)
 
     def _urgency(self, shard: int) -> tuple[int, int, int]:
-        epoch, order, _ = super()._urgency(shard)
+        stage, order, _ = super()._urgency(shard)
         if shard in self.mixed:
             order -= LENGTH
-        return epoch, order, shard
+        return stage, order, shard
 
 
 def _after_end(cursor: int) -> int:

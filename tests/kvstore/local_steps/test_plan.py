@@ -1,83 +1,21 @@
 """The plan of a job, on seeded schedules of workers that differ in size, join and leave."""
 
 import random
-from collections import Counter
 from unittest.mock import Mock
 
 import msgspec
-import numpy as np
 import pytest
 
 import kvstore
-from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner, Report
 from kvstore.local_steps.sampling.progress import Plan
-from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.settings import Timing
+from tests.kvstore.local_steps.planned_job import Job
 
 SLOTS, EVERY = 6, 10
-
-
-class Job:
-    """`per_step` has the samples in a step of each rank that is present."""
-
-    def __init__(self, size, per_step, epochs=None, steps=None, delay=0, prefetch=0):
-        self.planner, self.delay = Planner(epochs, steps, EVERY), delay
-        self.per_step, self.prefetch = dict(per_step), prefetch
-        self.step, self.progress, self.counted, self.sent = 0, [], Counter(), None
-        self.ledger = Ledger.new(size, 0, SLOTS).dealt_by({rank: n * EVERY for rank, n in per_step.items()})
-        self.plan = self.planner.at_start(self.ledger, {rank: self.report(rank) for rank in per_step})
-        self.readers = {rank: Reader.new(self.ledger, rank) for rank in per_step}
-        self.uncounted = {rank: [] for rank in per_step}
-
-    def report(self, rank, prefetched=0):
-        next_plan_at = (self.step // EVERY + 1) * EVERY + self.delay
-        return Report(self.step, self.per_step[rank] * EVERY, self.delay, next_plan_at, prefetched)
-
-    def join(self, rank, per_step):
-        self.readers[rank], self.per_step[rank], self.uncounted[rank] = Reader.new(self.ledger, rank), per_step, []
-
-    def leave(self, rank):
-        del self.readers[rank], self.per_step[rank], self.uncounted[rank]
-
-    def run(self, after_round=lambda: None):
-        while self.step < self.plan.end:
-            self.progress.append(self.plan.samples_at(self.step))
-            for rank, reader in self.readers.items():
-                reader.draw_until(self.per_step[rank] + self.prefetch)
-                self.uncounted[rank] += [reader.index(place) for place in range(self.per_step[rank])]
-                reader.train(self.per_step[rank])
-            self.step += 1
-            if self.step % EVERY == 0:
-                self.send()
-            if self.sent and self.step % EVERY == self.delay:
-                self.receive()
-                after_round()
-        if self.sent:
-            self.receive()
-        self.send()
-        self.receive()
-        assert self.plan.end == self.step, "the last round does not move the end"
-        return self
-
-    def send(self):
-        table, rows = np.zeros(self.ledger.table_shape, np.int64), {}
-        for rank, reader in self.readers.items():
-            rows[rank] = plan.row(self.plan, self.report(rank, len(reader.drawn)))
-            table[rank] = reader.row(self.delay / EVERY)
-            self.counted.update(self.uncounted[rank])
-            self.uncounted[rank] = []
-        self.sent = table, rows
-
-    def receive(self):
-        (table, rows), self.sent = self.sent, None
-        self.ledger = self.ledger.after(table)
-        self.plan = self.planner.after_round(self.ledger, rows)
-        for reader in self.readers.values():
-            reader.adopt(self.ledger)
 
 
 def test_an_undisturbed_job_takes_the_steps_of_a_distributed_sampler():
@@ -90,7 +28,7 @@ def test_an_undisturbed_job_takes_the_steps_of_a_distributed_sampler():
 def test_vacant_slots_get_no_share_of_a_job_that_is_shorter_than_a_round():
     job = Job(60, {0: 4, 3: 8}, epochs=1).run()
     assert len(job.counted) == 60
-    assert job.step <= EVERY + 1
+    assert job.step == 5
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -104,10 +42,10 @@ def test_a_job_whose_workers_change_ends_when_the_data_has_been_seen(seed, delay
         if job.plan.end - job.step <= EVERY:  # a worker that is lost in the last round takes its samples along
             return
         rank = rng.randrange(SLOTS)
-        if rank not in job.readers:
+        if rank not in job.workers:
             job.join(rank, rng.choice([4, 8]))
-        elif len(job.readers) > 1:
-            job.leave(rank)
+        elif len(job.workers) > 1:
+            del job.workers[rank]
 
     job.run(change)
     assert len(job.counted) == size and min(job.counted.values()) == epochs
@@ -119,13 +57,8 @@ def test_a_job_whose_workers_change_ends_when_the_data_has_been_seen(seed, delay
 @pytest.mark.parametrize("delay", [0, 3])
 def test_speeds_may_change_until_the_last_plan(seed, delay):
     rng = random.Random(seed)
-    job = Job(3000, {0: 4, 1: 8, 2: 4}, epochs=2, delay=delay)
-
-    def change():
-        if job.plan.end > job.report(0).next_plan_at:  # then workers keep their steps per round
-            job.per_step.update({rank: rng.randint(1, 8) for rank in job.per_step})
-
-    job.run(change)
+    job = Job(3000, {0: 4, 1: 8, 2: 4}, epochs=2, delay=delay, speeds={0: 8, 1: 8, 2: 8})
+    job.run(lambda: job.speeds.update({rank: rng.randint(1, 8) for rank in job.speeds}))
     assert len(job.counted) == 3000 and min(job.counted.values()) == 2
     assert job.counted.total() < 6000 + 2 * EVERY * 8 * 3 and job.progress[-1] > 0.98 * 6000
 
@@ -133,7 +66,7 @@ def test_speeds_may_change_until_the_last_plan(seed, delay):
 @pytest.mark.parametrize(("size", "prefetch"), [(400, 64), (1024, 64), (2000, 256)])
 def test_prefetching_many_rounds_ahead_does_not_lengthen_the_job(size, prefetch):
     job = Job(size, {0: 1}, epochs=2, delay=3, prefetch=prefetch)
-    job.run(lambda: 1 in job.readers or job.join(1, 1))
+    job.run(lambda: 1 in job.workers or job.join(1, 1))
     assert len(job.counted) == size and min(job.counted.values()) == 2
     assert job.counted.total() <= 2 * size + 4 * EVERY
 
@@ -145,7 +78,7 @@ def test_a_partial_epoch_covers_the_whole_ones():
 
 def test_a_number_of_steps_does_not_follow_the_workers():
     job = Job(2000, {0: 4}, steps=35)
-    job.run(lambda: job.join(len(job.readers), 4))
+    job.run(lambda: job.join(len(job.workers), 4))
     assert job.step == job.plan.initial_steps == 35
 
 
@@ -154,7 +87,7 @@ def test_a_resumed_job_keeps_its_plan_unless_its_workers_or_its_epochs_differ():
     ledger = msgspec.structs.replace(Ledger.new(1000, 0, 2), cursors=[2] * 200 + [0] * 56, plan=saved)
 
     def resume(epochs, throughput):
-        return Planner(epochs, None, EVERY).at_start(ledger, {0: Report(50, throughput, 0, 60)})
+        return Planner(epochs, None, EVERY).at_start(ledger, {0: Report(50, throughput, 0, 60)}).plan
 
     assert resume(1, 80) is saved
     assert resume(1, 40) == Plan(50, 400, 200, 1000, 125, 40)
@@ -176,7 +109,7 @@ def test_progress_is_constant_outside_of_a_plan():
 
 
 def test_more_workers_than_the_ledger_has_shards_for_are_refused():
-    with pytest.raises(kvstore.ParameterError, match=f"at most {MAX_WORKERS} replicas"):
+    with pytest.raises(kvstore.ParameterError, match=f"at most {MAX_WORKERS} workers"):
         LedgerPiggyback(Mock(num_workers=MAX_WORKERS + 1), 10**6, 0, Schedule(Timing(10), 0, 1, 0.0))
 
 

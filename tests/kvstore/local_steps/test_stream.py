@@ -82,7 +82,7 @@ class Job:
         return sum(count - 1 for (epoch, _, _), count in self.counted.items() if epoch >= 0)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(11))
 @pytest.mark.parametrize(
     ("prefetch", "in_flight", "faults"), [(0, 0, True), (0, 2, True), (6, 0, False), (6, 2, False)]
 )
@@ -200,7 +200,7 @@ def test_a_stream_without_samples_is_an_error():
 
 def test_a_plan_with_more_steps_continues_from_the_samples_that_were_trained_on():
     ledger = StreamLedger(2, 0, 1, 5, [3 * LENGTH, EMPTY], [0, 0], Plan(0, 0, 50, 200, 50, 40))
-    assert Planner(None, 80, 10).at_start(ledger, {0: Report(50, 40, 0, 60)}) == Plan(50, 200, 80, 320, 80, 40)
+    assert Planner(None, 80, 10).at_start(ledger, {0: Report(50, 40, 0, 60)}).plan == Plan(50, 200, 80, 320, 80, 40)
 
 
 def test_format_3_of_the_saved_state_is_read():

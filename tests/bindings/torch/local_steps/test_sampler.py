@@ -150,7 +150,7 @@ def test_a_checkpoint_of_another_dataset_starts_the_sampler_anew(tmp_path, caplo
     script = Script(kvstore.create("device"), size=600)
     script.local.load_checkpoint(tmp_path)
     assert sorted(indices(script.train(108).seen)) == list(range(600))
-    assert "ElasticSampler starts from the beginning" in caplog.text
+    assert "its epochs start from the beginning" in caplog.text
 
 
 def test_a_new_iterator_continues_after_the_last_step():

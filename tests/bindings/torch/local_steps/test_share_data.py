@@ -193,9 +193,9 @@ def test_stragglers_of_different_speeds_have_the_same_rates(make_job, monkeypatc
     after_round = Planner.after_round
 
     def record_start(*arguments):
-        plan = after_round(*arguments)
-        starts.append(plan.start)
-        return plan
+        ledger = after_round(*arguments)
+        starts.append(ledger.plan.start)
+        return ledger
 
     monkeypatch.setattr(Planner, "after_round", record_start)
     _, one, other = make_job(3, min_workers=1).parallel(train)
