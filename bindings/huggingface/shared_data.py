@@ -18,6 +18,7 @@ from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.local_steps.data.batches import InOrder
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like
 from kvstore.errors import ConfigError
 from kvstore.wording import remedy
@@ -117,7 +118,7 @@ class SharedData:
 
     def _replace_loader(self, get_train_dataloader: Callable[[], Any]) -> SharedData:
         trainer = self._trainer
-        self._original = _with_its_batches(unprepared_loader(trainer.accelerator, get_train_dataloader))
+        self._original = _with_its_batches(unprepared_loader(trainer.accelerator, get_train_dataloader), trainer)
         if self._epochs is not None:
             # Without a length the Trainer needs `max_steps`, and ends an epoch after so many. None is that long.
             longest = 1
@@ -127,13 +128,15 @@ class SharedData:
         return self
 
 
-def _with_its_batches(loader: Any) -> Any:
+def _with_its_batches(loader: Any, trainer: Any) -> Any:
     """`share_data` shuffles a loader without a sampler. But a Trainer has a fixed order only where it needs one."""
     if not isinstance(loader, DataLoader):
         return loader  # `share_data` says what is wrong
     internals.keep_all_packed_batches(loader)
     if loader.batch_size is not None and isinstance(loader.sampler, SequentialSampler):
-        return loader_like(loader, batch_sampler=loader.batch_sampler)
+        if getattr(trainer, "calculate_KL", False):  # KTO has paired each sample with its neighbor in the batch
+            return loader_like(loader, batch_sampler=loader.batch_sampler)
+        return loader_like(loader, batch_sampler=InOrder(loader.sampler, loader.batch_size, loader.drop_last))
     return loader
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from kvstore.group.description import Part, Subject, compare_in, decode, encode, refuse_or_warn, report
+from kvstore.group.description import Part, Subject, compare_in, decode, encode, has_grown, refuse_or_warn, report
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.store import KVStore
 from kvstore.values.progress import DESCRIPTION
 
 _NEW_TRAINING = ". For a new training, choose an empty checkpoint directory"
+_GROWN = ". The data has grown, so the checkpoint's model trains on. It may have seen samples of a new test split"
 _STATE_WINS = ". What the optimizer and the scheduler have saved, such as the learning rate, keeps its saved value"
 
 
@@ -62,6 +63,8 @@ class JobDescription:
     def _compare_with_saved(self, subject: Subject, part: Part, is_accepted: bool) -> None:
         text = report(subject, "this run", part, "its checkpoint", self._saved.get(subject, Part()))
         advice = _STATE_WINS if subject is Subject.OPTIMIZER else ""
+        if subject is Subject.DATA and has_grown(part, self._saved.get(subject, Part())):
+            advice, is_accepted = _GROWN, True
         if not self._is_loaded:
             advice += _NEW_TRAINING
         refuse_or_warn(subject, text, is_accepted or self._is_loaded, advice)

@@ -7,6 +7,8 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
+from fractions import Fraction
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Annotated, Any, cast
@@ -28,7 +30,7 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import (
     check_loader,
     check_schedulers,
 )
-from kvstore.bindings.torch.local_steps.data.start import compare_data, start_sharing
+from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batch_size, start_sharing
 from kvstore.bindings.torch.local_steps.data.stream import Stream
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.layout import Layout, has_job
@@ -401,7 +403,8 @@ class LocalSteps(FixedSettings):
         """
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed)
         schedulers = check_schedulers(scheduler)
-        data, per_batch = check_loader(loader, settings, self._has_deadline)
+        batch_size = partial(job_batch_size, self._layout.replica, self._link)
+        data, per_batch = check_loader(loader, settings, self._has_deadline, batch_size)
         self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
         per_step = per_batch * settings.accumulation_steps
         compare_data(self._layout.replica, self._link, loader, data)
@@ -414,7 +417,7 @@ class LocalSteps(FixedSettings):
         return shared
 
     def share_samples(
-        self, size: int | Stream, seed: int, per_step: int, settings: DataSettings | None = None
+        self, size: int | Stream, seed: int, per_step: int | Fraction, settings: DataSettings | None = None
     ) -> Samples:
         """Let the rounds divide a stream, or so many samples, for the framework bindings. Scripts use `share_data`."""
         replica = self._layout.replica

@@ -10,8 +10,9 @@ import operator
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Sized
+from fractions import Fraction
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, cycle, islice, starmap
 from typing import Any
 
 from msgspec import msgpack
@@ -20,6 +21,7 @@ from kvstore.bindings.torch.checkpoint.random_state import seeded_temporarily
 from kvstore.errors import ParameterError
 from kvstore.local_steps.sampling.ledger import BatchCount
 from kvstore.validation import wrong_parameter
+from kvstore.wording import setting
 from torch.utils.data import BatchSampler, DataLoader
 
 _BATCHES_REPEATED = 8
@@ -54,6 +56,10 @@ class Batches:
         batches = self._of_epoch(epoch)
         return msgpack.decode(batches[position % len(batches)])
 
+    def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
+        """Return this process's batches. It has trained on the share `begun` of the first position already."""
+        return starmap(self.at, positions)
+
     def _list(self, epoch: int, limit: int | None = None) -> list[bytes]:
         """The batches are encoded, because a list of Python's integers takes eight times the memory."""
         with seeded_temporarily(self._batch_sampler, self._seed + epoch):
@@ -85,11 +91,33 @@ class Batches:
         if min(draws.values(), default=0) > 1:
             raise self._refused(
                 "a sampler that does not repeat every sample, as GRPO's does, since the repeats could go to different "
-                "machines. Give each machine data or a seed of its own, without share_data"
+                f"machines. Give each machine data or a seed of its own, with {setting('share_data', False)}"
             )
 
     def _refused(self, allowed: str) -> ParameterError:
         return wrong_parameter("share_data", "loader.sampler", type(self._sampler).__name__, allowed)
+
+
+class InOrder(BatchSampler):  # type: ignore[misc]  # torch is not read by mypy
+    """A framework's sampler whose order counts, but whose batch size may differ between machines."""
+
+
+class DivisibleBatches(Batches):
+    """The batches of an `InOrder` sampler at the job's batch size. A process with another size cuts them to its own."""
+
+    def __init__(self, loader: DataLoader[Any], seed: int, job_size: int) -> None:
+        own = loader.batch_sampler
+        super().__init__(DataLoader(loader.dataset, job_size, sampler=own.sampler, drop_last=own.drop_last), seed)
+        self.size = BatchCount(self.size, self.size.samples, parts=job_size)
+        self._own_size = own.batch_size
+
+    def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
+        batches, job_size = super().read(positions, begun), self.size.parts
+        if self._own_size == job_size:
+            return batches
+        filled = (islice(cycle(batch), job_size) for batch in batches)  # an epoch's last batch may be short
+        indices = islice(chain.from_iterable(filled), int(begun * job_size), None)
+        return iter(BatchSampler(indices, self._own_size, drop_last=False))
 
 
 def _flattened(indices: Any) -> Iterator[int]:

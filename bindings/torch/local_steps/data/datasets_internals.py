@@ -11,6 +11,7 @@ This is everything that the bindings read privately from `datasets`. Other strea
 from __future__ import annotations
 
 import inspect
+import logging
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -18,6 +19,9 @@ from typing import Any
 
 from kvstore.errors import ParameterError
 from kvstore.validation import wrong_parameter
+from kvstore.wording import remedy, setting
+
+log = logging.getLogger("kvstore")
 
 _SPLIT_BY_FILES = "select samples by their files, or with filter"
 _BY_NODE = "split_dataset_by_node, which leaves each process only a part: remove it, since the job divides the data"
@@ -27,11 +31,7 @@ _REFUSED = {
     "RepeatExamplesIterable": "repeat, which would repeat each shard: remove it, since the job repeats the data",
     "StepExamplesIterable": _BY_NODE,
 }
-_INTERLEAVED = (
-    "interleave_datasets, whose proportions would be lost when each shard is read to its end: use "
-    "concatenate_datasets([...]).shuffle(seed=...), and list a source several times to give it more weight. Or leave "
-    "share_data out, and give each machine a seed of its own"
-)
+_WHOLE_SOURCES = "all_exhausted_without_replacement"
 
 
 def check_stream(dataset: Any) -> str:
@@ -53,8 +53,7 @@ def check_stream(dataset: Any) -> str:
     for iterable in _chain(getattr(dataset, "_ex_iterable", None)):
         _check_operation(iterable)
         order += _order_of(iterable)
-    if _interleaves_sources(dataset):
-        raise _refusal(_INTERLEAVED)
+    _check_interleaving(dataset)
     part = dataset.shard(count, 0)
     if part is dataset or not isinstance(part, Iterable):
         raise _refusal(
@@ -69,13 +68,29 @@ def files_mixed(dataset: Any) -> int:
     return max((getattr(iterable, "max_input_shards", 1) for iterable in chain), default=1)
 
 
-def _interleaves_sources(dataset: Any) -> bool:
+def _check_interleaving(dataset: Any) -> None:
     chain = list(_chain(getattr(dataset, "_ex_iterable", None)))
     interleaving = [iterable for iterable in chain if hasattr(iterable, "stopping_strategy")]
+    if any(hasattr(iterable, "probabilities") for iterable in interleaving):
+        raise _refusal(
+            "interleave_datasets with probabilities, whose proportions would be lost when each shard is read to its "
+            "end: use concatenate_datasets([...]).shuffle(seed=...), and list a source several times to give it more "
+            f"weight. Or set {setting('share_data', False)}, and give each machine a seed of its own"
+        )
     if interleaving and _shuffle_groups_files():
         shuffled = [iterable.ex_iterable for iterable in chain if hasattr(iterable, "buffer_size")]
-        return any(iterable not in shuffled or hasattr(iterable, "probabilities") for iterable in interleaving)
-    return bool(interleaving)
+        interleaving = [iterable for iterable in interleaving if iterable not in shuffled]
+    for iterable in interleaving:
+        if iterable.stopping_strategy != _WHOLE_SOURCES:
+            raise _refusal(
+                f"interleave_datasets with stopping_strategy={iterable.stopping_strategy!r}, which would drop or "
+                f"repeat samples in each shard: use the strategy {_WHOLE_SOURCES!r}, or concatenate the sources"
+            )
+    if interleaving:
+        log.warning(
+            "the sources of interleave_datasets alternate within each shard. If they differ in length, the rest of the "
+            "longer one follows in each shard, and not at the end of the epoch"
+        )
 
 
 def _shuffle_groups_files() -> bool:
@@ -113,6 +128,7 @@ def _order_of(iterable: Any) -> list[str]:
 
 
 def _refusal(reason: str) -> ParameterError:
+    reason += remedy(script="", command=". Without streaming, the job can divide any dataset")
     return ParameterError(
         f"share_data cannot divide this stream by shards. It uses {reason}", parameter="loader.dataset"
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from fractions import Fraction
 
 import msgspec
 
@@ -28,12 +29,16 @@ MAX_GROWING_STEPS = 20
 
 
 class Samples:
-    """`ledger` is None in all processes but the leader."""
+    """`ledger` is None in all processes but the leader. `per_step` is a fraction for `DivisibleBatches`."""
 
     _reader_type: type[Reader] = Reader
 
-    def __init__(self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int) -> None:
+    def __init__(
+        self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int | Fraction
+    ) -> None:
         self._replica, self._link, self._ledger, self.per_step = replica, link, ledger, per_step
+        self.begun = Fraction()
+        """The share of its next item that this process has trained on."""
         self._lead = 0
         """How many indices this process has yielded beyond its steps."""
         self._last_lead = self._growing_steps = 0
@@ -93,7 +98,8 @@ class Samples:
     def count_step(self) -> None:
         """Raises ConfigError if the script draws another number of samples in each step than it has declared."""
         self._notice_store_load()
-        lead = self._lead - self.per_step
+        completed, begun = divmod(self.begun + self.per_step, 1)
+        lead = self._lead - completed
         self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
         if lead < 0 or self._growing_steps >= MAX_GROWING_STEPS:
             raise ConfigError(
@@ -103,10 +109,11 @@ class Samples:
                 "it returns"
             )
         self._lead = self._last_lead = lead
-        self._draw_until(self.per_step * self._replica.size)
-        self._reader.train(self.per_step * self._replica.size)
+        self.begun = begun
+        self._draw_until(completed * self._replica.size)
+        self._reader.train(completed * self._replica.size)
         if self._ledger is not None:
-            self._ledger.count_samples(self.per_step * self._replica.size)
+            self._ledger.count_samples(completed * self._replica.size)
 
     @contextmanager
     def round(self, step: int) -> Iterator[None]:
@@ -122,7 +129,7 @@ class Samples:
         self._copy_from_leader()
 
     def after_load(self) -> None:
-        self._iterator, self._lead = None, 0
+        self._iterator, self._lead, self.begun = None, 0, Fraction()
         if self._ledger is not None:
             self._ledger.step = self._link.steps
             self._ledger.plan_start()

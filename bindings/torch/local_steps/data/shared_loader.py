@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import dataclass
-from itertools import starmap
+from fractions import Fraction
 from typing import Annotated, Any
 
 from msgspec import Meta
 
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.local_steps.data.batches import Batches
+from kvstore.bindings.torch.local_steps.data.batches import Batches, DivisibleBatches, InOrder
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
@@ -90,7 +90,8 @@ class SharedLoader:
         if isinstance(samples, StreamSamples):
             self._loader = samples.loader_like(loader)
         elif isinstance(data, Batches):
-            self._loader = loader_like(loader, batch_sampler=_Sampler(lambda: starmap(data.at, samples.positions())))
+            batches = _Sampler(lambda: data.read(samples.positions(), samples.begun))
+            self._loader = loader_like(loader, batch_sampler=batches)
         else:
             batch_size = loader.batch_sampler.batch_size
             self._loader = loader_like(loader, batch_size=batch_size, sampler=_Sampler(samples.indices))
@@ -189,10 +190,12 @@ def loader_like(loader: DataLoader[Any], **sampling: Any) -> DataLoader[Any]:
     return DataLoader(loader.dataset, **sampling, **{name: getattr(loader, name) for name in LOADER_OPTIONS})
 
 
-def check_loader(loader: Any, settings: DataSettings, has_deadline: bool) -> tuple[Data, int]:
+def check_loader(
+    loader: Any, settings: DataSettings, has_deadline: bool, job_batch_size: Callable[[int], int]
+) -> tuple[Data, int | Fraction]:
     """Return what the job divides, and how many of its items form a batch.
 
-    Raises ParameterError if sharing would change the data.
+    `job_batch_size` is a collective. Raises ParameterError if sharing would change the data.
     """
     if not isinstance(loader, DataLoader):
         raise wrong_parameter(_OWNER, "loader", type(loader).__name__, "a torch.utils.data.DataLoader")
@@ -209,6 +212,10 @@ def check_loader(loader: Any, settings: DataSettings, has_deadline: bool) -> tup
         raise wrong_parameter(_OWNER, "loader.dataset", type(loader.dataset).__name__, allowed)
     if _only_shuffles(loader):
         return len(loader.dataset), loader.batch_sampler.batch_size
+    if isinstance(loader.batch_sampler, InOrder):
+        own_size = loader.batch_sampler.batch_size
+        job_size = job_batch_size(own_size)
+        return DivisibleBatches(loader, settings.seed, job_size), Fraction(own_size, job_size)
     return Batches(loader, settings.seed), 1
 
 

@@ -2,20 +2,53 @@
 
 from __future__ import annotations
 
+import logging
+from fractions import Fraction
 from typing import Any
 
 from kvstore.bindings.torch.description.data import summarize_samples
-from kvstore.bindings.torch.description.job import accepts_mismatch
-from kvstore.bindings.torch.local_steps.data.batches import Batches
+from kvstore.bindings.torch.local_steps.data.batches import Batches, DivisibleBatches
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import Data, DataSettings
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica import Replica
-from kvstore.group.description import Part, Subject, compare_in
+from kvstore.group.description import DATASET_LENGTH, Part, Subject, compare_in, decode
+from kvstore.group.mismatch import accepts_mismatch
+from kvstore.local_steps.sampling.ledger import BatchCount
 from kvstore.local_steps.sampling.piggyback import data_settings
 from kvstore.local_steps.sampling.plan import Planner
+from kvstore.shared_types import SETTINGS_TOPIC
+from kvstore.store import KVStore
+from kvstore.values.progress import DESCRIPTION
 from torch.utils.data import DataLoader
+
+log = logging.getLogger("kvstore")
+
+_BATCH_SIZE = "the job's batch size"
+
+
+def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
+    """Return the size of the batches that the job counts: that of its checkpoint, or else of its first worker."""
+    size: int = replica.leader_value(link.run(lambda worker: _agree_on_batch_size(worker.kvstore, own)))
+    if size != own and replica.position == 0:
+        log.warning(
+            "the job reads its data in order, in batches of %d samples, which this machine regroups into batches of "
+            "%d. If it matters which samples share a batch, give all machines the same batch size",
+            size,
+            own,
+        )
+    return size
+
+
+def _agree_on_batch_size(store: KVStore, own: int) -> int:
+    saved = decode(str(store.checkpoints.user_state.get(DESCRIPTION, ""))).get(Subject.DATA, Part())
+    size = int(saved.settings.get(_BATCH_SIZE, own))
+    # A worker that joins later has missed the first call. The scheduler repeats agreed settings to it.
+    for topic in (_BATCH_SIZE, SETTINGS_TOPIC + _BATCH_SIZE):
+        if sizes := store.group.all_gather(size, topic, int):
+            size = sizes[sizes.root]
+    return size
 
 
 def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], data: Data) -> None:
@@ -23,12 +56,14 @@ def compare_data(replica: Replica, link: WorkerLink, loader: DataLoader[Any], da
     if isinstance(data, Stream):  # reading it could take minutes, to fill a shuffle buffer
         part.settings = {name: str(value) for name, value in data_settings(data.size, data.seed).items()}
     else:
-        part.settings = {"len(dataset)": str(len(loader.dataset))}
+        part.settings = {DATASET_LENGTH: str(len(loader.dataset))}
         part.samples = summarize_samples(loader)
     if isinstance(data, Batches):
         part.settings["len(loader)"] = str(data.size)
         part.settings["checksum of the batches (by batch size, drop_last and seed)"] = str(data.checksum)
-    compare_in(replica, Subject.DATA, part, member="this replica's rank")
+    if isinstance(data, DivisibleBatches):
+        part.settings[_BATCH_SIZE] = str(data.size.parts)
+    compare_in(replica, Subject.DATA, part, member="this worker's process")
     link.run(lambda worker: worker.description.compare(Subject.DATA, part))
 
 
@@ -37,7 +72,7 @@ def start_sharing(
     link: WorkerLink,
     size: int | Stream,
     seed: int,
-    per_step: int,
+    per_step: int | Fraction,
     settings: DataSettings | None,
     job_runs_loop: bool,
 ) -> Samples:
@@ -45,16 +80,17 @@ def start_sharing(
     if isinstance(size, Stream):
         stream = size
         size, seed = stream.size, stream.seed
-    replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": per_step})
+    replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": str(per_step)})
     ledger = None
     with link.call() as worker:
         if worker is not None and replica.position == 0:
             worker.share_samples(size, seed, job_runs_loop)
             ledger = worker.ledger
             if ledger is not None and settings is not None:
-                planner = Planner(settings.epochs, settings.steps, worker.schedule.period)
+                parts = size.parts if isinstance(size, BatchCount) else 1  # throughputs are whole numbers
+                planner = Planner(settings.epochs, settings.steps, worker.schedule.period * parts)
                 ledger.step = worker.steps
-                ledger.start_planning(planner, per_step * replica.size * planner.period)
+                ledger.start_planning(planner, int(per_step * replica.size * planner.period))
     if stream is not None:
         return StreamSamples(replica, link, ledger, per_step, stream)
     return Samples(replica, link, ledger, per_step)

@@ -9,6 +9,7 @@ import zlib
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from fractions import Fraction
 from itertools import islice
 from typing import Any, cast
 
@@ -110,7 +111,12 @@ class StreamSamples(Samples):
     _reader: StreamReader
 
     def __init__(
-        self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int, stream: Stream
+        self,
+        replica: Replica,
+        link: WorkerLink,
+        ledger: LedgerPiggyback | None,
+        per_step: int | Fraction,
+        stream: Stream,
     ) -> None:
         super().__init__(replica, link, ledger, per_step)
         self._stream = stream
@@ -145,7 +151,7 @@ class StreamSamples(Samples):
         if self._reader.padding != padding and not self._warned_of_padding and self._replica.position == 0:
             self._warned_of_padding = True
             log.warning(
-                "share_data: all shards of this replica are empty, so it repeats samples of other replicas until a "
+                "share_data: all shards of this worker are empty, so it repeats samples of other workers until a "
                 "round gives it another shard. The stream needs two shards with samples for each slot of the job"
             )
 

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
-from kvstore.errors import MismatchError
+from kvstore.errors import ConfigError, MismatchError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -21,7 +21,7 @@ REFUSED = pytest.mark.parametrize(
     [
         ({"base": 2.0}, r"frozen model of .* other values in 'weight'.*manual_seed.*KVSTORE_ALLOW_MISMATCH=1"),
         ({"first": 1}, r"data of .* another sample in 32 of 32 compared samples.*seed every split"),
-        ({"size": 404}, r"len\(dataset\)=404, not 400"),
+        ({"size": 396}, r"len\(dataset\)=396, not 400"),
     ],
 )
 
@@ -87,6 +87,20 @@ def test_a_resume_is_refused_and_leaves_the_checkpoint(resumed, tmp_path, change
     store.close()
     assert "choose an empty checkpoint directory" in str(raised.value)
     assert before and before == {path: path.read_bytes() for path in tmp_path.glob("round-*")}
+
+
+def test_a_resume_with_a_grown_dataset_warns_and_reads_all_of_it(resumed, caplog):
+    run, seen = Run(resumed(), size=440, batch=20, steps=8 + 22), []
+    for batch in run.loader:
+        seen += batch.tolist()
+        run.local.step()
+    assert sorted(seen) == list(range(440))
+    assert re.search(r"len\(dataset\)=440, not 400.*The data has grown", caplog.text)
+
+
+def test_a_resume_with_fewer_steps_than_the_checkpoint_has_is_refused(resumed):
+    with pytest.raises(ConfigError, match=r"trained for 8 steps, but this run asks for only 7.*--checkpoint-dir"):
+        Run(resumed(), steps=7)
 
 
 def test_the_switch_accepts_a_difference(resumed, make_job, monkeypatch, caplog):

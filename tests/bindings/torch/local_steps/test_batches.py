@@ -8,14 +8,17 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import MismatchError, ParameterError
+from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.local_steps.test_catch_up import replace
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps.data.batches import Batches  # noqa: E402
+from kvstore.bindings.torch.local_steps.data.batches import Batches, InOrder  # noqa: E402
 
 pytestmark = pytest.mark.slow
 DATA = range(1200)
@@ -171,6 +174,39 @@ def test_a_checkpoint_that_counted_samples_keeps_its_progress(tmp_path, caplog):
 def test_a_sampler_that_cannot_be_shared_is_refused(loader, text):
     with pytest.raises(ParameterError, match=text):
         start(loader)
+
+
+def divisible(batch_size):
+    return DataLoader(DATA[:403], batch_sampler=InOrder(SequentialSampler(DATA[:403]), batch_size, drop_last=False))
+
+
+@pytest.mark.parametrize("sizes", [(4, 8), (8, 3), (7, 1)])
+def test_a_sequential_order_allows_other_batch_sizes(make_job, caplog, sizes):
+    def work(store):
+        local, loader = start(divisible(sizes[store.rank]), store, delay=1)
+        return train(local, loader, 7) + train(local, loader)  # the second iterator begins within a batch
+
+    first, other = make_job(2).parallel(work)
+    assert set(first) <= set(map(tuple, divisible(sizes[0]).batch_sampler)) and set(map(len, other)) == {sizes[1]}
+    seen = Counter(itertools.chain(*first, *other))
+    assert len(seen) == 403 and min(seen.values()) == 2 and seen.total() < 2 * 403 + 2 * sum(sizes)
+    assert caplog.text.count(f"regroups into batches of {sizes[1]}") == 1
+
+
+def test_a_joiner_gets_the_batch_size_of_a_sequential_job(make_job):
+    job = make_job(2, min_workers=1)
+    job.parallel(lambda store: train(*start(divisible(4), store), 5))
+    _, loader = start(divisible(6), replace(job, 1))
+    batch = next(iter(loader)).tolist()
+    assert len(batch) == 6 and batch[:4] in list(divisible(4).batch_sampler)[10:]
+
+
+def test_a_sequential_job_resumes_with_another_batch_size(make_job, tmp_path):
+    (store,) = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=2).stores
+    train(*start(divisible(4), store), 12)
+    wait_for_snapshot(store)
+    (store,) = make_job(resume=resume_text(latest_whole(tmp_path))).stores
+    assert train(*start(divisible(3), store), 2) == [(40, 41, 42), (43, 44, 45)]
 
 
 def test_machines_with_other_batches_are_refused(make_job):

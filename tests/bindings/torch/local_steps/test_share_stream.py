@@ -229,13 +229,22 @@ def test_a_batch_draws_on_as_many_files_as_without_sharing(options, files):
         lambda _: datasets.Dataset.from_dict({"id": range(50)}).to_iterable_dataset(7).with_format("torch"),
         lambda _: Numbers(range(300), 2, []),
         lambda folder: from_files(folder).shuffle(seed=0),
+        lambda _: mixed("all_exhausted_without_replacement", None),
     ],
-    ids=["filter", "batched", "concatenate", "weighted", "table", "300 shards", "files"],
+    ids=["filter", "batched", "concatenate", "weighted", "table", "300 shards", "files", "interleave"],
 )
 def test_an_epoch_has_the_samples_of_the_whole_stream(make, tmp_path):
     expected = Counter(int(row["id"]) for row in make(tmp_path))
     script = alone(make(tmp_path), batch_size=1, steps=expected.total()).train()
     assert Counter(script.ids()) == expected
+
+
+def test_interleaved_sources_of_equal_length_alternate(caplog):
+    sources = [datasets.Dataset.from_dict({"id": range(first, 80, 2)}).to_iterable_dataset(4) for first in (0, 1)]
+    stream = datasets.interleave_datasets(sources, stopping_strategy="all_exhausted_without_replacement")
+    seen = alone(stream, batch_size=2, steps=40).train().seen
+    assert sorted(seen.values()) == [batch["id"].tolist() for batch in DataLoader(stream, 2)]
+    assert caplog.text.count("alternate within each shard") == 1
 
 
 class WithoutShards(IterableDataset):
@@ -269,7 +278,8 @@ def positioned():
         (lambda: plain().filter(lambda row, index: index > 9, with_indices=True), "with_indices"),
         (lambda: mixed("first_exhausted"), "interleave_datasets.*use concatenate_datasets"),
         (lambda: mixed("all_exhausted_without_replacement"), "proportions would be lost"),
-        (lambda: mixed("all_exhausted_without_replacement", None).shuffle(seed=0), "proportions would be lost"),
+        (lambda: mixed("first_exhausted", None), "would drop or repeat"),
+        (lambda: mixed("all_exhausted", None), "would drop or repeat"),
         (positioned, "load_state_dict"),
     ],
 )
@@ -315,7 +325,7 @@ def test_loader_workers_are_not_silently_ignored(caplog):
 def test_replicas_without_samples_warn_once_and_train(make_job, caplog):
     scripts = make_job(2).parallel(lambda store: Script(store, plain([1, 7, 1, 0]), steps=20).train())
     assert all(set(script.ids()) == set(range(30)) for script in scripts)
-    assert caplog.text.count("all shards of this replica are empty") == 1
+    assert caplog.text.count("all shards of this worker are empty") == 1
 
 
 def test_replicas_of_two_processes_and_of_one(tmp_path, preloaded):
