@@ -71,8 +71,9 @@ class Lines:
             self._rest = self._rest[LONGEST:]
         if not self.in_place:
             return self._prefixed(shown + self._redrawn(now))
-        states = [_NO_WRAP + self.prefix + state + _ERASE + _WRAP + b"\r" for state in self._redrawn(now)]
-        return self._prefixed(shown) + b"".join(states)
+        if shown:
+            self._drawn = float("-inf")  # these lines overwrite the bar
+        return self._prefixed(shown) + self._in_place(now)
 
     def flush(self) -> bytes:
         """Return the last line, which had no newline; it gets one."""
@@ -83,6 +84,14 @@ class Lines:
         # Of a line that redraws itself, keep only the final state.
         line = line.rstrip(b"\r").rpartition(b"\r")[2]
         return [line[start : start + LONGEST] for start in range(0, len(line), LONGEST)] or [b""]
+
+    def _in_place(self, now: float) -> bytes:
+        """Return a bar's latest state, even if more of it may follow: the next one can be a long step away."""
+        self._rest = self._rest[max(self._rest.rstrip(b"\r").rfind(b"\r"), 0) :]
+        if b"\r" not in self._rest or not self._rest.strip() or now - self._drawn < REDRAW:
+            return b""
+        self._drawn = now
+        return _NO_WRAP + self.prefix + self._rest.strip(b"\r") + _ERASE + _WRAP + b"\r"
 
     def _redrawn(self, now: float) -> list[bytes]:
         # The last character stays: a carriage return there may be half of a line end.

@@ -67,6 +67,14 @@ def test_huge_line_in_one_piece() -> None:
     assert [len(piece) - 2 for piece in pieces] == [LONGEST, LONGEST, 5]
 
 
+def test_a_terminal_shows_the_latest_state_of_a_bar_also_after_a_message() -> None:
+    lines = Lines(b"> ", in_place=True)
+    assert b"> 0/9" in lines.feed(b"\r0/9", 0.0)
+    assert b"> 1/9" in lines.feed(b"\r1/9", 60.0)
+    message, bar = lines.feed(b"\r   \rheard\n\r1/9", 60.1).split(b"\n")
+    assert message == b"\x1b[K> heard" and b"> 1/9" in bar
+
+
 def test_progress_bar_shows_now_and_then() -> None:
     lines = Lines(b"> ")
     assert lines.feed(b"\r10%", 0.0) == b""
