@@ -19,6 +19,7 @@ from kvstore.config import ENVIRONMENT, checked_level
 from kvstore.errors import ConfigError
 from kvstore.local_steps.launch_options import decode_options
 from kvstore.runtime.attachment import TRAINER_FOUND
+from kvstore.runtime.command_file import note_failure_at_exit
 from kvstore.terminal import always_show_messages, write_line
 from kvstore.wording import OPTION, SCRIPT_HAS_CALLBACK
 
@@ -28,6 +29,7 @@ _seen: WeakSet[Any] = WeakSet()
 
 def install() -> None:
     before_any_training(attach)
+    note_failure_at_exit()
     publishing.install()
 
 

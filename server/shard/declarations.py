@@ -145,7 +145,7 @@ def require_rank_0(roster: RosterCopy, deed: str) -> None:
     if gone is None:
         return
     if gone.lost:
-        text = f"worker 0 was lost before it {deed}"
+        text = f"worker 0 {'failed' if gone.has_failed else 'was lost'} before it {deed}"
         raise PeerLostError(text, role=Role.WORKER.value, rank=0, age=gone.age)
     raise PeerLeftError(f"worker 0 left before it {deed}", role=Role.WORKER.value, rank=0)
 

@@ -155,8 +155,9 @@ def _gone_error(stored: StoredKey, chunk: StoredChunk, gone: Gone) -> KVStoreErr
     rounds = max([chunk.round, *pushed])
     after, lacking = f"after round {rounds} of key {stored.key!r}", f"round {chunk.round + 1} cannot complete"
     if gone.lost:
+        how = "failed (see its error)" if gone.has_failed else f"was lost (last heartbeat {gone.age:.1f} s earlier)"
         return PeerLostError(
-            f"worker {gone.rank} was lost (last heartbeat {gone.age:.1f} s earlier) {after}; {lacking}",
+            f"worker {gone.rank} {how} {after}; {lacking}",
             role=Role.WORKER.value,
             rank=gone.rank,
             age=gone.age,

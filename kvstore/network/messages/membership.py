@@ -33,6 +33,11 @@ class Gone(Entry, frozen=True):
     incarnation: Count = 0
     vacant: bool = False
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether it has ended with an error of its own, and was neither killed nor cut off."""
+        return self.exit_code is not None and self.exit_code > 0
+
 
 class Replacement(Entry, frozen=True):
     """A live worker that took its slot after the start. `has_entered`: it has pushed, so it takes part in rounds."""
