@@ -164,7 +164,7 @@ class LocalTraining(LifeCycle):
         try:
             self.loader = self.local.share_data(loader, **arguments)
         except ParameterError as error:
-            if not is_unchanged_command():
+            if not is_unchanged_command() or setting("share_data", False) in str(error):
                 raise
             # A tool's user may be unable to change its loader.
             advice = f"With {setting('share_data', False)}, each machine reads its own data, with its own data_seed"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -102,7 +103,7 @@ class _Join:
 
     def run(self) -> int:
         if text := gossip_warning(self.config):
-            _say(text)
+            self._say(text)
         while self.assignment.code is None and not self.signals:
             interval = TICK
             if self.outage_messages:  # heartbeats queue up during an outage
@@ -129,7 +130,7 @@ class _Join:
             return 0
         is_over_ssh = self.config.worker_id is not None  # then its output is the launcher's, which has a closing line
         if self._worker_code == 0 and self.command_file.read() is CommandState.FINISHED and not is_over_ssh:
-            _say(self.assignment.outcome or "this worker has finished; `gradkv launch` reports the job's result")
+            self._say(self.assignment.outcome or "this worker has finished; `gradkv launch` reports the job's result")
         return shell_code(self._worker_code or 0)
 
     def close(self) -> None:
@@ -206,7 +207,7 @@ class _Join:
         if assignment.signal and not before.signal:
             self._signal(assignment.signal)
         if assignment.text and (assignment.text, assignment.run) != (before.text, before.run):
-            _say(assignment.text)
+            self._say(assignment.text)
         if assignment.run != before.run:
             self._end_worker(0.0)  # it has no job any more
         if not assignment.run or assignment.signal or assignment.code is not None:
@@ -215,7 +216,7 @@ class _Join:
             if self.download and self.child is None:
                 self._follow_download(self.download)
         elif assignment.files and not are_here(assignment.resume, assignment.files):
-            _say(f"downloading the job's checkpoint, {sum(size for _, size in assignment.files) / 1e6:.1f} MB")
+            self._say(f"downloading the job's checkpoint, {sum(size for _, size in assignment.files) / 1e6:.1f} MB")
             self.child, self.download = (
                 None,
                 Download(assignment.resume, assignment.files, self.config.dead_after, time.monotonic()),
@@ -232,7 +233,7 @@ class _Join:
     def _note_answer(self) -> None:
         if self.outage_messages or not self.has_answered:
             verb = "reconnected" if self.has_answered else "connected"
-            _say(
+            self._say(
                 f"{verb} to the launcher at {self.address}; {round_trip_text(self.transport.link(LAUNCHER).round_trip)}"
             )
         self.has_answered = True
@@ -256,7 +257,7 @@ class _Join:
         text = f"cannot reach the launcher at {problem}; retrying{limit}"
         if text not in self.outage_messages and (cause or (not self.outage_messages and silence > UNEXPLAINED)):
             self.outage_messages.add(text)
-            _say(text)
+            self._say(text)
         if self._runs or silence <= timeout:
             return True
         if has_finished:
@@ -291,7 +292,7 @@ class _Join:
         text = f"stopped by {signal.Signals(number).name}"
         if leaves:
             text = f"worker {self.assignment.rank} has left the job; {text}"
-        _say(text)
+        self._say(text)
         return STOPPED + number
 
     def _hurries(self) -> bool:
@@ -320,13 +321,13 @@ class _Join:
         variables = environment_of(worker_id=assignment.rank, local_rank=assignment.local_rank, resume=resume)
         variables |= {**self.gpus.of_worker(assignment.local_rank), guard.REMOTE_MARK: self.mark}
         if assignment.rank is None:
-            _say("starting an additional worker")
+            self._say("starting an additional worker")
         elif self.config.max_workers:
-            _say(f"starting worker {assignment.rank} of up to {self.config.num_workers}")
+            self._say(f"starting worker {assignment.rank} of up to {self.config.num_workers}")
         else:
-            _say(f"starting worker {assignment.rank} of {self.config.num_workers}")
+            self._say(f"starting worker {assignment.rank} of {self.config.num_workers}")
         if self.child is None and (text := self.gpus.remark(assignment.local_rank + 1)):
-            _say(text)
+            self._say(text)
         try:
             directory = tempfile.mkdtemp(prefix="kv-")
             self.command_file = command_file.CommandFile(Path(directory, "command"))
@@ -352,6 +353,7 @@ class _Join:
             self.download.remove()
             self.download = None
 
-
-def _say(text: str) -> None:
-    write_line(remark(text))
+    def _say(self, text: str) -> None:
+        # The worker writes to the same file, where its Trainer's progress bar leaves the line open.
+        follows_bar = self.config.local_steps and self.child is not None and not sys.stderr.isatty()
+        write_line(f"\n{remark(text)}" if follows_bar else remark(text))
