@@ -85,6 +85,11 @@ class BoundLocalSteps(LocalSteps):
         if self._synced and not any(fragment.pending for fragment in self._fragments):
             self._fragments.accept_casts(arrays)
 
+    def after_equalize(self, arrays: Mapping[Any, Any]) -> None:
+        """Another worker's weights may have replaced the external updates that this one has yet to send."""
+        unsent = {key: arrays[key] for fragment in self._fragments for key in fragment.external_updates}
+        self._fragments.add_external_updates(unsent)
+
     def catch_up(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from the job's weights and step count, if this worker is behind."""
         self._catch_up_if_behind(arrays)

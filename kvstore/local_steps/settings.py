@@ -54,7 +54,7 @@ class Settings:
 _NAMES = frozenset({
     "sync_every", "every", "delay", "fragments", "balance", "round_deadline", "outlier_factor", "compression_params",
     "outer_lr", "learning_rate", "outer_momentum", "momentum", "outer_merge", "auto_scale", "cpu_offload",
-    "auto_resume", "exclude", "sync_frozen", "detect_edits", "weight_copies",
+    "auto_resume", "exclude", "sync_frozen", "detect_edits", "weight_copies", "run_name",
 })  # fmt: skip
 
 
@@ -65,7 +65,7 @@ class FixedSettings:
 
         def __setattr__(self, name: str, value: object) -> None:
             # A script's subclass may keep attributes of its own under these names.
-            if name in _NAMES and type(self).__module__.startswith("kvstore."):
+            if name in _NAMES and type(self).__module__.partition(".")[0] == "kvstore":
                 has_setter = getattr(getattr(type(self), name, None), "fset", None) is not None
                 if not has_setter:
                     owner = type(self).__name__

@@ -296,6 +296,7 @@ class Worker:
         # A straggler's BatchNorm statistics or EMA teacher lag behind the weights.
         lags = self.is_stale or 2 * self.schedule.own_steps < self.schedule.length
         untrained = self.final_state.equalize(lags, self._local.in_job_dtypes(self._tensors()))
+        self._local.after_equalize(self._tensors())
         self._written.update(self._parameters.tensors, untrained)
         self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this very step gets the equal buffers
         self._checkpoint_check.check_now(self.kvstore.group_at_round())

@@ -23,14 +23,15 @@ def device_kernels(monkeypatch):
 
 
 class Trainer:
-    """Two workers that take random steps. Rank 1 has its weights on `device`."""
+    """Two workers that take random steps. Rank 1 has its weights on `device`, and in `own_dtype` if given."""
 
-    def __init__(self, job, device, dtype=torch.float32, **settings):
+    def __init__(self, job, device, dtype=torch.float32, own_dtype=None, **settings):
         self.job = job
         self.generator = torch.Generator().manual_seed(0)
         start = {name: torch.randn(shape, generator=self.generator).to(dtype) for name, shape in SHAPES.items()}
         start["kernel"] = start["kernel"].to(memory_format=torch.channels_last)
         self.weights = [{name: x.to(place, copy=True) for name, x in start.items()} for place in ("cpu", device)]
+        self.weights[1] = {name: x.to(own_dtype or dtype) for name, x in self.weights[1].items()}
         self.local = job.parallel(
             lambda kv: kvstore.LocalSteps(kv, self.weights[kv.rank], sync_every=SYNC_EVERY, **settings)
         )
@@ -57,7 +58,7 @@ class Trainer:
     def finish(self):
         self.job.parallel(lambda kv: self.local[kv.rank].finish(self.weights[kv.rank]))
         first, second = (torch.cat([x.cpu().reshape(-1) for x in weights.values()]) for weights in self.weights)
-        assert torch.equal(first, second)
+        assert torch.equal(first.to(second.dtype), second)
         return first
 
 
@@ -99,6 +100,13 @@ def test_a_round_copies_only_encoded_bytes(settings):
     to_host, to_device = models_copied_in_a_round(**settings)
     assert to_host < 0.08
     assert to_device < 0.14  # two bits, and the rotations' signs: a bit to encode, and one to decode
+
+
+@pytest.mark.parametrize(("dtype", "own_dtype"), [(torch.float32, torch.bfloat16), (torch.bfloat16, torch.float32)])
+def test_a_worker_of_another_dtype_stays_on_its_device(dtype, own_dtype):
+    settings = {"dtype": dtype, "own_dtype": own_dtype, "delay": 2}
+    assert_same_as_on_the_cpu(lambda trainer: trainer.train(2 * SYNC_EVERY + 1), **settings)
+    assert max(models_copied_in_a_round(**settings)) * own_dtype.itemsize < 0.14 * 4
 
 
 def test_cpu_offload_copies_the_weights(caplog):

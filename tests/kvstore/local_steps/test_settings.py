@@ -1,5 +1,6 @@
-"""Workers whose settings differ are refused before training starts."""
+"""Settings that differ between workers, or are assigned later."""
 
+import inspect
 import re
 
 import numpy as np
@@ -22,7 +23,7 @@ def arrays(rank, names="ab"):
 
 def values_by_rank(error):
     assert isinstance(error, MismatchError)
-    return re.findall(r"; (ranks? [^:]+): ([^;]*)", str(error))
+    return re.findall(r"; (workers? [^:]+): ([^;]*)", str(error))
 
 
 @pytest.mark.parametrize(
@@ -71,3 +72,40 @@ def test_the_order_of_the_arrays_matters_only_to_fragments(make_job):
 def test_aliases_and_explicit_defaults_are_no_difference(make_job):
     settings = [{"outer_momentum": 0.9}, {"every": 100, "momentum": 0.9, "outer_lr": 0.7, "compression_params": "auto"}]
     assert make_job(2).errors(lambda kv: kvstore.LocalSteps(kv, arrays(0), **settings[kv.rank])) == [None, None]
+
+
+def test_an_assigned_delay_and_deadline_are_checked_and_outlast_a_restart():
+    local = kvstore.LocalSteps(kvstore.create("device"), arrays(0), 9, delay="auto")
+    local.delay, local.round_deadline = 2, "2min"
+    with pytest.raises(kvstore.ParameterError, match="round_deadline"):
+        local.round_deadline = -5
+    assert (local.delay, local.round_deadline) == (2, 120)
+    local.restart(arrays(0))
+    assert (local.delay, local.round_deadline) == (2, 120)
+
+
+def assert_fixed(local, exceptions):
+    for name in inspect.signature(type(local)).parameters.keys() - exceptions:
+        with pytest.raises(AttributeError, match=f"pass {name}=2 when"):
+            setattr(local, name, 2)
+
+
+def test_other_settings_cannot_be_assigned():
+    assert_fixed(kvstore.LocalSteps(kvstore.create("device"), arrays(0)), {"kv", "arrays", "delay", "round_deadline"})
+
+
+def test_no_setting_can_be_assigned_under_pytorch():
+    torch = pytest.importorskip("torch")
+    from kvstore.bindings.torch import LocalSteps
+
+    local = LocalSteps(torch.nn.Linear(2, 2), kvstore="device", optimizer=())
+    assert_fixed(local, {"model", "optimizer", "ddp", "kvstore", "replica_size"})
+
+
+def test_a_subclass_may_use_the_name_of_a_setting():
+    class Own(kvstore.LocalSteps):
+        pass
+
+    local = Own(kvstore.create("device"), arrays(0))
+    local.momentum = 0.5
+    assert local.momentum == 0.5
