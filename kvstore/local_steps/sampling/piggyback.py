@@ -156,7 +156,7 @@ class LedgerPiggyback(Piggyback):
             row[: self._ledger_columns] = reader.row(self.schedule.max_delay / self._last_length())
             return self.own
         report = self._report()
-        in_flight = math.ceil(self._own_steps_in(report.delay) * self._throughput / self._planner.period)
+        in_flight = math.ceil(len(self._steps_in_flight(report)) * self._throughput / self._planner.period)
         report = report._replace(until_new_shards=report.prefetched + in_flight)
         if not report.throughput:
             cells = reader.releasing_row()
@@ -228,14 +228,15 @@ class LedgerPiggyback(Piggyback):
             return self._report_at(self.step, self._throughput, prefetched)
         own, length = schedule.own_steps, schedule.length
         report = self._report_at(schedule.steps, math.ceil(self._throughput * own / length), prefetched)
-        if 1 < own < length:
-            return report._replace(straggler_delay=math.ceil(self._own_steps_in(report.delay) * length / own))
-        return report
+        result_at = max(self._steps_in_flight(report), default=report.step)
+        return report._replace(straggler_delay=result_at - report.step)
 
-    def _own_steps_in(self, delay: int) -> int:
-        """Return the most steps that this worker takes while a round is in flight."""
-        own, length = self.schedule.own_steps, self.schedule.length
-        return min(math.ceil(delay * own / length), max(own - 1, 0))
+    def _steps_in_flight(self, report: Report) -> list[int]:
+        """Return the step counts that this worker may reach before it has the result of this report's round."""
+        steps, next_round = [report.step], self.schedule.grid.next_start(report.step)
+        while steps[-1] < report.step + report.delay and (step := self.schedule.next_step(steps[-1])) < next_round:
+            steps.append(step)
+        return steps[1:]
 
     def _report_at(self, step: int, throughput: int, prefetched: int = 0) -> Report:
         next_round = self.schedule.grid.next_start(step)

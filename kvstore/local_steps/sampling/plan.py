@@ -112,16 +112,22 @@ class Planner:
         # The workers may stop before they have this result. Or only some on standby are left, whose throughput follows.
         if earlier.end <= applied_at or not reports:
             return msgspec.structs.replace(ledger, plan=earlier)
-        plan = self._plan(ledger, reports, loads, applied_at, earlier.samples_at(applied_at), initial_steps)
+        # Until a straggler has the result, it looks for the ends of epochs in the earlier plan.
+        known_at = max(report.step + report.straggler_delay for report in reports.values())
+        start = max(applied_at, min(known_at, earlier.end - 1))
+        samples = max(earlier.samples_at(start), math.ceil(earlier.samples_at(start - 1)))  # in spite of rounding
+        plan = self._plan(ledger, reports, loads, start, samples, initial_steps)
         return msgspec.structs.replace(ledger, plan=msgspec.structs.replace(plan, earlier=earlier))
 
     def delays_the_end(self, ledger: Ledger, report: Report) -> bool:
         """Whether a worker should give up even the shards that it has begun, although some samples then repeat."""
         assert ledger.plan is not None
-        steps = self._steps_for(ledger.plan.end_samples - sum(ledger.cursors), ledger.plan.throughput)
-        if ledger.plan.end <= report.step + report.delay or steps > LAST_ROUNDS * (report.next_plan_at - report.step):
+        plan = ledger.plan
+        steps = min(plan.end - report.step, self._steps_for(plan.end_samples - sum(ledger.cursors), plan.throughput))
+        if plan.end <= report.step + report.delay or steps > LAST_ROUNDS * (report.next_plan_at - report.step):
             return False
-        return self._steps_for(report.until_complete - report.until_new_shards, report.throughput) > max(steps, 1)
+        late_by = self._steps_for(report.until_complete, report.throughput) - steps
+        return late_by > self._steps_for(report.until_new_shards, plan.throughput)
 
     def _deal(self, merged: Merged, reports: Mapping[int, Report]) -> tuple[Ledger, dict[int, int]]:
         """Assign the free shards. Near the goal, also return how many samples each rank trains on until then."""
@@ -162,6 +168,8 @@ class Planner:
         else:
             end = max(self._last_step(ledger, reports, loads, self.epochs), start)
             end_samples = math.ceil(self.epochs * ledger.size)
+            # The job is ahead of the earlier plan if that did not know of a joiner.
+            samples = max(samples, end_samples - (end - start) * throughput / self.period)
         return Plan(start, min(round(samples), end_samples), end, end_samples, initial_steps, throughput)
 
     def _last_step(self, ledger: Ledger, reports: Mapping[int, Report], loads: Mapping[int, int], epochs: float) -> int:

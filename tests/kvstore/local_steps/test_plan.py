@@ -1,5 +1,6 @@
 """The plan of a job, on seeded schedules of workers that differ in size, join and leave."""
 
+import math
 import random
 from unittest.mock import Mock
 
@@ -7,13 +8,13 @@ import msgspec
 import pytest
 
 import kvstore
-from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
+from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Goal, Ledger
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner, Report
 from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.settings import Timing
-from tests.kvstore.local_steps.planned_job import Job
+from tests.kvstore.local_steps.planned_job import Job, Worker
 
 SLOTS, EVERY = 6, 10
 
@@ -23,6 +24,53 @@ def test_an_undisturbed_job_takes_the_steps_of_a_distributed_sampler():
     assert job.step == job.plan.initial_steps == 3 * 2560 // 8
     assert job.progress == [8 * step for step in range(job.step)]
     assert set(job.counted.values()) == {3}
+
+
+@pytest.mark.parametrize(("size", "per_step"), [(200, 32), (333, 8), (1000, 32)])
+@pytest.mark.parametrize("workers", [1, 2, 3])
+@pytest.mark.parametrize(("every", "delay", "prefetch"), [(3, 1, 0), (6, 2, 16), (10, 0, 0), (100, 33, 0)])
+def test_three_epochs_are_three_beside_vacant_slots(size, per_step, workers, every, delay, prefetch):
+    job = Job(size, dict.fromkeys(range(workers), per_step), 3, slots=8, every=every, delay=delay, prefetch=prefetch)
+    assert job.plan.end == job.run().step == math.ceil(3 * size / (workers * per_step))
+    assert len(job.counted) == size and min(job.counted.values()) == 3
+
+
+def test_workers_end_together_although_a_shard_lasts_for_many_steps():
+    job = Job(10_240, {0: 2, 1: 2, 2: 2}, epochs=1, every=30, delay=10).run()
+    assert (len(job.counted), job.step) == (10_240, math.ceil(10_240 / 6))
+
+
+@pytest.mark.parametrize("speeds", [(10, 3), (10, 1, 7, 3, 3, 5)])
+@pytest.mark.parametrize("size", [200, 970, 1000, 1040])
+def test_stragglers_repeat_less_than_a_step_each(speeds, size):
+    job = Job(size, dict.fromkeys(range(len(speeds)), 8), 3, every=6, delay=2, speeds=dict(enumerate(speeds))).run()
+    assert len(job.counted) == size and min(job.counted.values()) == 3
+    assert job.counted.total() < 3 * size + 8 * len(speeds)
+
+
+def test_joiners_without_a_shard_read_varied_samples_of_their_own():
+    job = Job(200, {0: 32}, epochs=3, slots=8, every=3)
+    job.join(1, 32)
+    job.join(2, 32)
+    first, one, other = (set(map(worker.data.reader.index, range(32))) for worker in job.workers.values())
+    assert len(first | one) == len(first | other) == 64 and one != other
+
+
+def test_a_job_that_resumes_with_fewer_workers_takes_over_their_samples_at_once():
+    job = Job(200, {0: 8, 1: 8}, epochs=1)
+    for worker in job.workers.values():
+        worker.train_until(EVERY)
+    job.round()
+    job.step, job.saved = EVERY, job.workers[0].data.state(False)
+    job.start({0: 8})
+    assert job.run().counted == dict.fromkeys(range(200), 1)
+
+
+def test_a_checkpoint_beyond_the_epochs_that_are_asked_for_is_refused():
+    job = Job(200, {0: 32}, epochs=3).run()
+    Planner(3, None, EVERY).check_not_passed(job.workers[0].ledger, job.step)
+    with pytest.raises(kvstore.ConfigError, match="trained for 3 epochs, but this run asks for only 2:"):
+        Planner(2, None, EVERY).check_not_passed(job.workers[0].ledger, job.step)
 
 
 def test_vacant_slots_get_no_share_of_a_job_that_is_shorter_than_a_round():
@@ -39,7 +87,8 @@ def test_a_job_whose_workers_change_ends_when_the_data_has_been_seen(seed, delay
     job = Job(size, {0: 4, 1: 8, 2: 4}, epochs=epochs, delay=delay, prefetch=prefetch)
 
     def change():
-        if job.plan.end - job.step <= EVERY:  # a worker that is lost in the last round takes its samples along
+        plan = Worker(job, 0, 4).ledger.plan  # that of the round in flight, as a joiner gets it
+        if plan.end - job.step <= EVERY + delay:  # a worker that is lost in the last round takes its samples along
             return
         rank = rng.randrange(SLOTS)
         if rank not in job.workers:
@@ -102,6 +151,16 @@ def test_format_2_of_the_saved_state_is_read():
     piggyback.load_state(f'{{"format":2,"ledger":{ledger}}}')
     assert piggyback.reader.ledger.plan == Plan(5, 3, 7, 8, 9, 6, Plan(0, 0, 9, 8, 9, 4))
     assert piggyback.state(False).startswith(f'{{"format":2,"ledger":{ledger}')
+
+
+def test_format_4_of_the_saved_state_is_read():
+    plan = '{"start":0,"start_samples":0,"end":9,"end_samples":8,"initial_steps":9,"throughput":4}'
+    fields = '"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,1,1,0],"owners":[0,0,0,0]'
+    state = f'{{"format":4,"ledger":{{{fields},"plan":{plan},"goal":{{"epochs":2,"tapering":32}}}}'
+    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, Schedule(Timing(10), 0, 1, 0.0))
+    piggyback.load_state(state + "}")
+    assert piggyback.reader.ledger.goal == Goal(2, 32)
+    assert piggyback.state(False).startswith(state)
 
 
 def test_progress_is_constant_outside_of_a_plan():
