@@ -11,6 +11,8 @@ FIRST_EXCHANGES = 4
 """They are not counted, since the rounds have not found their length yet."""
 LEAST_EXCHANGES = 2
 LEAST_SECONDS = 30.0
+NOTABLE_RATE = 1e9 / 3600
+"""In bytes per second. Less traffic costs too little for advice."""
 HEADERS = 1.065
 """Bytes on a link for each byte of payload: Ethernet, IP and TCP add their headers, and acknowledgements come back."""
 
@@ -51,10 +53,15 @@ def _describe(first: Report, last: Report, remote_workers: int) -> str:
     seconds = last.seconds - first.seconds
     sent, pulled = last.sent_bytes - first.sent_bytes, last.pulled_bytes - first.pulled_bytes
     total = f" ({gigabytes_per_hour(remote_workers * pulled, seconds)} in all)" if remote_workers > 1 else ""
+    text = (
+        f"traffic, which clouds charge for: each joined machine sends about {gigabytes_per_hour(sent, seconds)}, and "
+        f"this one {gigabytes_per_hour(pulled, seconds)} to each{total}"
+    )
+    if remote_workers * (sent + pulled) / seconds < NOTABLE_RATE:
+        return text
     longer = settings(sync_every=100, delay="auto", auto_scale=True)
     return (
-        f"traffic, which clouds charge for: each joined machine sends about {gigabytes_per_hour(sent, seconds)}, and "
-        f"this one {gigabytes_per_hour(pulled, seconds)} to each{total}. To lower it, train fewer parameters, as with "
-        "a lower LoRA rank, or take fewer, larger steps by gradient accumulation. Longer rounds lower it too, as with "
-        f"{longer}, and on unequal machines {setting('balance', True)}"
+        f"{text}. To lower it, train fewer parameters, as with a lower LoRA rank, or take fewer, larger steps by "
+        f"gradient accumulation. Longer rounds lower it too, as with {longer}, and on unequal machines "
+        f"{setting('balance', True)}"
     )

@@ -149,7 +149,10 @@ def _check(tool: Tool, first: Machine, other: Machine) -> str:
     joiner_steps = [len(steps) for steps in other.runs]
     models = {(machine.folder / "out" / tool.weights).read_bytes() for machine in (first, other)}
     reports = [machine.output.count("gradkv: attached LocalStepsCallback") for machine in (first, other)]
+    story = r"gradkv: worker 1 begins to train.*gradkv: the job has succeeded[^\n]* of the samples, worker 1 on"
+    is_told = all(re.search(story, machine.output, re.DOTALL) for machine in (first, other))
     for is_wrong, text in (
+        (not is_told, "a machine did not report the joiner's start, or the shares of the samples"),
         (len(models) > 1, "the machines saved different models"),
         (fewest < EPOCHS, f"a record was seen only {fewest} times"),
         (epochs > EPOCHS * (1 + MOST_REPEATED), f"the data was seen {epochs:.2f} times"),

@@ -42,6 +42,7 @@ def test_a_shared_link_that_short_rounds_hide_is_no_fault():
 def test_the_traffic_is_told_once_if_any_leaves_the_machine():
     (text,) = warnings([0] + [2] * 7, 10, 36, about="traffic")  # 100 rounds per hour
     assert "sends about 0.32 GB per hour, and this one 0.16 GB per hour to each (1.1 GB per hour in all)" in text
+    assert "as with sync_every=100, delay='auto', auto_scale=True" in text
     assert not warnings([0, 0], 10, 36, about="traffic")
 
 
