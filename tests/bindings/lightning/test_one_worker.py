@@ -200,3 +200,19 @@ def test_a_periodic_checkpoint_has_the_extra_state_of_modules(fit, make_callback
     wait_for_snapshot(callback.local.kvstore)
     fit(resumed, make_callback({"resume": resume_text(latest_whole(tmp_path))}, share_data=True), max_steps=6)
     assert resumed.batches == trained.batches
+
+
+def test_a_periodic_checkpoint_serves_only_its_own_fit(fit, make_callback, net_class, tmp_path):
+    callback = make_callback({"checkpoint_dir": str(tmp_path), "checkpoint_every": 2})
+    fit(net_class(), callback, max_steps=6)
+    wait_for_snapshot(callback.local.kvstore)
+    job = {"resume": resume_text(latest_whole(tmp_path))}
+    with pytest.raises(ConfigError, match="the checkpoint is at step 4, but this run ends at step 2"):
+        fit(net_class(), make_callback(job), max_steps=2)
+
+    callback, resumed, second, plain = make_callback(job), net_class(), net_class(), net_class()
+    fit(resumed, callback, max_steps=6)
+    fit(second, callback, max_steps=6)
+    fit(plain, max_steps=6)
+    assert len(resumed.batches) == 2
+    assert (second.batches, second.weight.item()) == (plain.batches, plain.weight.item())

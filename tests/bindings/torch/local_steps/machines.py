@@ -200,6 +200,15 @@ def check_ddp():
     return state
 
 
+def check_a_second_job_does_not_resume_the_first():
+    with mock.patch.dict(os.environ, KVSTORE_CHECKPOINT_DIR=str(FOLDER / "periodic")):
+        local = LocalSteps(DistributedDataParallel(model(0)), optimizer=(), **EXACT)
+        local.finish()
+        local.close()
+        with pytest.raises(kvstore.ConfigError, match="a second training run would resume from the first one's"):
+            LocalSteps(DistributedDataParallel(model(0)), optimizer=(), **EXACT)
+
+
 def check_one_machine(state):
     """Each process is a replica, and continues a checkpoint of two replicas."""
     os.environ["NODE_RANK"] = "0"
@@ -456,6 +465,7 @@ else:
     os.environ["NODE_RANK"] = "0"
     check_fsdp()
     os.environ["NODE_RANK"] = str(rank // 2)
+    check_a_second_job_does_not_resume_the_first()
     check_excluded()
     check_refused_within_a_replica()
     check_resized_buffers()
