@@ -224,7 +224,7 @@ def test_a_straggler_visits_intervals_and_the_ends_of_epochs(make_job, clock, se
     assert slow.epoch_ends == fast.epoch_ends
 
 
-@pytest.mark.parametrize("settings", [{}, SHORT_ROUNDS], ids=["slow", "on standby"])
+@pytest.mark.parametrize("settings", [{}, {"delay": 0}, SHORT_ROUNDS], ids=["delayed", "slow", "on standby"])
 def test_a_straggler_visits_the_shares_of_the_job(make_job, clock, settings):
     def train(store):
         machine = Machine(store, clock, (10, 1)[store.rank], size=200, **settings)
@@ -238,7 +238,9 @@ def test_a_straggler_visits_the_shares_of_the_job(make_job, clock, settings):
         return reached_at | {count(): machine.local.steps}
 
     slow, fast = make_job(2, 1).parallel(train)
-    assert slow == fast and list(fast) == list(range(11))
+    assert list(slow) == list(fast) == list(range(11))
+    if settings:  # with a delay, a new plan may arrive within the straggler's step
+        assert slow == fast
 
 
 def test_the_wait_for_a_straggler_is_not_logged_as_communication(make_job, clock):
