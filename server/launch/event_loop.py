@@ -245,7 +245,8 @@ class EventLoop:
         if exit.process == SCHEDULER:
             return exit.code == 0  # its final roster shows whether the job has finished
         if exit.process.role is Role.SERVER:
-            return exit.code != 0 and self._plan.is_elastic  # the training may have finished
+            may_have_timed_out = exit.code == 1 and self._plan.remote_workers > 0  # before the start
+            return may_have_timed_out or (exit.code != 0 and self._plan.is_elastic)  # the training may have finished
         if exit.is_withdrawal:
             return False
         # The worker may have left the job, or may never have been in it.

@@ -200,6 +200,9 @@ class RestartPolicy:
             return self.stop(exit, reason)
         if self._spend_job_restart(exit, job.now):
             return RestartJob(reason)
+        may_have_timed_out = exit.process.role is Role.SERVER and exit.code == 1 and self._plan.remote_workers > 0
+        if may_have_timed_out and job.roster.awaits_start:  # as when a machine never comes
+            return self.stop(exit, f"{reason} before the job had started: see its error")
         return self.stop(exit, reason, self._advice(exit))
 
     # --- workers -----------------------------------------------------------------------------------------------------

@@ -513,8 +513,10 @@ class Supervision:
         """Return the workers that a failed job never had. They have nothing to save, and would not notice its end."""
         if self.is_interrupted:
             return set()
-        states = {rank: self.roster.state_of(rank) for rank in self.ranks_in(CommandState.STARTING)}
-        return {rank for rank in states if states[rank] in (SlotState.JOINING, SlotState.VACANT)}
+        starting = self.ranks_in(CommandState.STARTING)
+        if self.plan.is_elastic and not self.roster.has_started:  # the scheduler may have exited right after the start
+            return starting
+        return {rank for rank in starting if self.roster.state_of(rank) in (SlotState.JOINING, SlotState.VACANT)}
 
     def _all_workers_finished(self) -> bool:
         """Return whether a job with remote workers has no running worker, and expects none."""

@@ -13,7 +13,7 @@ from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.remote_workers import TOO_LATE
 from kvstore.server.launch.supervision import AWAITS_OUTCOME, Dismiss, Phase, Restart, Say
 from kvstore.shared_types import MUST_RESTART
-from tests.server.launch.jobs import SCHED, W0, status
+from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, status
 from tests.server.launch.test_remote_workers import ELASTIC, arrived, assignments, heartbeat
 
 STARTING, JOINED, FINISHED, REFUSED = CommandState
@@ -53,10 +53,11 @@ def test_a_refused_joiner_is_neither_restarted_nor_lost(state, is_lost):
     assert job.phase is Phase.RUNNING
 
 
-def test_a_refusal_at_the_start_does_not_wait_for_a_joiner_that_still_loads():
+@pytest.mark.parametrize("answer", [None, status("active", "vacant", "vacant")])
+def test_a_refusal_at_the_start_does_not_wait_for_a_joiner_that_still_loads(answer):
     job = arrived("a", ELASTIC)
     job.local_states = {0: REFUSED}
-    job.update_roster(status("active", "vacant", "vacant"))
+    job.update_roster(answer)
     actions = [*job.exited(Exit(SCHED, MUST_RESTART), 1.0), *job.exited(Exit(W0, 1), 2.0), *job.tick(4.0)]
     assert (actions, job.phase, job.exit_code, job.restarts_job) == ([], Phase.OVER, 1, False)
 
@@ -79,6 +80,13 @@ def test_closing_line(own, own_code, remote_code, line):
         job.exited(exit, 1.0)
     job.tick(100.0)
     assert job.describe_success() == line
+
+
+def test_a_machine_that_never_came_brings_no_advice_on_restarts():
+    job = arrived("", replace(ELASTIC, restarts=0))
+    job.update_roster(NOT_STARTED)
+    job.exited(Exit(S0, 1), 1.0)
+    assert job.closing_message == "server 0 exited with code 1 before the job had started: see its error"
 
 
 def test_the_join_of_a_finished_trainer_awaits_the_result_for_a_while():

@@ -317,6 +317,7 @@ def mocked(monkeypatch):
     mocks.children.wait.side_effect = [None] * 10  # a job that takes longer fails its test
     mocks.children.is_suspended.return_value = False
     mocks.children.strays.return_value = set()
+    mocks.children.command_states.return_value = {}
     mocks.Gateway.return_value.address = PublicAddress(host="127.0.0.1")
     monkeypatch.setattr(event_loop, "Children", lambda *arguments: mocks.children)
     monkeypatch.setattr(supervisor, "SchedulerLink", lambda *arguments, **options: mocks.link)
