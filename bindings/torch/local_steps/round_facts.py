@@ -54,7 +54,10 @@ class RoundFacts(Piggyback):
         if time.last_idle is not None:
             self.set(Fact.IDLE_MICROSECONDS, 1 + round(1e6 * time.last_idle))
         measured = [(value - 1) / 1e6 for value in self.received(Fact.IDLE_MICROSECONDS).values() if value]
-        time.least_idle = min(measured) if len(measured) > 1 else math.inf
+        if len(self.result) == 1 or len(self.received(Fact.PRESENT)) == 1:
+            time.least_idle = math.inf
+        else:  # until it is measured, all counts as waiting, which is longest in the first, unbalanced rounds
+            time.least_idle = min(measured) if len(measured) > 1 else 0.0
 
     def received(self, fact: Fact) -> dict[int, int]:
         """Return the values of the workers that took part in the last completed round, by rank."""

@@ -245,7 +245,7 @@ def test_a_straggler_visits_the_shares_of_the_job(make_job, clock, settings):
 
 def test_the_wait_for_a_straggler_is_not_logged_as_communication(make_job, clock):
     def train(store):
-        machine = Machine(store, clock, (5, 1)[store.rank], sync_every=2).train(until=6)
+        machine = Machine(store, clock, (5, 1)[store.rank], sync_every=2)
         metrics = IntervalMetrics(machine.local, clock.now)
         machine.train(until=12)
         return metrics.read(clock.now)
