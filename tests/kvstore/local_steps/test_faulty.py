@@ -134,7 +134,8 @@ def test_a_worker_that_takes_many_more_steps_is_no_outlier(make_job, monkeypatch
             local.step(weights)
         return weights["w"][0], local.times_left_out, sorted(local.state_dict())
 
-    assert make_job(3, 1).parallel(run) == [(100 + 34, 0, ["checksum", "loaded", "sent", "steps", "synced"])] * 3
+    entries = ["checksum", "dtypes", "loaded", "sent", "steps", "synced"]
+    assert make_job(3, 1).parallel(run) == [(100 + 34, 0, entries)] * 3
 
 
 def test_the_worker_reports_it(make_job):
