@@ -143,8 +143,8 @@ class LocalSteps(Run, FixedSettings):
             ParameterError: a parameter is out of range, or a codec with error feedback is combined with momentum or
                 a merge other than the mean.
             ArrayError: an array is read-only or not floating-point.
-            MismatchError: the workers' settings differ. Nothing has changed.
-            CheckpointError: the job has resumed from a checkpoint of a later training run.
+            MismatchError: the workers' settings differ, or the job's checkpoint belongs to a later training run.
+                Nothing has changed.
         """  # fmt: skip
         check_store(kv)
         named = flatten(arrays)

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from kvstore.config import ALLOW_MISMATCH
-from kvstore.errors import CheckpointError, ConfigError
+from kvstore.errors import CheckpointError, ConfigError, MismatchError
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.step_count import record_round
 from kvstore.shared_types import SETTINGS_TOPIC
@@ -71,7 +71,7 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
     """Return the run of a new `LocalSteps`. All workers call it, before anything is read from a checkpoint.
 
     Raises:
-        CheckpointError: the checkpoint belongs to another run. ConfigError: a joiner cannot take part in this run.
+        MismatchError: the checkpoint belongs to another run. ConfigError: a joiner cannot take part in this run.
     """
     name = convert_value(name, str | None, "run_name", "LocalSteps") or ""
     if kv.replaces and has_trained(kv):  # it takes no part in the collectives that begin a run
@@ -124,7 +124,7 @@ def _resumed_run(kv: KVStore, name: str) -> RunRecord:
     is_continued = saved.is_continued_by(name) or accepts_mismatch()
     if not any(kv.group.all_gather(is_continued, "the checkpoint's training run", bool).values()):
         proof = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since it has no name of its own"
-        raise CheckpointError(
+        raise MismatchError(
             f"the checkpoint belongs to a later training run of the script ({saved}), but the script has begun with "
             f"{RunRecord(name=name)}. To continue the checkpoint's run, have the script skip the earlier ones{proof}. "
             "To repeat all runs, choose an empty --checkpoint-dir"

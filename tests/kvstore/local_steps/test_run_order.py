@@ -7,7 +7,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
-from kvstore.errors import CheckpointError, ConfigError
+from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.run_order import RunRecord
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -74,7 +74,7 @@ def test_the_first_run_does_not_get_the_checkpoint_of_the_second(resumed, names,
     runs = list(zip(names, (1, 2), strict=True))
     job = resumed(lambda store: script(store, runs, 13))
     for error in job.errors(lambda store: script(store, runs)):
-        assert isinstance(error, CheckpointError) and "a later training run of the script (run 2" in str(error)
+        assert isinstance(error, MismatchError) and "a later training run of the script (run 2" in str(error)
         assert ("KVSTORE_ALLOW_MISMATCH=1" in str(error)) == (names != "ab")
     monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
     assert job.parallel(lambda store: script(store, runs[1:])) == [[(8, 40)]] * 2
@@ -90,7 +90,7 @@ def test_only_a_restart_at_step_0_begins_another_run(resumed, steps):
 
     job = resumed(restarts)
     if steps == 0:
-        assert [type(error) for error in job.errors(restarts)] == [CheckpointError] * 2
+        assert [type(error) for error in job.errors(restarts)] == [MismatchError] * 2
     else:
         assert job.parallel(lambda store: Fold(store, "a").train()) == [(8, 20)] * 2
 

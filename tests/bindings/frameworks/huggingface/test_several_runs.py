@@ -5,7 +5,7 @@ from importlib.util import find_spec
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.errors import CheckpointError, ConfigError
+from kvstore.errors import ConfigError, MismatchError
 from tests.bindings.frameworks.huggingface.test_callback import torch, trainer_of
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -56,7 +56,7 @@ def test_the_run_after_the_resumed_one_is_whole(sweep):
 
 def test_a_later_checkpoint_goes_only_to_its_own_trainer(sweep):
     sweep(0.01, 0.1)
-    with pytest.raises(CheckpointError, match=r"later training run of the script \(run 2, '.*/0\.1'\)"):
+    with pytest.raises(MismatchError, match=r"later training run of the script \(run 2, '.*/0\.1'\)"):
         sweep(0.01, 0.1)
     torch.testing.assert_close(sweep(0.1), sweep(0.1, in_job=False))
 
