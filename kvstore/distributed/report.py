@@ -71,6 +71,7 @@ class Reporter:
             left_out=_left_out(keys), exchanges=session.exchanges if session else Exchanges(),
             peak_bandwidth=session.peak_bandwidth if session else 0.0,
             takes_fewer_steps=self._participation.takes_fewer_steps,
+            straggler_seconds=self._participation.straggler_seconds,
             server_link_suffices=self._participation.server_link_suffices,
             samples=self._participation.samples, first_step=self._participation.first_step,
         )  # fmt: skip

@@ -142,6 +142,7 @@ class Run:
         self._periodic.after_step()
         if self._fragments.first in ending:
             self.kvstore.participation.takes_fewer_steps = self._schedule.own_steps < self._schedule.length
+            self.kvstore.participation.straggler_seconds = self._schedule.time.straggler_seconds
             self.kvstore.participation.server_link_suffices = self._advisor.server_link_suffices()
             self._tell(self._advisor.after_round(len(self.kvstore.workers)))
             if slow_link := self._advisor.slow_link(self.kvstore.rank, speaker=self.kvstore.workers[0]):

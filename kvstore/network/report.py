@@ -43,8 +43,8 @@ class Report(Entry, frozen=True):
     reports `groups`. `non_finite`: by name, how many logged values were NaN or infinite. `left_out`: the rounds of
     local steps in which it was faulty. `peak_bandwidth`: the most bytes per second that it has pushed through a
     launcher's gateway; 0 for other workers. `takes_fewer_steps`: it is a straggler under `balance`.
-    `server_link_suffices`: a faster link at the servers would gain its local steps little. `samples` and
-    `first_step`: see `Participation`.
+    `server_link_suffices`: a faster link at the servers would gain its local steps little. `samples`,
+    `first_step` and `straggler_seconds`: see `Participation`.
     """
 
     seconds: float = 0.0
@@ -68,6 +68,7 @@ class Report(Entry, frozen=True):
     server_link_suffices: bool = False
     samples: Count = 0
     first_step: Count | None = None
+    straggler_seconds: float = 0.0
 
     @property
     def sent_bytes(self) -> int:

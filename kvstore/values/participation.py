@@ -22,6 +22,8 @@ class Participation:
     """The step count that this worker's heartbeats carry; see `kvstore.local_steps.last_step`."""
     takes_fewer_steps = False
     """Whether `balance` has given it fewer steps than the fastest worker. Its reports say so."""
+    straggler_seconds = 0.0
+    """How long its local steps have waited for other workers in the current training run; see `TimeSplit`."""
     server_link_suffices = False
     """Whether its local steps would gain little from a faster link at the servers. Its reports say so."""
     samples = 0

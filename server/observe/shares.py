@@ -36,6 +36,7 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
     `together`: training is synchronous; otherwise workers do not wait for each other.
     """
     waits: dict[int, tuple[float, float, float]] = {}
+    network = 1.0
     for rank, last in now.items():
         first = before.get(rank)
         if first is None or last.seconds <= first.seconds:
@@ -43,8 +44,11 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
         seconds = last.seconds - first.seconds
         encoded = min((last.encode_seconds - first.encode_seconds) / seconds, 1.0)
         waited = min((last.wait_seconds - first.wait_seconds) / seconds, 1.0 - encoded)
-        waits[rank] = encoded, waited, min((last.push_seconds - first.push_seconds) / seconds, waited)
-    network = min((waited - pushed for _, waited, pushed in waits.values()), default=0.0)
+        pushed = min((last.push_seconds - first.push_seconds) / seconds, waited)
+        waits[rank] = encoded, waited, pushed
+        # Under `balance`, workers take turns at being the last. Local steps measure that in each round.
+        for_others = max(last.straggler_seconds - first.straggler_seconds, 0.0) / seconds
+        network = min(network, max(waited - pushed - for_others, 0.0))
     shares = {}
     for rank, (encoded, waited, pushed) in waits.items():
         waiting = waited - pushed - network if together else 0.0

@@ -20,6 +20,12 @@ def reports(*workers: tuple[float, float, float]) -> tuple[dict[int, Report], di
     return before, after
 
 
+def test_workers_that_wait_for_each_other_in_turn_do_not_blame_the_network() -> None:
+    before, after = reports((0, 4, 0), (0, 4, 0))
+    after = {rank: structs.replace(report, straggler_seconds=3.0) for rank, report in after.items()}
+    assert spent(before, after)[0] == pytest.approx(Spent(0.6, 0.0, 0.1, 0.3))
+
+
 def test_the_last_worker_waits_for_the_network_only() -> None:
     shares = spent(*reports((1, 2, 1), (1, 6, 1), (1, 5, 1)))
     assert shares == {
