@@ -37,7 +37,7 @@ class Seeds:
 
 def _is_numpy_seeded() -> bool:
     """`np.random.seed` discards the entropy from which the global generator began."""
-    return np.random.get_bit_generator().seed_seq is None
+    return np.random.mtrand.get_bit_generator().seed_seq is None
 
 
 def install() -> None:

@@ -144,7 +144,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
         epoch, offset = divmod(cursor, length)
         rest = length - offset
         if self._tapers(shard, epoch):
-            return rest - 2 ** (rest.bit_length() - 1) + 1
+            return rest - (1 << (rest.bit_length() - 1)) + 1
         return rest
 
     def urgency(self, shard: int, cursor: int) -> tuple[int, int, int]:
