@@ -229,7 +229,11 @@ class LedgerPiggyback(Piggyback):
         own, length = schedule.own_steps, schedule.length
         report = self._report_at(schedule.steps, math.ceil(self._throughput * own / length), prefetched)
         result_at = max(self._steps_in_flight(report), default=report.step)
-        return report._replace(straggler_delay=result_at - report.step)
+        return report._replace(
+            straggler_delay=result_at - report.step,
+            rounded_up_by=report.throughput * length - self._throughput * own,
+            denominator=length,
+        )
 
     def _steps_in_flight(self, report: Report) -> list[int]:
         """Return the step counts that this worker may reach before it has the result of this report's round."""

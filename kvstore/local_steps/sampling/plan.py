@@ -11,6 +11,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import NamedTuple
 
 import msgspec
@@ -40,6 +41,13 @@ class Report(NamedTuple):
     """The samples that it trains on until the shards that it keeps have reached the goal."""
     until_new_shards: int = 0
     """The most samples that it trains on before the first of a shard that this round gives it."""
+    rounded_up_by: int = 0
+    denominator: int = 1
+
+    @property
+    def exact_throughput(self) -> Fraction:
+        """A straggler's is no whole number, and it must not get more of the last samples than it can train on."""
+        return self.throughput - Fraction(self.rounded_up_by, self.denominator)
 
 
 _PLAN_COLUMNS = 6
@@ -126,7 +134,7 @@ class Planner:
         steps = min(plan.end - report.step, self._steps_for(plan.end_samples - sum(ledger.cursors), plan.throughput))
         if plan.end <= report.step + report.delay or steps > LAST_ROUNDS * (report.next_plan_at - report.step):
             return False
-        late_by = self._steps_for(report.until_complete, report.throughput) - steps
+        late_by = self._steps_for(report.until_complete, report.exact_throughput) - steps
         return late_by > self._steps_for(report.until_new_shards, plan.throughput)
 
     def _deal(self, merged: Merged, reports: Mapping[int, Report]) -> tuple[Ledger, dict[int, int]]:
@@ -137,7 +145,7 @@ class Planner:
         # The next round may be much longer than the last one.
         steps = max(report.next_plan_at for report in reports.values()) - min(one.step for one in reports.values())
         speeds = {
-            rank: math.ceil(report.throughput * steps / self.period) + report.prefetched // MARGIN
+            rank: math.ceil(report.exact_throughput * steps / self.period) + report.prefetched // MARGIN
             for rank, report in reports.items()
         }
         missing = list(map(ledger.missing, ledger.shards, ledger.cursors))
@@ -175,7 +183,7 @@ class Planner:
     def _last_step(self, ledger: Ledger, reports: Mapping[int, Report], loads: Mapping[int, int], epochs: float) -> int:
         """Return the step at which each sample has counted in all whole epochs, and enough have in a partial one."""
         step = max(report.step for report in reports.values())
-        throughput = _throughput(reports)
+        throughput = sum(report.exact_throughput for report in reports.values())
         missing = sum(map(ledger.missing, ledger.shards, ledger.cursors))
         remaining = max(missing, math.ceil(epochs * ledger.size) - sum(ledger.cursors))
         last_step = step + self._steps_for(remaining, throughput)
@@ -186,10 +194,10 @@ class Planner:
         last_step = max(last_step, step + max(report.straggler_delay for report in reports.values()))
         # No later plan could correct this one, and no shard changes hands before the next. So the slowest owner counts.
         for rank, load in loads.items():
-            last_step = max(last_step, step + self._steps_for(load, reports[rank].throughput))
+            last_step = max(last_step, step + self._steps_for(load, reports[rank].exact_throughput))
         return last_step
 
-    def _steps_for(self, samples: int, throughput: int) -> int:
+    def _steps_for(self, samples: int, throughput: int | Fraction) -> int:
         return math.ceil(samples * self.period / throughput)
 
 
@@ -198,13 +206,14 @@ def _deal_last_samples(
 ) -> tuple[Ledger, dict[int, int]]:
     """Give each free shard that is `missing` samples to the rank that would complete it first, longest first."""
     owners = list(ledger.owners)
+    throughputs = {rank: float(report.exact_throughput) for rank, report in reports.items()}
     kept: Counter[int] = Counter()
     for shard in set(ledger.shards).difference(free):
         kept[owners[shard]] += missing[shard]
     loads = {rank: max(kept[rank], report.until_complete) for rank, report in reports.items()}
     for shard in sorted(filter(missing.__getitem__, free), key=lambda shard: -missing[shard]):
         with_shard = {rank: max(loads[rank], reports[rank].until_new_shards) + missing[shard] for rank in reports}
-        _, owner = min((load / reports[rank].throughput, rank) for rank, load in with_shard.items())
+        _, owner = min((load / throughputs[rank], rank) for rank, load in with_shard.items())
         owners[shard], loads[owner] = owner, with_shard[owner]
     return msgspec.structs.replace(ledger, owners=owners), loads
 

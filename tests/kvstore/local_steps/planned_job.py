@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner
-from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.schedule import AUTO_PERIOD, Schedule
 from kvstore.local_steps.settings import Timing
 
 
@@ -31,7 +31,7 @@ class Worker:
             self.receive()
         elif job.saved is not None:
             self.data.load_state(job.saved)
-        self.data.start_planning(job.planner, per_step * job.every)
+        self.data.start_planning(job.planner, per_step * AUTO_PERIOD)
 
     @property
     def ledger(self):
@@ -68,13 +68,13 @@ class Job:
 
     def __init__(self, size, per_step, epochs=None, steps=None, *, slots=6, every=10, delay=0, prefetch=0, speeds=None):
         self.size, self.slots, self.every, self.delay = size, slots, every, delay
-        self.planner, self.prefetch, self.speeds = Planner(epochs, steps, every), prefetch, speeds
+        self.planner, self.prefetch, self.speeds = Planner(epochs, steps, AUTO_PERIOD), prefetch, speeds
         self.step, self.progress, self.counted, self.saved = 0, [], Counter(), None
         self.start(per_step)
 
     def start(self, per_step):
         self.table = None
-        self.initial_throughputs = {rank: samples * self.every for rank, samples in per_step.items()}
+        self.initial_throughputs = {rank: samples * AUTO_PERIOD for rank, samples in per_step.items()}
         self.workers = {rank: Worker(self, rank, samples) for rank, samples in per_step.items()}
 
     @property

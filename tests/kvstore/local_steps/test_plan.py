@@ -48,6 +48,12 @@ def test_stragglers_repeat_less_than_a_step_each(speeds, size):
     assert job.counted.total() < 3 * size + 8 * len(speeds)
 
 
+@pytest.mark.parametrize("speed", [10, 37, 55])
+def test_a_straggler_s_throughput_is_not_rounded_up(speed):
+    job = Job(100, {0: 1, 1: 1}, 2, every=42, delay=1, speeds={0: 100, 1: speed}).run()
+    assert len(job.counted) == 100 and min(job.counted.values()) == 2
+
+
 def test_joiners_without_a_shard_read_varied_samples_of_their_own():
     job = Job(200, {0: 32}, epochs=3, slots=8, every=3)
     job.join(1, 32)
