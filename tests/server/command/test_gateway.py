@@ -49,6 +49,7 @@ with kvstore.create("dist_sync") as kv:
             input()
 """
 HOST = re.escape(socket.gethostname())
+SUCCEEDED = "\ngradkv: the job has succeeded$"
 
 
 @pytest.fixture
@@ -126,7 +127,7 @@ with kvstore.create("dist_sync") as kv:
     for joined in (first, second):
         joined.press_enter()
     assert "result 0 False [-6.]" in first.finish() and "starting a replacement" in second.finish()
-    assert "this job has no checkpoints" in launcher.finish() and "lost" not in launcher.printed.splitlines()[-1]
+    assert "this job has no checkpoints" in launcher.finish() and "the job lost" not in launcher.printed
 
 
 @pytest.mark.parametrize(("kind", "step"), [("reset", 1), ("silence", 1), ("moved", 1), ("reset", 2)])
@@ -153,7 +154,7 @@ def test_launch_ends_by_naming_the_worker_that_it_lost(commands, port, relay):
     commands.join("", token, PAUSES).expect(r"sum \[11\.\]")
     relay.outage = "reset"
     assert "sum [2.]" in launcher.finish()
-    assert re.search(f"the job lost worker 1 on {HOST}, which stopped responding$", launcher.printed)
+    assert re.search(f"the job lost worker 1 on {HOST}, which stopped responding{SUCCEEDED}", launcher.printed)
 
 
 def test_launch_says_that_a_worker_was_interrupted_on_its_machine(commands, port):
@@ -163,7 +164,7 @@ def test_launch_says_that_a_worker_was_interrupted_on_its_machine(commands, port
     joined.process.send_signal(signal.SIGINT)
     joined.finish(130)
     launcher.expect(f"worker 1 on {HOST} is being stopped by Ctrl-C")
-    assert re.search(f"the job lost worker 1 on {HOST}, which was stopped on its machine$", launcher.finish())
+    assert re.search(f"the job lost worker 1 on {HOST}, which was stopped on its machine{SUCCEEDED}", launcher.finish())
 
 
 def test_join_names_the_address_and_the_cause_and_keeps_dialing(commands, port):
@@ -213,7 +214,7 @@ def test_tools_and_a_replaced_scheduler_are_reached_through_the_port(commands, p
     joined.press_enter()
     joined.press_enter()
     assert all("sum [22.]" in command.finish() for command in (joined, launcher))
-    assert "lost" not in launcher.printed.splitlines()[-1]
+    assert "the job lost" not in launcher.printed
 
 
 @pytest.mark.fresh_processes
