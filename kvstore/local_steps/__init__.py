@@ -15,6 +15,9 @@
 | `device` | rounds on a GPU; the only file that imports PyTorch |
 | `catch_up`, `step_count` | the step at which a joiner, a late worker or a resumed job continues |
 | `periodic` | the step that a periodic checkpoint holds |
+| `run_order` | the training run of a script that a checkpoint or a joiner belongs to |
+| `last_step` | one last step for workers whose loops end at different steps |
+| `launch_options` | the settings of `launch --local-steps` |
 | `external_updates` | warnings about weights that were loaded, not trained |
 | `balance`, `sampling` | two piggybacks: the workers' speeds, and the ledger of `ElasticSampler` |
 | `speeds` | each worker's steps per round under `balance`, and the length that stragglers need |

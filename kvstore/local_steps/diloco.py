@@ -417,7 +417,8 @@ class LocalSteps(Run, FixedSettings):
         """Return this worker's state: its step count and, if a round is in flight, the values that it sent.
 
         It waits for such a round, which may be aborted. `kv.save(path)` saves the model and the outer momentum on the
-        servers. With both, and the worker's own arrays and inner optimizer, training resumes bit for bit.
+        servers. With both, and the worker's own arrays and inner optimizer, training resumes at this step.
+        Training is not reproducible with `balance` or an "auto" `sync_every` or `delay`, which depend on timing.
         """
         return {"steps": self.steps} | self._fragments.state(self._synced)
 

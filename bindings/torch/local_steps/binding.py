@@ -511,7 +511,9 @@ class LocalSteps(FixedSettings):
         self._refresh(model)
 
     def save_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
-        """Save all that a new job needs to continue bit for bit, at any step; of frozen parameters, modified ones.
+        """Save all that a new job needs to continue, at any step; of frozen parameters, modified ones.
+
+        Training is not reproducible with `balance` or an "auto" `sync_every` or `delay`, which depend on timing.
 
         Each process writes only files of its own, so machines need not share the directory. It may hold other files.
         Every process calls it at the same step, but no replica waits for another. If one leaves it out, the others
