@@ -17,8 +17,10 @@ from kvstore.config import ENVIRONMENT
 from kvstore.local_steps.launch_options import decode_options
 from kvstore.runtime.attachment import TRAINER_FOUND
 
-FIRST_SEED = 42
-"""That of the Trainer. A job with another one could not resume from existing checkpoints."""
+FIRST_SEED = 1_610_021_320
+"""No usual seed: after `set_seed(42)`, an unseeded split uses 42, and would repeat an earlier one with that seed.
+
+A job with another value could not resume from existing checkpoints."""
 
 
 class Seeds:

@@ -29,7 +29,7 @@ results = {
     "own seed": data.shuffle(7),
     "own generator": data.shuffle(generator=np.random.default_rng(8)),
 }
-np.random.seed(9)
+np.random.seed(42)
 results["global seed"] = data.train_test_split(0.5)["train"]
 print(json.dumps({name: [row["n"] for row in rows] for name, rows in results.items()}))
 """
@@ -60,8 +60,12 @@ def test_only_unseeded_data_becomes_equal(first, options, equal):
 
 
 def test_the_seeds_count_up_from_the_one_that_checkpoints_rely_on(first):
-    expected = [np.random.default_rng(seed).permutation(100).tolist() for seed in (42, 43)]
+    expected = [np.random.default_rng(seed).permutation(100).tolist() for seed in (1_610_021_320, 1_610_021_321)]
     assert [first["shuffle"], first["second shuffle"]] == expected
+
+
+def test_a_split_after_the_trainers_seed_does_not_repeat_the_first(first):
+    assert first["split"] != first["global seed"]
 
 
 def test_a_python_without_gradkv_may_prepare_data(tmp_path):
