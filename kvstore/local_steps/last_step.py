@@ -103,9 +103,9 @@ class LastStep:
         deadline = None
         if self._local.round_deadline is not None and self._kv.checkpoints.workers_replaceable:
             deadline = self._local.round_deadline + _NEWS_SECONDS
+        advice = remedy(script="Call finish() on every rank", command="See that worker's output")
         try:
             steps = self._kv.group_at_round(deadline).all_gather(step, f"{LAST_STEP_TOPIC}{step} ({call})", int)
         except OperationTimeoutError as error:
-            advice = remedy(script="Call finish() on every rank", command="See that worker's output")
             raise OperationTimeoutError(f"{error}. {advice}", **error.facts) from None
         return int(max([step, *steps.values()]))

@@ -47,7 +47,7 @@ NO_TRAINER = (
     "without training a Hugging Face Trainer, so --local-steps attached nothing. The command has to call "
     "Trainer.train, and to keep its PYTHONPATH, which `python -I`, sudo and containers do not"
 )
-REFUSED = "cannot train with these settings: see its error"
+REFUSED = "was refused: see its error"
 TOO_FEW = "too few workers were left, and none joined in time"
 
 

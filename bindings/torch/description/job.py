@@ -11,7 +11,10 @@ from kvstore.values.progress import DESCRIPTION
 
 _NEW_TRAINING = ". For a new training, choose an empty checkpoint directory"
 _GROWN = ". The data has grown, so the checkpoint's model trains on. It may have seen samples of a new test split"
-_STATE_WINS = ". What the optimizer and the scheduler have saved, such as the learning rate, keeps its saved value"
+_STATE_WINS = (
+    ". What the optimizer and the scheduler have saved, such as the base learning rate, keeps its saved value. A "
+    "schedule that is a function, as the Trainer's is, follows this run"
+)
 
 
 class JobDescription:

@@ -203,6 +203,8 @@ class Resumption:
             text = "%s contains the state of the optimizer %r, but no optimizer is set"
             log.warning(text, self._name, self._saved.optimizer_name)
         self._registry.warn_of_unclaimed(self._name)
-        if left := (self._saved.arrays.keys() | self.restorer.own.arrays.keys()) - self._waiting.keys():
+        # An earlier training run has emptied its keys.
+        emptied = {key for key, arrays in self._saved.arrays.items() if VALUE in arrays and not arrays[VALUE].size}
+        if left := (self._saved.arrays.keys() | self.restorer.own.arrays.keys()) - self._waiting.keys() - emptied:
             text = "%s has %d keys that the script has not initialized: %s. Were they renamed?"
             log.warning(text, self._name, len(left), ", ".join(sorted(map(repr, left))[:5]))

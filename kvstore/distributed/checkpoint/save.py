@@ -67,7 +67,7 @@ class Saver:
         """See `Checkpoints.save_servers`. No round can complete without this rank, so the servers' state is stable."""
         worker = self._worker
         if writes:
-            save_state(path, self._server_state(), worker.settings.optimizer())
+            save_state(path, self._server_state(rounds_are_complete=True), worker.settings.optimizer())
         return Checkpoint(worker.codec_states(worker.all_live), rounds=worker.rounds())
 
     def save_optimizer(self, path: str, dump_optimizer: bool) -> None:
@@ -150,14 +150,16 @@ class Saver:
         with calls.showing("saving keys", sum(key.nbytes for key in keys)):
             return read_states(calls, keys, values, self._worker.all_live)
 
-    def _server_state(self) -> Checkpoint:
+    def _server_state(self, rounds_are_complete: bool = False) -> Checkpoint:
+        """`rounds_are_complete`: keys may differ in their rounds only by design, as fragments and later runs do."""
         checkpoint, rounds = self._read_states(values=True)
         checkpoint.save, checkpoint.rounds = new_save(), self._worker.rounds()
         if not self._worker.all_live:
             for arrays in checkpoint.arrays.values():  # sums of increments are useless without the lost rank's state
                 for name in [name for name in arrays if name.startswith(SERVER_INCREMENTS)]:
                     del arrays[name]
-            note_rounds(checkpoint, rounds)
+            if not rounds_are_complete or any(len(of_chunks) > 1 for of_chunks in rounds.values()):
+                note_rounds(checkpoint, rounds)
         elif any(map(has_increments, checkpoint.arrays.values())):
             checkpoint.extra[WORKERS] = self._worker.num_workers
         return checkpoint

@@ -10,7 +10,9 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import CheckpointError, ClosedError, ConfigError
+from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.test_catch_up import replace
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -349,3 +351,16 @@ def test_a_process_that_fails_exits_without_waiting_for_the_check(tmp_path, monk
     checkpoint_check.CheckpointCheck(store, Mock()).note_checkpoint(tmp_path, 4, Mock())
     at_exit.call_args.args[0](failed=True)
     assert store.mock_calls == []
+
+
+def test_the_keys_of_an_earlier_run_cause_no_warning(make_job, tmp_path, caplog):
+    slots = {"max_workers": 2, "initial_workers": 1, "min_workers": 1}
+    (store,) = make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=1, **slots).stores
+    Run(store, run_name="whole").train(4).local.close()
+    Run(store, frozen=True, run_name="head").train(5).local.save_checkpoint(tmp_path / "own")
+    wait_for_snapshot(store)
+    (store,) = make_job(2, resume=resume_text(latest_whole(tmp_path)), **slots).stores
+    resumed = Run(store, frozen=True, run_name="head")
+    assert resumed.local.steps == 4
+    resumed.train(8)
+    assert "interrupted" not in caplog.text and "renamed" not in caplog.text
