@@ -58,8 +58,9 @@ def test_row_sparse_keys_are_updated_lazily(run_job):
 
 @pytest.mark.slow
 def test_the_store_applies_compressed_gradients(run_job: Any) -> None:
-    (code,) = programs("how_to/store.md")
-    assert run_job(code) == [["0.90"]] * 2
+    two_bit, qsgd = programs("how_to/store.md")
+    assert run_job(two_bit) == [["0.90"]] * 2
+    assert run_job(qsgd) == [["1.00"]] * 2
 
 
 def test_the_residual_is_what_its_picture_shows() -> None:

@@ -1,4 +1,4 @@
-"""The three PyTorch APIs of README.md, with the default codec, in real jobs under torchrun."""
+"""The three PyTorch APIs of the quick start, with the default codec, in real jobs under torchrun."""
 
 import json
 from pathlib import Path
