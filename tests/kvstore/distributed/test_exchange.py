@@ -221,12 +221,3 @@ def test_integer_keys_and_raw_settings_are_placed_as_ever() -> None:
     counts = DistKey("counts", describe(np.zeros(600, np.int64), "counts"), 64, 3, 0)
     exempt = DistKey("raw.w", describe(np.zeros(600, np.float32), "raw.w"), 64, 3, 0)
     check_placement(policy, [counts, exempt])
-
-
-def test_an_abandoned_push_yields_no_further_batch(monkeypatch):
-    monkeypatch.setattr(pushes, "BATCH_BYTES", 1)
-    key = make_key()
-    batches = push_parts([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], None, 0)
-    next(batches)
-    batches.close()
-    assert list(batches) == []

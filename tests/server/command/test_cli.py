@@ -9,6 +9,7 @@ import re
 import socket
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -451,13 +452,17 @@ def test_ctrl_c_outside_a_command_exits_with_130(monkeypatch):
         cli_module.main()
 
 
-def test_a_scheduler_without_a_launcher_opens_its_own_dashboard(monkeypatch):
-    observer = mock.Mock()
-    monkeypatch.setattr("kvstore.server.observe.web.Observer", observer)
-    monkeypatch.setattr("kvstore.server.scheduler.run.run_scheduler", lambda *arguments: 0)
-    result = run("scheduler", KVSTORE_DASHBOARD="0", **JOB)
-    with observer.call_args.args[0] as address:
-        assert result.stdout == f"dashboard at {address.url}\n"
+@pytest.mark.slow
+def test_a_scheduler_without_a_launcher_serves_its_own_dashboard():
+    variables = os.environ | JOB | {"KVSTORE_DASHBOARD": "0", "DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": "0"}
+    command = [sys.executable, "-m", "kvstore.server", "scheduler"]
+    with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, text=True) as scheduler:
+        try:
+            url = next(line for line in scheduler.stdout if line.startswith("dashboard at ")).split()[-1]
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=60) as page:
+                assert b"<title>" in page.read()
+        finally:
+            scheduler.kill()
 
 
 def test_the_grace_period_may_be_infinite(planned):

@@ -83,10 +83,13 @@ def test_join_finishes_with_a_full_log(tmp_path: Path) -> None:
     assert (tmp_path / "done 1").exists() and "worker 0 | this is flushed at exit" in log.read_text()
 
 
-def test_closed_standard_streams_get_no_pipe():
-    closed = mock.patch("os.fstat", side_effect=OSError(errno.EBADF, ""))
-    with closed, mock.patch("os.pipe") as pipe, piped_log_files():
-        pipe.assert_not_called()
+def test_a_program_runs_with_closed_standard_streams():
+    program = (
+        f"import os; from {piped_log_files.__module__} import piped_log_files; os.close(1); os.close(2)\n"
+        "with piped_log_files(): code = 7\n"
+        "os._exit(code)"
+    )
+    assert subprocess.run([sys.executable, "-c", program], timeout=60).returncode == 7
 
 
 def test_a_write_that_would_block_is_repeated(tmp_path):

@@ -144,8 +144,13 @@ def test_a_rate_that_is_a_tensor_goes_back_in_place():
 
 
 def test_schedulers_beyond_the_table_have_no_reports():
-    reports = ScheduleReports(kvstore.create("device"))
-    reports.send([Report(4, 4, False, True, 0)] * (MAX_SCHEDULERS + 1))
+    store = kvstore.create("device")
+    reports, sent = ScheduleReports(store), [Report(4, index, False, True, 0) for index in range(MAX_SCHEDULERS + 1)]
+    reports.define(store)
+    reports.send(sent)
+    store.pushpull(reports.key, reports.before_round(), out=reports.table)
+    reports.after_round()
+    assert reports.received(MAX_SCHEDULERS - 1) == (sent[-2], sent[-2])
     assert reports.received(MAX_SCHEDULERS) == (None, None)
 
 
