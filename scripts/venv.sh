@@ -38,6 +38,7 @@ _stamp() {
     printf '%s\n' "$ROOT"
     cksum <"$ROOT/pyproject.toml"
     cksum <"$ROOT/setup.py"
+    grep -s '^__version__' "$ROOT/kvstore/__init__.py" || true
 }
 
 _make_empty_venv() {

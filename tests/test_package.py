@@ -3,7 +3,6 @@
 import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -43,9 +42,8 @@ def test_a_missing_submodule_is_reported_by_the_name_that_was_asked_for():
 
 
 def test_the_version_is_the_first_in_the_changelog():
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     newest = re.search(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[1]
-    assert kvstore.__version__ == declared == newest
+    assert kvstore.__version__ == newest
 
 
 @pytest.mark.slow

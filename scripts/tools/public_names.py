@@ -2,8 +2,8 @@
 
     python scripts/tools/public_names.py
 
-Run it before each release, with PyTorch installed, and commit the result. It only adds lines. A function or class gets
-a line for each signature that it has had, in which `name=` is an optional parameter.
+Run it after adding a public name, with the frameworks installed, and commit the result. It only adds lines. A function
+or class gets a line for each signature that it has had, in which `name=` is an optional parameter.
 """
 
 from __future__ import annotations
@@ -105,9 +105,13 @@ def other_lines() -> Iterator[str]:
     yield from (f"c {name}" for name in re.findall(r"^\w[\w *]*?(\w+)\(", header, re.MULTILINE))
 
 
+def current_lines() -> set[str]:
+    return {*other_lines(), *(line for name in MODULES for line in module_lines(name))}
+
+
 def main() -> None:
     before = set(RECORD.read_text().splitlines())
-    lines = before | {*other_lines(), *(line for name in MODULES for line in module_lines(name))}
+    lines = before | current_lines()
     RECORD.write_text("".join(f"{line}\n" for line in sorted(lines)))
     print(f"{len(lines) - len(before)} lines added to {RECORD}")
 

@@ -305,7 +305,10 @@ class LocalSteps(FixedSettings):
             self._link.worker.final_state.note = note
 
     def final_notes(self) -> dict[int, Any]:
-        """Return the notes of the last `finish` by replica. All have the first one's model. Every process calls it."""
+        """Return the notes of the last `finish` by replica, for the framework bindings. Every process calls it.
+
+        All replicas have the first one's model.
+        """
         notes = {} if self._link.worker is None else self._link.worker.final_state.notes
         return dict(self._layout.replica.leader_value(list(notes.items())))
 

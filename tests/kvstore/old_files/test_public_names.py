@@ -88,6 +88,19 @@ def test_names_and_signatures_of_optional_bindings(name, request, tmp_path):
         assert [line for line in lines if broken(line)] == []
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(
+    not all(map(importlib.util.find_spec, ("transformers", "ray", *EXTRAS))), reason="it needs all frameworks"
+)
+def test_the_record_is_current(request):
+    program = "from scripts.tools.public_names import current_lines; print(*current_lines(), sep='\\n')"
+    lines = subprocess.check_output(
+        [sys.executable, "-c", program], cwd=request.config.rootpath, text=True, timeout=400
+    )
+    assert "command launch --local-steps" in lines
+    assert sorted({*lines.splitlines()} - {*LINES}) == [], "run python scripts/tools/public_names.py"
+
+
 def test_commands_flags_parameters_and_variables():
     assert sorted({*LINES} - {*PYTHON} - {*other_lines()}) == []
 
