@@ -89,7 +89,7 @@ def test_after_a_transfer_has_stalled_everybody_is_told_for_whom_they_wait(make_
     for server in cluster.servers:
         cluster.simulator.cut(slow.name, server)
     cluster.run_until(lambda: all(operation.done for operation in operations), 15.0)
-    for operation, named in zip(operations, ["from server-0, server-1", "ranks? 0", "worker 0"], strict=True):
+    for operation, named in zip(operations, ["from server-0, server-1", "worker 0", "worker 0"], strict=True):
         assert isinstance(operation.error, TimeoutError) and re.search(named, operation.error.text), operation.error
 
 
