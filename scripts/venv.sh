@@ -2,7 +2,7 @@
 # Sourced by the scripts beside it: the one virtual environment they share, and how it is made.
 #
 #   ROOT                 the repository's root, absolute
-#   VENV                 its virtual environment, $ROOT/.venv
+#   VENV                 its virtual environment: $GRADKV_VENV, or else $ROOT/.venv
 #   make_venv EXTRA...   installs the package with these extras of pyproject.toml; does nothing where they are up to date
 #   make_test_venv       installs what the quick tests need, with PyTorch's CPU build unless there is a PyTorch
 #   make_slow_test_venv  adds what the other tests need
@@ -12,7 +12,7 @@
 # The interpreter is $PYTHON where that is set, else the first usable one of 3.11 or later on PATH.
 
 ROOT="$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)"
-VENV="$ROOT/.venv"
+VENV="${GRADKV_VENV:-$ROOT/.venv}"
 TORCH_VERSION=2.13.0 # a release that does not change under the tests
 unset PYTHONDONTWRITEBYTECODE # else every process compiles every module anew
 

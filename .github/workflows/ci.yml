@@ -17,8 +17,10 @@ jobs:
       - uses: actions/setup-python@v6
         id: python
         with:
-          python-version: "3.11"
+          python-version: | # the last one is the default
+            3.14
+            3.11
       # As root, because the tests create network namespaces and start daemons.
-      - run: sudo env PYTHON="$PYTHON" .ci/run
+      - run: sudo env PATH="$PATH" PYTHON="$PYTHON" .ci/run
         env:
           PYTHON: ${{ steps.python.outputs.python-path }}
