@@ -185,4 +185,4 @@ def test_calls_outlast_the_timeout_while_data_moves_and_show_it(make_job, monkey
     assert all((value == 1).all() for value in job.parallel(work))
     shown = capfd.readouterr().err
     for what in ("0: sending values", "1: receiving values", "0: saving keys", "0: restoring keys"):
-        assert re.search(rf"\rworker {what} \(1 MB\) [^\r]* \d+%, \d+ s left", shown), what
+        assert re.search(rf"\rgradkv: worker {what} \(1 MB\) [^\r]* \d+%, \d+ s left", shown), what
