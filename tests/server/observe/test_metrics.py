@@ -101,8 +101,9 @@ def test_metrics_are_served_while_the_scheduler_goes_on() -> None:
             observer.look(five_rounds)
             while read(NO_PROXY.open(url, timeout=30).read())["gradkv_rounds_total",] != 5:
                 pass
-            with pytest.raises(urllib.error.HTTPError, match="403"):
+            with pytest.raises(urllib.error.HTTPError, match="403") as refused:
                 NO_PROXY.open(url.replace("metrics", "data"), timeout=30)
+            refused.value.close()
         finally:
             observer.close()
 
