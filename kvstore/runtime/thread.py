@@ -110,7 +110,7 @@ class StateMachineThread(Generic[M]):
                 last_reason, said_at = reason, now
             if math.isfinite(member.waits_since):
                 began = member.waits_since
-            if now > began + timeout:  # the state machine ends by itself before that
+            if now > began + timeout:  # the state machine times out first
                 raise JoinError(f"could not join the job: {reason} (KVSTORE_JOIN_TIMEOUT sets the limit)")
 
     def post(self, task: Task, on_failure: OnFailure = _ignore) -> None:
