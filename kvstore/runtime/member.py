@@ -279,11 +279,12 @@ class Member:
         self._sent = now
         return [Send(SCHEDULER, self._leave)]
 
-    def abort(self) -> list[Action]:
+    def abort(self, refused: bool = False) -> list[Action]:
         """Tell the scheduler that this process ends because of an error, so that the others learn it at once."""
         if self.rank is None:
             return []
-        return [Send(SCHEDULER, Exited(role=self.role, rank=self.rank, code=1, incarnation=self.incarnation))]
+        exited = Exited(role=self.role, rank=self.rank, code=1, incarnation=self.incarnation, refused=refused)
+        return [Send(SCHEDULER, exited)]
 
     def _registration(self) -> Register:
         rank = self.wanted_rank

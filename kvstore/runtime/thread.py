@@ -137,7 +137,8 @@ class StateMachineThread(Generic[M]):
         elif not leave:
             if isinstance(error, KeyboardInterrupt):
                 time.sleep(HEAD_START)
-            self.post(lambda now: self.state_machine.member.abort())
+            is_refused = self._command.read() is CommandState.REFUSED
+            self.post(lambda now: self.state_machine.member.abort(is_refused))
         self._stop.set()
         self._wake()
         self._thread.join(FLUSH + 1.0)

@@ -65,6 +65,7 @@ class Membership:
         self._collective = Collective(config.num_workers)
         self._identical = IdenticalWorkers()
         self._workers_hold_model = False
+        self._ends_by_refusal = False
         self._deferred: list[tuple[str, Barrier | AllGather | Exited]] = []
         """Messages that reached a restarted scheduler before it knew the process which they concern."""
         self._waiting_text = ""
@@ -128,6 +129,11 @@ class Membership:
             # The launcher stops the servers, whose complaints would bury the cause.
             receivers = [process for process in receivers if process.register.role is Role.WORKER]
         return [failed(process.node, error) for process in receivers]
+
+    @property
+    def launcher_explains_end(self) -> bool:
+        """Whether `gradkv launch` says why the job ends. A refused worker's report may overtake its heartbeat."""
+        return self.launcher is not None and (self.launcher.is_ending or self._ends_by_refusal)
 
     @property
     def is_needed(self) -> bool:
@@ -407,7 +413,9 @@ class Membership:
             slot.exit_code = message.code
             slot.replaced = message.replaced
             slot.failed |= slot is self.table.of_node(sender)
-            return self.remove([slot], Event.LOSE, now)
+            actions = self.remove([slot], Event.LOSE, now)
+            self._ends_by_refusal |= message.refused and self.finished
+            return actions
         if message.replaced:  # the process is out already, but its replacement is news
             slot.replaced = True
             return self._broadcast_roster()
@@ -450,7 +458,7 @@ class Membership:
         actions += self._dismiss(stranded, Event.VACATE, "the training finished before this worker entered it", now)
         if self._slow_start.awaited:
             self._ending.extend(now)
-        failure = self._ending.check_minimum(now, is_quiet=self.launcher is not None and self.launcher.is_ending)
+        failure = self._ending.check_minimum(now, is_quiet=self.launcher_explains_end)
         if failure:
             log.error("%s", failure)
             actions += self._dismiss(self.table.live_workers(), Event.LOSE, failure, now)

@@ -71,7 +71,7 @@ def run_scheduler(
                 reason = scheduler.restart_reason
                 if scheduler.launcher is None:  # `gradkv launch` knows more, and says what follows
                     reason += ", so the job must restart"
-                if scheduler.launcher is None or not scheduler.launcher.is_ending:
+                if not scheduler.launcher_explains_end:
                     _log.error(reason)
                 loop.perform(scheduler.abandon(reason))  # the others' launcher may not see that this process ended
                 return MUST_RESTART

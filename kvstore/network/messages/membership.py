@@ -165,7 +165,7 @@ class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
 
 class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
     """A launcher saw a process end. `replaced`: it starts another one in its place. `vacates`: the worker is
-    leaving an elastic job, and may still run."""
+    leaving an elastic job, and may still run. `refused`: it reports its own `CommandState.REFUSED`."""
 
     role: Role
     rank: Rank
@@ -173,3 +173,4 @@ class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
     replaced: bool = False
     incarnation: Count | None = None  # of a process that reports its own exit: another may have its rank by now
     vacates: bool = False
+    refused: bool = False

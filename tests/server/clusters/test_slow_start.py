@@ -119,3 +119,14 @@ def test_a_job_that_is_ending_asks_for_no_joiner(make_cluster, caplog, is_ending
     tell(cluster, LauncherHeartbeat(is_ending=is_ending))
     cluster.simulator.run(4.0)
     assert ("for a joiner" in caplog.text) != is_ending
+
+
+@pytest.mark.parametrize("refused", [False, True])
+def test_a_refusal_is_left_to_the_launcher_even_before_its_heartbeat_says_so(make_cluster, refused):
+    cluster = make_cluster(workers=2, min_workers=1)
+    scheduler = cluster.simulator.machine(SCHEDULER)
+    tell(cluster, LauncherHeartbeat())
+    cluster.simulator.call("worker-0", lambda machine: machine.member.abort(refused))
+    cluster.simulator.run(1.0)
+    assert scheduler.restart_reason == "worker 0 ended before the first round"
+    assert scheduler.launcher_explains_end == refused
