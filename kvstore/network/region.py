@@ -26,6 +26,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from kvstore.network.linux import F_ADD_SEALS, F_GET_SEALS, create_memfd
 from kvstore.shared_types import Frame
 
 READERS = 64
@@ -49,10 +50,10 @@ class Region:
         self.token = secrets.token_hex(8)
         self.slot_bytes = -(-slot_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
         size = _TABLE_BYTES + SLOTS * self.slot_bytes
-        self.file = os.memfd_create(f"kvstore-{self.token}", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.file = create_memfd(f"kvstore-{self.token}")
         try:
             os.ftruncate(self.file, size)
-            fcntl.fcntl(self.file, fcntl.F_ADD_SEALS, _SEALS)
+            fcntl.fcntl(self.file, F_ADD_SEALS, _SEALS)
             self._bytes = _mapped(self.file)
         except BaseException:
             os.close(self.file)
@@ -147,7 +148,7 @@ class SharedView:
         opened = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             _check_name("self", opened, token)
-            if fcntl.fcntl(opened, fcntl.F_GET_SEALS) != _SEALS:
+            if fcntl.fcntl(opened, F_GET_SEALS) != _SEALS:
                 raise FileNotFoundError(f"{path} is not sealed against shrinking")
             if os.fstat(opened).st_uid != os.geteuid():
                 raise PermissionError(f"{path} belongs to another user")

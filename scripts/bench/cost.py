@@ -14,6 +14,7 @@ With `--against`, another checkout runs the same jobs. The two jobs take turns, 
 
 from __future__ import annotations
 
+import ctypes
 import inspect
 import json
 import math
@@ -149,7 +150,7 @@ class Job:
         self._log = Path(folder, "log")
         with self._log.open("w") as log:
             self._launcher = psutil.Popen([*launch, *worker], cwd=folder, env=environment, stdout=log, stderr=log)
-        self._ended = os.pidfd_open(self._launcher.pid)
+        self._ended = ctypes.CDLL(None).syscall(434, self._launcher.pid, 0)  # pidfd_open, which conda's Python lacks
         stack.callback(self._end)
         self._workers = [stack.enter_context(self._readable(listener).accept()[0]) for _ in range(workers)]
         self._processes = self._launcher.children(recursive=True)

@@ -151,7 +151,7 @@ class Job:
     def wait_for(self, name: str) -> str:
         """Wait for a file that a process of the job makes by `tell`; returns its text. Fails when the job ends."""
         path = self.folder / name
-        ended = os.pidfd_open(self.process.pid)
+        ended = ctypes.CDLL(None).syscall(434, self.process.pid, 0)  # pidfd_open, which conda's Python lacks
         try:
             assert await_file(path, self.timeout, ended), f"no {name!r}\n{self.finish().output}"
         finally:

@@ -10,6 +10,7 @@ import time
 from collections import deque
 
 from kvstore.errors import ProtocolError
+from kvstore.network.linux import TCP_NOTSENT_LOWAT
 from kvstore.network.tcp import tune, uses_bbr
 from kvstore.network.tunnel.protocol import MAX_SEGMENT, FrameReader
 from kvstore.network.tunnel.stream import Stream
@@ -20,7 +21,6 @@ _LOCAL_BUFFER = 256 << 10
 """A small receive buffer lets the local process see that a slow link is making progress."""
 _MOST_BATCHED = 32 << 10
 """The most bytes of a frame that the kernel collects before it wakes the relay, so not for each packet."""
-_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 
 
 def until_tick(period: float = TICK) -> float:
@@ -48,8 +48,8 @@ class Connection:
 
     def limit_unsent(self, size: int) -> None:
         """Have room only when little of a segment of this size is unsent: a slow connection must not hoard them."""
-        if _NOTSENT_LOWAT is not None:
-            self._set(socket.IPPROTO_TCP, _NOTSENT_LOWAT, 1 << (size.bit_length() - 2))
+        if TCP_NOTSENT_LOWAT is not None:
+            self._set(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 1 << (size.bit_length() - 2))
 
     def await_frame(self) -> None:
         self._set(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(self.reader.missing, _MOST_BATCHED))

@@ -14,9 +14,10 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from kvstore.network.linux import create_memfd
 from kvstore.network.region import READERS, SLOTS, Region, SharedView
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files without names")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs memfd_create")
 SLOT = 8192
 
 
@@ -131,7 +132,7 @@ def test_a_region_has_so_many_readers(region: Region) -> None:
 
 
 def test_only_that_region_is_opened(region: Region) -> None:
-    file = os.memfd_create("kvstore-other", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    file = create_memfd("kvstore-other")
     os.ftruncate(file, 1 << 20)
     try:
         with pytest.raises(FileNotFoundError, match="is not /memfd:kvstore-wrong"):

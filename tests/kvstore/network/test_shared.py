@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -22,7 +23,7 @@ from kvstore.shared_types import Frame, Role
 HEADER = msgspec.msgpack.encode({"type": "Push"})
 CONFIG = Config(role=Role.SERVER, root_uri="127.0.0.1")
 LARGE = bytes(range(256)) * (SHARED_FROM // 256)
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files without names")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs memfd_create")
 
 
 class Spy(ZmqTransport):
@@ -144,7 +145,7 @@ def test_without_shared_memory_all_is_in_the_message(how: str, link: Link, monke
     if how == "another namespace":
         monkeypatch.setattr(shared_transport, "SharedView", fail)
     if how == "no such files":
-        monkeypatch.delattr(os, "memfd_create")
+        monkeypatch.setattr("kvstore.network.region.create_memfd", fail)
     server, worker = link(TransportName.TCP if how == "tcp" else TransportName.AUTO)
     sender, found = exchanged(server, worker, [HEADER, LARGE])
     assert found == [HEADER, LARGE] == worker.below.sent[-1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +20,7 @@ SIZE = 4_000_000
 pytestmark = [
     pytest.mark.fresh_processes,
     pytest.mark.slow,
-    pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files without names"),
+    pytest.mark.skipif(sys.platform != "linux", reason="needs memfd_create"),
 ]
 
 

@@ -1,0 +1,30 @@
+"""Linux interfaces that a Python build omits if it was compiled against an old C library, as conda's are.
+
+The running system has them all the same. Their numbers are identical on every architecture.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket
+import sys
+
+F_ADD_SEALS = 1033
+F_GET_SEALS = 1034
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
+
+TCP_NOTSENT_LOWAT: int | None = 25 if sys.platform == "linux" else getattr(socket, "TCP_NOTSENT_LOWAT", None)
+
+
+def create_memfd(name: str) -> int:
+    """Return the descriptor of an anonymous file that can be sealed. Raises OSError if the system has none."""
+    library = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(library, "memfd_create"):
+        raise OSError("the C library has no memfd_create")
+    file = int(library.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING))
+    if file < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return file
