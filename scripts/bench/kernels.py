@@ -4,7 +4,7 @@
     python scripts/bench/kernels.py --device cuda
 
 Each figure is the median of paired rounds (one copy, one kernel) in the thread's own CPU time, so a busy machine
-disturbs the ratio little. `bar` must hold on any x86 machine with AVX2, `aim` is what the kernel shape allows.
+disturbs the ratio little. `bar` is the target on x86 with AVX2, and `aim` what the kernel's shape allows.
 With `--device`, whole codecs are timed against a copy on that GPU, by the wall clock.
 """
 

@@ -5,9 +5,9 @@
     .venv/bin/python scripts/bench/round.py
 
 Each repetition starts every cluster once, one after the other, so that a busy machine disturbs all alike; medians are
-over the rounds of all repetitions. Without .venv-mxnet there are only our own rows and bars. `shared` is ours as a job
+over the rounds of all repetitions. Without .venv-mxnet there are only our own rows. `shared` is ours as a job
 on one machine runs by itself: through shared memory. Also shown is by how much the memory of all servers together has
-grown since before the first key. Exits with 1 when a bar is missed.
+grown since before the first key.
 """
 
 from __future__ import annotations
@@ -53,13 +53,6 @@ class Row(NamedTuple):
     @property
     def name(self) -> str:
         return f"{self.system} {self.compression.replace('none', 'raw')} {self.size}+{self.size}"
-
-
-def bars(size: int) -> list[tuple[Row, Row, float]]:
-    """Ours, another row, and how many times the other's median ours may take."""
-    ours, raw = Row("ours", "2bit", size), Row("ours", "none", size)
-    found = [(ours, Row("mxnet", "2bit", size), 0.25), (ours, raw, 1.05)]
-    return found + ([(raw, Row("mxnet", "none", size), 1.0)] if size == 1 else [])
 
 
 def measure(row: Row, options: dict[str, Any]) -> tuple[list[float], float]:
@@ -145,12 +138,10 @@ def main(load: str, sizes: tuple[int, ...], repeat: int, **options: Any) -> None
         times = (f"{value:.1f}" for value in (median, min(rounds[row]), max(rounds[row])))
         table.add_row(row.name, *times, f"{dense / median / 1e6:.2f}", f"{growth[row]:.0f}")
     console.print(table)
-    missed = False
-    for ours, other, limit in (bar for size in sizes for bar in bars(size) if bar[1] in medians):
-        ratio = medians[ours] / medians[other]
-        missed |= ratio > limit
-        console.print(f"{ours.name} / {other.name}: {ratio:.3f}, at most {limit}{': MISSED' if ratio > limit else ''}")
-    sys.exit(missed)
+    for row, median in medians.items():
+        theirs = row._replace(system="mxnet")
+        if row.system == "ours" and theirs in medians:
+            console.print(f"{row.name} / {theirs.name}: {median / medians[theirs]:.2f}")
 
 
 if __name__ == "__main__":

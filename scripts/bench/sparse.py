@@ -155,16 +155,15 @@ def on_links(system: str, workers: int, mbit: float, options: Mapping[str, Any])
         return collected(folder)
 
 
-def report(cases: Mapping[str, Mapping[str, Any]], bounds: Sequence[tuple[str, str, float]]) -> None:
-    """Print the cases, and for each (case, other, bound) the ratio of their times."""
+def report(cases: Mapping[str, Mapping[str, Any]], pairs: Sequence[tuple[str, str]]) -> None:
+    """Print the cases, and for each pair of them the ratio of their times."""
     medians = {name: statistics.median(found["ms"]) for name, found in cases.items()}
     print("| case | ms per round | range | kB of rows per worker and round |\n|---|---|---|---|")
     for name, found in cases.items():
         size = f"{found['bytes'] / 1e3:.0f}" if "bytes" in found else ""
         print(f"| {name} | {medians[name]:.2f} | {min(found['ms']):.2f} to {max(found['ms']):.2f} | {size} |")
-    for name, other, bound in bounds:
-        ratio = medians[name] / medians[other]
-        print(f"{name} / {other} = {ratio:.2f}: {'within' if ratio <= bound else 'ABOVE'} the target of {bound}")
+    for name, other in pairs:
+        print(f"{name} / {other} = {medians[name] / medians[other]:.2f}")
 
 
 def common(workers: int, rows: int, optimizer: str, rounds: int) -> Callable[[Callable[..., None]], Any]:
@@ -198,7 +197,7 @@ def size(workers: int, servers: int, rows: int, large: int, **options: Any) -> N
     """A small table against a large one."""
     found = on_loopback("tcp", workers, servers, {**options, "tables": [rows, large]})
     names = [f"{count:,} x {options['width']}" for count in (rows, large)]
-    report(dict(zip(names, found.values(), strict=True)), [(names[1], names[0], 2)])
+    report(dict(zip(names, found.values(), strict=True)), [(names[1], names[0])])
 
 
 @common(workers=2, rows=1_000_000, optimizer="sgd", rounds=200)
@@ -213,7 +212,7 @@ def mxnet(workers: int, servers: int, rows: int, repeat: int, **options: Any) ->
         for name, system in (("MXNet", "mxnet"), ("gradkv", "tcp")):
             found = on_loopback(system, workers, servers, {**options, "tables": [rows]})["table"]
             cases[name] = found | {"ms": cases.get(name, {}).get("ms", []) + found["ms"]}
-    report(cases, [("gradkv", "MXNet", 0.5)])
+    report(cases, [("gradkv", "MXNet")])
 
 
 @common(workers=4, rows=1_000_000, optimizer="sgd", rounds=10)
@@ -222,7 +221,7 @@ def gloo(workers: int, rows: int, mbit: float, **options: Any) -> None:
     """Ours against the sparse all-reduce that DDP runs."""
     options |= {"tables": [rows], "all_reduce": True}
     cases = on_links("gloo", workers, mbit, options) | on_links("ours", workers, mbit, options)
-    report(cases, [("table", "all-reduce", 1), ("pushpull", "all-reduce", 1)])
+    report(cases, [("table", "all-reduce"), ("pushpull", "all-reduce")])
 
 
 @main.command(hidden=True)

@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import count, pairwise
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import kvstore
-from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, codec_hook
+from kvstore.bindings.torch import DistributedOptimizer, codec_hook
 from kvstore.server.measure.codecs import resnet50_shapes
-from kvstore.server.measure.plan import BACKWARD
 
 Loss = Callable[[Any], torch.Tensor]
 """From the model to be called to the loss of a batch."""
-EVERY = 20
-"""Steps between two rounds of the systems whose workers train by themselves meanwhile."""
 ONE_BUCKET = 4096
 """PyTorch's PowerSGD hook needs all gradients in one bucket over gloo: with several, ranks wait for each other."""
 
@@ -77,47 +71,18 @@ def wrap_in_ddp(model: Any, system: str, powersgd_rank: int, skip_warm_up: bool 
     return wrapped
 
 
-def plain_diloco(model: Any) -> Training:
-    """DiLoCo (arXiv:2311.08105) as a loop of one's own over gloo: every worker holds the outer optimizer."""
-    start = parameters_to_vector(model.parameters()).detach().clone()
-    momentum, steps = torch.zeros_like(start), count(1)
-
-    def after() -> None:
-        if next(steps) % EVERY == 0:
-            mean = parameters_to_vector(model.parameters()).detach()
-            dist.all_reduce(mean)
-            change = start - mean / dist.get_world_size()
-            momentum.mul_(0.9).add_(change)
-            start.sub_(0.7 * (change + 0.9 * momentum))
-            vector_to_parameters(start.clone(), model.parameters())
-
-    return Training(model, sgd(model), after=after)
-
-
 def servers(model: Any, compression: Mapping[str, Any] | None) -> Training:
     """`DistributedOptimizer`: gradients are summed on the servers."""
     optimizer = DistributedOptimizer(sgd(model), model.named_parameters(), kvstore.create("dist_sync"), compression)
     return Training(model, optimizer, optimizer.synchronize)
 
 
-def local_steps(model: Any) -> Training:
-    """`LocalSteps`: workers train by themselves, and the servers hold the outer optimizer."""
-    inner = sgd(model)
-    local = LocalSteps(model, optimizer=inner, sync_every=EVERY, kvstore=kvstore.create("dist_sync"))
-    return Training(model, inner, after=local.step)
-
-
 @dataclass(frozen=True)
 class System:
-    """A way to train.
-
-    `servers`: there is one on each host. `local`: workers train by themselves between rounds. `named`: run only if
-    `--only` names it.
-    """
+    """A way to train. `servers`: there is one on each host. `named`: run only if `--only` names it."""
 
     make: Callable[[Any], Training]
     servers: bool = False
-    local: bool = False
     named: bool = False
 
 
@@ -145,68 +110,47 @@ SYSTEMS: dict[str, System] = {
     "servers, qsgd 4 bits": System(
         partial(servers, compression={"type": "qsgd", "bits": "4"}), servers=True, named=True
     ),
-    "plain DiLoCo loop": System(plain_diloco, local=True),
-    "LocalSteps": System(local_steps, servers=True, local=True),
 }
 
 
 Shapes = list[tuple[int, int]]
 MODELS: dict[str, Shapes] = {
     "mlp": [(after, before) for before, after in pairwise((784, 1500, 1500, 1500, 1500, 3000, 10))],
-    "alexnet": [
-        *((64, 363), (192, 1600), (384, 1728), (256, 3456), (256, 2304)),
-        *((4096, 9216), (4096, 4096), (1000, 4096)),
-    ],
-    "vgg19": [
-        *((64, 27), (64, 576), (128, 576), (128, 1152), (256, 1152), *[(256, 2304)] * 3, (512, 2304)),
-        *[(512, 4608)] * 7,
-        *((4096, 25088), (4096, 4096), (1000, 4096)),
-    ],
     "resnet50": [(shape[0], math.prod(shape[1:])) for shape in resnet50_shapes() if len(shape) > 1],
-    "lstm": [(4096, 512), (4096, 1024), (4096, 1024), (4096, 1024)],
 }
 """The networks that speed-ups by compression were first reported for, as the shapes of their weights.
 
-`mlp` is that of Seide et al. 2014, four layers of 1500 and one of 3000; `lstm` has two layers of 1024. A convolution
+`mlp` is that of Seide et al. 2014, four layers of 1500 and one of 3000. A convolution
 counts as the matrix of its output channels by everything that one of them sees. Biases and the scales of normalisations
 are left out: they are a thousandth of the whole, and no codec makes them smaller.
 """
 
 
 class OnlyWeights(torch.nn.Module):  # type: ignore[misc]  # torch is not read by mypy
-    """A model whose gradients are random numbers and need next to no processor, as if a device computed them.
+    """A model whose gradients are random numbers and need next to no CPU time, as if a device computed them."""
 
-    It sleeps for `step_time` seconds: a third of them in `forward`, and the rest before the gradients, by their size.
-    """
-
-    def __init__(self, shapes: Shapes, step_time: float = 0.0) -> None:
+    def __init__(self, shapes: Shapes) -> None:
         super().__init__()
         self.weights = torch.nn.ParameterList([torch.zeros(shape) for shape in shapes])
         self._gradient = torch.randn(max(map(math.prod, shapes)))
-        self._forward_time = step_time * (1 - BACKWARD)
-        self._time_per_element = step_time * BACKWARD / sum(map(math.prod, shapes))
 
     def forward(self) -> torch.Tensor:
         """A number whose derivative by each weight is that random number."""
-        time.sleep(self._forward_time)
         loss = torch.zeros(())
         for weight in self.weights:
             gradient = self._gradient[: weight.numel()].view_as(weight)
-            loss = _Layer.apply(loss, weight, gradient, self._time_per_element * weight.numel())
+            loss = _Layer.apply(loss, weight, gradient)
         return loss
 
 
 class _Layer(torch.autograd.Function):  # type: ignore[misc]  # torch is not read by mypy
-    """Passes the loss on, and takes some seconds to give its weight a gradient."""
+    """Passes the loss on, and gives its weight a gradient."""
 
     @staticmethod
-    def forward(context: Any, loss: torch.Tensor, weight: torch.Tensor, gradient: torch.Tensor, seconds: float) -> Any:
-        context.gradient, context.seconds = gradient, seconds
+    def forward(context: Any, loss: torch.Tensor, weight: torch.Tensor, gradient: torch.Tensor) -> Any:
+        context.gradient = gradient
         return loss.clone()
 
     @staticmethod
     def backward(context: Any, derivative: torch.Tensor) -> Any:
-        end = time.perf_counter() + context.seconds
-        gradient = context.gradient.clone()
-        time.sleep(max(0.0, end - time.perf_counter()))
-        return derivative, gradient, None, None
+        return derivative, context.gradient.clone(), None

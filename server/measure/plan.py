@@ -5,7 +5,7 @@ and retransmissions add to that, and `computing` seconds to encode and decode. G
 backward pass overlap with it, which hides up to two thirds of a step. Local steps have only one round in `every` steps.
 It is counted as blocking, which `delay="auto"` can only improve on. Bytes are those of the busiest link, in one
 direction. The workers of a machine share its link. Our methods sum among them first, which is taken to cost no time.
-`scripts/bench/plan.py` and `wan.py` compare the predictions with real runs.
+`scripts/bench/wan.py` compares the predictions with real runs.
 """
 
 from __future__ import annotations

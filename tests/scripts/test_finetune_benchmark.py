@@ -3,19 +3,16 @@
 import os
 import subprocess
 import sys
-import time
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import click
 import msgspec
-import psutil
 import pytest
 from click.testing import CliRunner
 
 from scripts.bench.finetune.__main__ import main, measure, results_to_extend
 from scripts.bench.finetune.driver import Trial, ask, finished
-from scripts.bench.finetune.lora import run_on_hosts
 from scripts.bench.finetune.results import Point, Results, Run, Settings, load, save, summary, table
 from scripts.bench.network import Link, Network, hosts, made
 from tests.scripts.test_network import needs_root
@@ -63,13 +60,12 @@ def test_the_summary_has_the_median_speed_up_and_counts_a_missed_target_as_none(
     assert summary(seeds).splitlines()[-1] == "| late | 7.0 s, 4.0 s, not in 4.0 s (15 steps) | 2.00 |"
 
 
-@pytest.mark.parametrize(("system", "stops"), [("torchft", [10, 20]), ("hook", [10, 20])])
-def test_a_system_is_evaluated_at_its_interval(system, stops, monkeypatch, tmp_path):
+def test_a_system_is_evaluated_at_its_interval(monkeypatch, tmp_path):
     points = [Point(0, 0, 0, 5.0)]
     job = SimpleNamespace(curve=points, train=lambda step: points.append(Point(step, 0, 0, 5.0)), run=lambda: None)
     monkeypatch.setattr(Trial, "_started", lambda *_, **__: nullcontext(job))
-    Trial(system, msgspec.structs.replace(SETTINGS, steps=20), {}, tmp_path).train(Link(), 10, None)
-    assert [point.step for point in points[1:]] == stops
+    Trial("hook", msgspec.structs.replace(SETTINGS, steps=20), {}, tmp_path).train(Link(), 10, None)
+    assert [point.step for point in points[1:]] == [10, 20]
 
 
 @pytest.mark.slow
@@ -85,14 +81,13 @@ def test_the_clock_stops_only_when_no_round_is_in_flight():
     assert stops == [13, 23]
 
 
-@pytest.mark.parametrize(("system", "timed_steps"), [("ddp", 3), ("torchft", 5)])
-def test_extrapolation_begins_only_after_a_round(system, timed_steps, monkeypatch, tmp_path):
+def test_extrapolation_begins_only_after_the_timed_steps(monkeypatch, tmp_path):
     timed = Run("slow", [Point(0, 0, 0, None)], 1, None)
     job = SimpleNamespace(curve=timed.curve, run=lambda: timed)
     job.train = lambda step: timed.curve.append(Point(step, 100 * step, 0, None))
     monkeypatch.setattr(Trial, "_started", lambda *_, **__: nullcontext(job))
     losses = Run("slow", curve(1, 5.0, 4.5, 4.0), 1, None)
-    assert Trial(system, SETTINGS, {}, tmp_path).time(losses, 3, time_limit=1).timed_steps == timed_steps
+    assert Trial("ddp", SETTINGS, {}, tmp_path).time(losses, 3, time_limit=1).timed_steps == 3
 
 
 def test_extrapolation_leaves_out_the_first_step_and_keeps_what_was_timed():
@@ -178,18 +173,3 @@ def test_a_failed_worker_is_reported_and_nothing_stays():
         ask([job.start_worker(rank, [sys.executable, "-c", text]) for rank, text in enumerate(programs)], "train")
     assert None not in [process.returncode for process in job.started]
     assert network.name not in subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
-
-
-@needs_root
-def test_the_failure_of_any_host_ends_all_processes_and_shows_its_output(tmp_path):
-    network, pipe = Network(f"lora-test{os.getpid()}", 2), tmp_path / "pipe"
-    os.mkfifo(pipe)
-    # Like torchrun in its exit barrier, the first ignores SIGTERM, and has a child in another session.
-    scripts = [f"trap '' TERM; setsid sleep 600 & echo $! > {pipe}; wait", f"cat {pipe}; echo broken >&2; exit 3"]
-    failure = pytest.raises(click.ClickException, match=r"host 1 exited with code 3:\n\d+\nbroken")
-    with failure as raised, made(network):
-        run_on_hosts(network, [["sh", "-c", script] for script in scripts], tmp_path)
-    with suppress(psutil.NoSuchProcess):
-        child, deadline = psutil.Process(int(raised.value.message.splitlines()[1])), time.monotonic() + 10
-        while child.status() != psutil.STATUS_ZOMBIE:  # a container may have nobody to reap it
-            assert time.monotonic() < deadline, "the child is still running"

@@ -22,7 +22,6 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -118,12 +117,11 @@ ABOVE_ZERO = click.FloatRange(0, min_open=True)
 @click.option("--steps", type=POSITIVE, default=120, help="DDP's loss after so many steps is the target.")
 @click.option("--batch", type=POSITIVE, default=16, help="Sequences of 64 tokens per worker and step.")
 @click.option("--lr", type=ABOVE_ZERO, default=4e-4, help="Peak learning rate with the global batch.")
-@click.option("--worker-lr", type=ABOVE_ZERO, default=3e-4, help="The same with a worker's: single, local, torchft.")
+@click.option("--worker-lr", type=ABOVE_ZERO, default=3e-4, help="The same with a worker's: single and local.")
 @click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=[0], help="Of the data; repeatable.")
 @click.option("--held-out", type=POSITIVE, default=64, help="Sequences to evaluate on.")
 @click.option("--eval-every", type=POSITIVE, default=10, help="Steps between evaluations, if there are no rounds.")
 @click.option("--sync-every", default="auto", help="Steps between the rounds of LocalSteps, or auto.")
-@click.option("--torchft-sync-every", type=POSITIVE, default=40, help="The same for torchft, whose rounds are slow.")
 @click.option("--powersgd-rank", type=POSITIVE, default=4)
 @click.option("--timed-steps", type=POSITIVE, default=3, help="Time a baseline for at least so many steps.")
 @click.option("--time-limit", type=click.FloatRange(0), default=120.0, help="Seconds after which it is extrapolated.")
@@ -132,7 +130,7 @@ ABOVE_ZERO = click.FloatRange(0, min_open=True)
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default="finetune-results")
 @click.option("--report", is_flag=True, help="Run nothing; rebuild the table and the plot from the results in --out.")
 def main(
-    text: BinaryIO | None, eval_every: int, sync_every: str, torchft_sync_every: int, powersgd_rank: int,
+    text: BinaryIO | None, eval_every: int, sync_every: str, powersgd_rank: int,
     only: tuple[str, ...], seeds: tuple[int, ...], out: Path, report: bool, curves: bool, timed_steps: int,
     time_limit: float, **shared: Any,
 ) -> None:  # fmt: skip
@@ -144,12 +142,11 @@ def main(
             save(saved_results(folder), folder)
     else:
         chosen = choose_systems(only, curves)
-        of_rounds = {"local": 1, "torchft": torchft_sync_every}
-        intervals = {name: of_rounds.get(name, eval_every) for name in chosen}
+        intervals = {name: 1 if name == "local" else eval_every for name in chosen}
         for name, interval in intervals.items():
             if shared["steps"] % interval:
                 raise click.UsageError(f"--steps must be a multiple of {interval}, the steps between {name}'s losses")
-        options = {"sync_every": sync_every, "torchft_sync_every": torchft_sync_every, "rank": powersgd_rank}
+        options = {"sync_every": sync_every, "rank": powersgd_rank}
         timing = None if curves else (timed_steps, time_limit)
         content = read_text(text)
         for seed, folder in folders.items():
@@ -165,10 +162,7 @@ def choose_systems(only: tuple[str, ...], curves: bool) -> list[str]:
     possible = BASELINES if curves else SYSTEMS
     if others := set(only) - set(possible):
         raise click.UsageError(f"--curves is for {', '.join(BASELINES)}, not for {', '.join(sorted(others))}")
-    chosen = [name for name in SYSTEMS if name in (only or possible)]
-    if "torchft" in chosen and find_spec("torchft") is None:
-        raise click.UsageError("torchft is not installed: pip install torchft, or choose other systems with --only")
-    return chosen
+    return [name for name in SYSTEMS if name in (only or possible)]
 
 
 def compare(

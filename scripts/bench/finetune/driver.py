@@ -20,7 +20,7 @@ from typing import Any
 import click
 import msgspec
 
-from scripts.bench.finetune.results import ALONE, SYSTEMS, WITH_ROUNDS, Point, Run, Settings
+from scripts.bench.finetune.results import ALONE, SYSTEMS, Point, Run, Settings
 from scripts.bench.network import Hosts, Link, Network, hosts, made, traffic
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -91,8 +91,6 @@ class Trial:
 
     def time(self, losses: Run, least_steps: int, time_limit: float) -> Run:
         """Repeat a run's steps on the real link without evaluating, and extrapolate after `time_limit` seconds."""
-        if self.system in WITH_ROUNDS:  # the steps before the first round send nothing
-            least_steps = max(least_steps, losses.curve[1].step)
         stops = {1, min(least_steps, losses.curve[-1].step), *(point.step for point in losses.curve[1:])}
         with self._started(self.settings.link, timing_only=True) as job:
             for step in sorted(stops):

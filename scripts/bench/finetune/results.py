@@ -19,19 +19,17 @@ SYSTEMS = {
     "ddp": "DDP",
     "fp16": "DDP, fp16 hook",
     "powersgd": "DDP, PowerSGD hook, rank {rank}",
-    "torchft": "torchft's DiLoCo, `sync_every={torchft_sync_every}`",
     "hook": "DDP, `codec_hook()`",
     "optimizer": "`DistributedOptimizer`, `auto`",
     "local": "`LocalSteps`, `sync_every={sync_every}`, overlapped",
 }
 """The label of each. `global` runs first: it computes what DDP does, and its final loss is the others' target."""
 ALONE = ("single", "global")
-WITH_ROUNDS = ("torchft", "local")
-WITH_WORKER_BATCH = ("single", *WITH_ROUNDS)
+WITH_WORKER_BATCH = ("single", "local")
 """Their optimizers see one worker's batch, and have the learning rate `worker_lr`."""
-BASELINES = (*ALONE, "ddp", "fp16", "powersgd", "torchft")
+BASELINES = (*ALONE, "ddp", "fp16", "powersgd")
 """Their loss curves come from an unlimited link, and their times from a second run if they use a link."""
-_PALETTE = ("#AAAAAA", "#666666", "black", "#CC79A7", "#E69F00", "#D55E00", "#56B4E9", "#0072B2", "#009E73")
+_PALETTE = ("#AAAAAA", "#666666", "black", "#CC79A7", "#E69F00", "#56B4E9", "#0072B2", "#009E73")
 COLOURS = dict(zip(SYSTEMS, _PALETTE, strict=True))
 NEAR = 1.01
 RESULTS, TABLE, PLOT = "results.json", "table.md", "finetune.png"
@@ -126,7 +124,7 @@ class Results(msgspec.Struct):
         if (point := run.first_below(loss)) is None:
             return None
         before = next((earlier for earlier, later in pairwise(run.curve) if later is point), None)
-        if name in WITH_ROUNDS or before is None or before.loss is None or point.loss is None:
+        if name == "local" or before is None or before.loss is None or point.loss is None:
             return point.step, point.seconds
         excess = (loss - point.loss) / (before.loss - point.loss)
         steps, seconds = point.step - before.step, point.seconds - before.seconds

@@ -41,8 +41,6 @@ class Worker:
         self._optimizer = torch.optim.AdamW(self._model.parameters(), lr, fused=True)
         self._schedule = transformers.get_inverse_sqrt_schedule(self._optimizer, WARMUP)
         self._local: LocalSteps | None = None
-        if system == "torchft":  # imports are not timed, as those of gradkv above
-            import scripts.bench.finetune.torchft_diloco  # noqa: F401
         self._steps = 0
         self._paused_at: float | None = None
         torch.manual_seed(1000 * settings.seed + rank)  # for dropout
@@ -56,11 +54,6 @@ class Worker:
             every = options["sync_every"]
             # With fragments, some round would always be in flight, and the clock could not stop for an evaluation.
             self._local = LocalSteps(self._model, every, optimizer=self._optimizer, delay="auto", fragments=1)
-        elif self._system == "torchft":
-            from scripts.bench.finetune.torchft_diloco import TorchftDiloco
-
-            every = options["torchft_sync_every"]
-            self._torchft = TorchftDiloco(self._model, self._optimizer, self._rank, self._workers, every)
         elif self._system not in ALONE:
             dist.init_process_group("gloo", f"tcp://{FIRST}:29500", rank=self._rank, world_size=self._workers)
             self._wrapped = wrap_in_ddp(self._model, self._system, options["rank"], skip_warm_up=timing_only)

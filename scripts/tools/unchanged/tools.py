@@ -95,6 +95,18 @@ TOOLS = {
         train="llamafactory-cli train sft.yaml",
         load="llamafactory-cli export export.yaml",
     ),
+    "ms-swift": Tool(
+        packages=("ms-swift==4.6.*",),
+        files={"train.jsonl": _jsonl({"query": question, "response": answer} for question, answer in _PAIRS)},
+        train=(
+            f"swift sft --model {PYTHIA} --use_hf true --template default --dataset train.jsonl --torch_dtype float32 "
+            f"--num_train_epochs {EPOCHS} --per_device_train_batch_size 2 --gradient_accumulation_steps 1 "
+            "--output_dir out --add_version false --create_checkpoint_symlink true --report_to none "
+            "--gradient_checkpointing false --dataloader_num_workers 0"
+        ),
+        load="swift export --adapters out/last --use_hf true --merge_lora true",
+        weights="last/adapter_model.safetensors",
+    ),
     "sentence-transformers": Tool(
         packages=("sentence-transformers[train]==6.3.0",),
         files={
