@@ -217,7 +217,7 @@ def nonsense() -> dict[str, list[Frame]]:
         "an array that is none": [b"\x93"],
         "a slot that does not exist": [encode(Placed(header, [(99_999, 1)]))],
         "more bytes than a slot has": [encode(Placed(header, [(0, 1 << 40)]))],
-        "a header nested too deeply": [b"\x93\xa6Placed" + b"\x91" * 100_000 + b"\x90\x90"],
+        "a header nested too deeply": [b"\x93\xa6Placed" + b"\x91" * 1_000_000 + b"\x90\x90"],
         "more frames than a message may have": [encode(Placed(header, [(0, 1)] * CONFIG.limits.frames))],
         "a frame that is missing": [encode(Placed(header, [(INLINE, 1)]))],
         "a frame too many": [encode(Placed(header, [])), b"left over"],
