@@ -147,7 +147,7 @@ def _check(tool: Tool, first: Machine, other: Machine) -> str:
     epochs, fewest = counts.total() / RECORDS, min(counts[number] for number in range(RECORDS))
     resumed_at = first.runs[1][0]["step"]
     joiner_steps = [len(steps) for steps in other.runs]
-    models = {(machine.folder / "out" / tool.weights).read_bytes() for machine in (first, other)}
+    models = {next((machine.folder / "out").glob(tool.weights)).read_bytes() for machine in (first, other)}
     reports = [machine.output.count("gradkv: attached LocalStepsCallback") for machine in (first, other)]
     story = r"gradkv: worker 1 begins to train.*gradkv: the job has succeeded[^\n]* of the samples, worker 1 on"
     is_told = all(re.search(story, machine.output, re.DOTALL) for machine in (first, other))

@@ -14,7 +14,7 @@ PYTHIA, MINILM = "EleutherAI/pythia-14m", "sentence-transformers/all-MiniLM-L6-v
 
 @dataclass(frozen=True)
 class Tool:
-    """Each machine runs `prepare` first. `load` is a command that opens the result, and `weights` is its file."""
+    """Each machine runs `prepare` first. `load` is a command that opens the result, and `weights` matches its file."""
 
     packages: tuple[str, ...]
     files: Mapping[str, str]
@@ -101,11 +101,11 @@ TOOLS = {
         train=(
             f"swift sft --model {PYTHIA} --use_hf true --template default --dataset train.jsonl --torch_dtype float32 "
             f"--num_train_epochs {EPOCHS} --per_device_train_batch_size 2 --gradient_accumulation_steps 1 "
-            "--output_dir out --add_version false --create_checkpoint_symlink true --report_to none "
+            "--output_dir out --add_version false --save_total_limit 1 --report_to none "
             "--gradient_checkpointing false --dataloader_num_workers 0"
         ),
-        load="swift export --adapters out/last --use_hf true --merge_lora true",
-        weights="last/adapter_model.safetensors",
+        load="sh -c 'swift export --adapters out/checkpoint-* --use_hf true --merge_lora true'",
+        weights="checkpoint-*/adapter_model.safetensors",
     ),
     "sentence-transformers": Tool(
         packages=("sentence-transformers[train]==6.3.0",),
