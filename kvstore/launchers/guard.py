@@ -54,7 +54,9 @@ def end(
     pause: waits for so many seconds. hurries: asked whether to kill at once.
     """
     groups, signalled, kill_at = list(groups), set[int](), time.monotonic() + patience
-    while left := survivors(job, groups):
+    left = set[int]()
+    # An exiting process loses its environment, and with it the mark, before it has closed its files and ports.
+    while left := survivors(job, groups) | set(filter(_lives, left)):
         now = time.monotonic()
         if now >= kill_at + _LIMIT:
             break
@@ -126,11 +128,18 @@ def _belongs(pid: int, mark: bytes | None, groups: set[int]) -> bool:
     try:
         if os.getpgid(pid) not in groups and (mark is None or mark not in _read(pid, "environ") + b"\0"):
             return False
+    except OSError:  # it ended meanwhile, or belongs to another user
+        return False
+    return _lives(pid)
+
+
+def _lives(pid: int) -> bool:
+    try:
         # The name, field 2, stands in brackets and may hold anything; the state is field 3.
         state = _read(pid, "stat").rpartition(b")")[2].split()[0]
-        return state not in b"ZX"  # zombie or dead
-    except (OSError, IndexError):  # it ended meanwhile, or belongs to another user
+    except (OSError, IndexError):
         return False
+    return state not in b"ZX"  # zombie or dead
 
 
 def _read(pid: int, name: str) -> bytes:

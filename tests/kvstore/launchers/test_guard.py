@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
 import signal
@@ -29,6 +30,14 @@ while True: signal.pause()
 ESCAPING = f"""
 import subprocess, sys
 child = subprocess.Popen([sys.executable, "-c", {STUBBORN!r}], start_new_session=True)
+"""
+
+# On SIGTERM it becomes STUBBORN, with an empty environment.
+SHEDDING = f"""
+import os, signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: os.execve(sys.executable, [sys.executable, "-c", {STUBBORN!r}], {{}}))
+print("ready", flush=True)
+while True: time.sleep(0.01)
 """
 
 linux = pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="needs /proc")
@@ -65,7 +74,26 @@ def test_escaped_grandchild_is_found_and_ended(job: str) -> None:
         assert psutil.Process(found).cmdline()[-1] == STUBBORN
         assert guard.end(job, [], patience=0.1) == set()
         # Where no process reaps orphans (in containers), it stays as a zombie.
-        assert not psutil.pid_exists(found) or psutil.Process(found).status() == psutil.STATUS_ZOMBIE
+        with contextlib.suppress(psutil.NoSuchProcess):
+            assert psutil.Process(found).status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+
+
+@linux
+def test_a_process_that_loses_the_mark_after_sigterm_is_still_ended(job):
+    with start(SHEDDING, job) as child:
+        wait_ready(child)
+        pauses = []
+
+        def pause(_):
+            if not pauses:
+                wait_ready(child)
+            pauses.append(True)
+
+        try:
+            assert guard.end(job, [], patience=60.0, pause=pause, hurries=lambda: bool(pauses)) == set()
+            assert child.poll() == -9
+        finally:
+            child.kill()
 
 
 def test_group_is_found_and_ended_without_the_mark(job: str) -> None:
