@@ -77,8 +77,16 @@ def test_a_direct_connection_that_carries_nothing_is_replaced(stack):
     pair.exchange()
     proxy.swallow()
     pair.until(lambda: pair.breaks)
-    pair.breaks = 0
-    pair.exchange()
+    pair.at_server, pair.at_worker = [], []
+
+    # ZeroMQ reconnects too, and its connection can displace ours at the server. So repeat, as a session does.
+    def is_answered():
+        pair.worker.send("s", [b"header", b"question"])
+        if b"question" in pair.at_server:
+            pair.server.send(pair.worker.node, [b"header", b"answer"])
+        return b"answer" in pair.at_worker
+
+    pair.until(is_answered)
 
 
 @pytest.mark.parametrize("far", [False, True])
