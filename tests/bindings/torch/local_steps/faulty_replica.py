@@ -18,7 +18,9 @@ optimizer = torch.optim.AdamW(net.parameters(), 0.01)
 local = LocalSteps(net, sync_every=4)
 sampler = ElasticSampler(range(1000), local, samples_per_step=4)
 seen = []
-for batch in torch.utils.data.DataLoader(range(1000), 4, sampler=sampler, num_workers=2 * position):
+# Other start methods, which are the default from Python 3.14 on, would run this script again.
+workers = {"num_workers": 2, "multiprocessing_context": "fork"} if position else {}
+for batch in torch.utils.data.DataLoader(range(1000), 4, sampler=sampler, **workers):
     loss = net(batch[:, None] / 1000).square().mean()
     (loss * (float("nan") if (replica, local.steps) == (1, 5) else 1)).backward()
     optimizer.step()

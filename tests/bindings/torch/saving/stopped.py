@@ -42,7 +42,8 @@ def in_every_step(model):
     optimizer = DistributedOptimizer(inner, model, kvstore=kv, compression_params={"type": "topk"})
     say("begins at", kv.round)
     data = [batch(step, kv.rank) for step in range(kv.round, STEPS)]
-    for step, inputs in zip(count(kv.round), DataLoader(data, None, num_workers=1, prefetch_factor=1), strict=False):
+    loader = DataLoader(data, None, num_workers=1, prefetch_factor=1, multiprocessing_context="fork")
+    for step, inputs in zip(count(kv.round), loader, strict=False):
         optimizer.zero_grad()
         model(inputs).square().mean().backward()
         optimizer.step()
