@@ -26,8 +26,9 @@ from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import Template
 
 log = logging.getLogger("kvstore")
-COMPILING = 60.0
-"""Seconds beyond the usual that servers have to compile kernels: as a rule they need 3 to 13, once."""
+COMPILING = 600.0
+"""Seconds beyond the usual that servers have to compile kernels, once. That takes up to a minute on an idle machine,
+and several beside workers that load their models. A lost server is detected by its heartbeats long before."""
 
 
 class JobSettings:
