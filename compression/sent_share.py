@@ -122,9 +122,12 @@ class SentWatch:
         push, share, _ = weighed[0]
         assert isinstance(push.codec, Scaled)
         others = f" and {len(weighed) - 1} more" if len(weighed) > 1 else ""
+        if share > push.codec.usual_shares[1]:
+            fault, result = "saturates in", "so its updates are too small"
+        else:
+            fault, result = "transmits only", "so training will barely progress"
         log.warning(
-            "compression: %s transmits only %.3g %% of the gradient of key %r%s, so training will barely progress. "
-            "Its %s",
-            push.codec.params.type, 100 * share, push.encoder.key, others,
+            "compression: %s %s %.3g %% of the gradient of key %r%s, %s. Its %s",
+            push.codec.params.type, fault, 100 * share, push.encoder.key, others, result,
             push.codec.advice(sorted(threshold for _, _, threshold in weighed)[len(weighed) // 2]),
         )  # fmt: skip

@@ -42,9 +42,9 @@ def train(params: dict[str, Any], scale: float, rng: np.random.Generator, rounds
             1e-4,
             "2bit transmits only 0 %.* key 'a' and 1 more, .*threshold is 0.5: use about 0.00",
         ),
-        ({"type": "2bit", "threshold": 1e-6}, 1.0, "2bit transmits only .*'auto'"),
+        ({"type": "2bit", "threshold": 1e-6}, 1.0, "2bit saturates in 100 % .*too small.*'auto'"),
         ({"type": "fp16"}, 1e-9, "fp16 transmits only 0 %.*bf16"),
-        ({"type": "terngrad", "clip": 0.01}, 1.0, "terngrad transmits only .*clip is 0.01"),
+        ({"type": "terngrad", "clip": 0.01}, 1.0, "terngrad saturates in .*clip is 0.01"),
         ({"type": "dgc", "clip": 0.01}, 1.0, "dgc transmits only .*clip is 0.01"),
     ],
 )
