@@ -64,7 +64,10 @@ class BoundLocalSteps(LocalSteps):
         self._set_up_balance()
 
     def restart(self, arrays: Mapping[Any, Any], steps: int = 0) -> Mapping[Any, Any]:
+        earlier = self._schedule.auto_scale
         start = super().restart(arrays, steps)
+        if earlier is not None and self._schedule.auto_scale is not None:
+            self._schedule.auto_scale.inner_obstacle = earlier.inner_obstacle
         if self.ledger is not None:
             self.ledger.schedule = self._schedule
             self.ledger.start_division()

@@ -17,7 +17,7 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from kvstore.local_steps.division import ORTHOGONAL, disagreement
+from kvstore.local_steps.division import AGREEING, disagreement
 
 SHORT_ROUND = 6
 """In longer rounds the outer momentum decays per step as it does in these. A longer memory would overshoot."""
@@ -57,10 +57,10 @@ def scaling_for(machines: float, sync_every: int, diversity: float | None = None
 
 
 def _independent_machines(machines: float, diversity: float) -> float:
-    """The square keeps the factors small where updates mostly agree. Longer steps make such a job unstable."""
+    """The cube keeps the factors small where updates mostly agree. Longer steps make such a job unstable."""
     if machines == 1:
         return 1.0
-    return 1 + (machines - 1) * min(disagreement(diversity, machines) / ORTHOGONAL, 1.0) ** 2
+    return 1 + (machines - 1) * min(disagreement(diversity, machines) / AGREEING, 1.0) ** 3
 
 
 def count_machines(steps: Collection[int]) -> float:

@@ -40,8 +40,8 @@ def test_the_jobs_batch_stays_when_machines_come_or_go():
 
 def test_equal_updates_are_not_lengthened_and_divided_ones_trade_rate_for_momentum():
     assert scaling_for(8, 3, diversity=1)[1:] == (1, 1, 0)
-    assert scaling_for(8, 3, diversity=3)[1:] == pytest.approx((1.192, 2, 0.161), abs=1e-3)
-    assert scaling_for(8, 3, diversity=6.25) == scaling_for(8, 3)
+    assert scaling_for(8, 3, diversity=3)[1:] == pytest.approx((1.232, 2, 0.188), abs=1e-3)
+    assert scaling_for(8, 3, diversity=4.5) == scaling_for(8, 3)
     assert scaling_for(3, 3, diversity=3) == scaling_for(3, 3)
     assert scaling_for(8, 15, diversity=3, parts=8)[1:] == pytest.approx((0.354, 8, 0.464), abs=1e-3)
 

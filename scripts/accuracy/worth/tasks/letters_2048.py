@@ -15,4 +15,4 @@ def load() -> Task:
     config = transformers.GPT2Config(**sizes, attn_pdrop=0.0, bos_token_id=0, eos_token_id=0)
     samples = [{"input_ids": row, "labels": row} for row in text.unfold(0, LENGTH, LENGTH)]
     training, held_out = split(samples, training=14_848, held_out=512)
-    return Task(transformers.GPT2LMHeadModel(config), training, held_out, rate=1e-2, batch=4, arguments=REAL_JOB)
+    return Task(transformers.GPT2LMHeadModel(config), training, held_out, rate=5e-3, batch=4, arguments=REAL_JOB)

@@ -38,6 +38,19 @@ def check_lora_sends_only_the_adapters():
     assert 0 < sent <= 2 * sum(parameter.nbytes for parameter in model.parameters() if parameter.requires_grad)
 
 
+def check_trainer_divides_the_accumulation():
+    batches = []
+
+    class Count(TrainerCallback):
+        def on_pre_optimizer_step(self, args, state, control, **others):
+            batches.append(args.gradient_accumulation_steps)
+
+    callback = LocalStepsCallback(sync_every="auto", share_data=True)
+    final = fsdp.trained(callback, Count(), max_steps=-1, num_train_epochs=1, name=f"divided {machine.number}")
+    machine.assert_same_on_all(final, "divided")
+    assert batches[0] == 1 and callback.local.kvstore.round > 0
+
+
 def check_accelerate_ends_with_one_model_and_resumes():
     loop = fsdp.Loop(mesh=None).start("local")
     before_finish = loop.run(0, fsdp.SAVED)

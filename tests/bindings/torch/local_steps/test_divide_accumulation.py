@@ -80,6 +80,15 @@ def test_the_smallest_accumulation_limits_the_parts(make_job):
     assert_one_epoch(loops)
 
 
+def test_an_optimizer_without_a_rule_keeps_the_accumulation_after_a_restart(make_job):
+    def work(store):
+        loop = Loop(store, optimizer=torch.optim.SGD)
+        loop.local.restart(20)
+        return loop.train().batches
+
+    assert make_job(2, 1).parallel(work) == [[4], [4]]
+
+
 @pytest.mark.parametrize("settings", [{"divide": False}, {"divide": None, "steps": 20}, {"optimizer": torch.optim.SGD}])
 def test_other_jobs_keep_the_scripts_accumulation(make_job, settings):
     loop, _ = make_job(2, 1).parallel(lambda store: Loop(store, **settings).train())
