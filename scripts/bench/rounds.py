@@ -32,6 +32,7 @@ from unittest.mock import patch
 import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+from kvstore.local_steps import length_rule
 from kvstore.local_steps.settings import Interval
 from kvstore.runtime.handle import Handle
 from kvstore.server.measure import plan
@@ -95,11 +96,15 @@ def print_exchanges(results: list[dict[str, Any]], limit: float) -> None:
     print(f"a remote machine sends {statistics.median(sent[1:]) / 1e6:.3f} MB in each")
 
 
-def work(model: str, millions: float, sync_every: Interval, steps: int, step_seconds: float) -> dict[str, Any]:
+def work(
+    model: str, millions: float, sync_every: Interval, steps: int, step_seconds: float, parts: int = 1
+) -> dict[str, Any]:
     import torch
 
     from kvstore.bindings.torch import LocalSteps
 
+    # Random gradients would end a real division. This is all that the choice of the rounds knows of one.
+    patch.object(length_rule, "TIGHT_LENGTH", parts * length_rule.TIGHT_LENGTH).start()
     torch.manual_seed(0)
     shapes = shapes_of(model, millions)
     weights = torch.nn.ParameterList(0.02 * torch.randn(shape) for shape in shapes)
@@ -165,6 +170,7 @@ def run_job(network: Network, first_rate: float | None, flags: list[str], option
 @click.option("--sync-every", default="auto")
 @click.option("--steps", type=click.IntRange(12), default=100, help="Enough for three rounds at least.")
 @click.option("--step-seconds", type=click.FloatRange(0, min_open=True), default=0.5)
+@click.option("--parts", type=click.IntRange(1), default=1, help="So many steps divide the script's accumulation.")
 @click.option("--worker", hidden=True)
 def main(
     profile: str,

@@ -10,7 +10,7 @@ from transformers import TrainerCallback
 
 
 class Pace(TrainerCallback):  # type: ignore[misc]  # transformers is not read by mypy
-    """Sleeps until a step has taken `seconds`. Rounds follow the sleep, so it does not hide their time.
+    """Sleeps until a step has taken `seconds`. The optimizer and rounds follow the sleep, so their time counts.
 
     A step with a share of the script's accumulation gets that share of the time. `batches` has each step's number.
     `steps` counts this worker's own steps, and `overruns` those whose computation alone took longer than `seconds`.
@@ -32,7 +32,7 @@ class Pace(TrainerCallback):  # type: ignore[misc]  # transformers is not read b
         self._step_began = time.monotonic()
         self.began = min(self.began, self._step_began)
 
-    def on_optimizer_step(self, args: Any, *_: Any, **others: Any) -> None:
+    def on_pre_optimizer_step(self, args: Any, *_: Any, **others: Any) -> None:
         self.steps += 1
         self.batches.append(int(args.gradient_accumulation_steps))
         remaining = self._step_began + self._seconds * self.batches[-1] / self._accumulation - time.monotonic()

@@ -26,23 +26,23 @@ from kvstore.server.process import tune_malloc
 from scripts.accuracy.worth.__main__ import POSITIVE, ROOT, train
 from scripts.accuracy.worth.cache import Cache
 from scripts.bench.speedup import job, losses, report, results
-from scripts.bench.speedup.case import Case
+from scripts.bench.speedup.case import Case, default_step_time
 from scripts.bench.speedup.results import Result
 
 TIMES = "times.jsonl"
-SMOKE_TEST_EPOCHS_PER_MACHINE = 0.016
-"""Twelve steps."""
+SMOKE_TEST_EPOCHS_PER_MACHINE = 0.02
+"""About ten of the script's steps."""
 
 
-def ddp_step_time(case: Case, folder: Path) -> float:
+def all_reduce_time(case: Case, folder: Path) -> float:
     if case.machines == 1:
-        return case.step_time
+        return 0.0
     for earlier in results.read(folder / TIMES):
         if earlier.case == case:
-            return earlier.seconds / earlier.steps
+            return earlier.seconds / earlier.steps - case.step_time / (case.machines if earlier.keeps_batch else 1)
     from scripts.bench.speedup.ddp import seconds_per_step  # it imports the frameworks
 
-    return seconds_per_step(case)
+    return seconds_per_step(case) - case.step_time
 
 
 def new_log_folder(case: Case, seed: int, folder: Path) -> Path:
@@ -53,8 +53,11 @@ def measure(case: Case, seed: int, cache: Cache, folder: Path) -> Result:
     baseline = losses.baseline(cache, seed)
     if case.method == "gradkv":
         return Result(case, seed, baseline, **job.measure(case, seed, 1, new_log_folder(case, seed, folder)))
-    run = losses.best_ddp(cache, seed, case.machines)
-    return Result(case, seed, baseline, run["loss"], run["steps"], run["steps"] * ddp_step_time(case, folder))
+    run, all_reduce = losses.best_ddp(cache, seed, case.machines), all_reduce_time(case, folder)
+    steps, loss = baseline[-1]
+    kept = Result(case, seed, baseline, loss, steps, steps * (case.step_time / case.machines + all_reduce))
+    larger = Result(case, seed, baseline, run["loss"], run["steps"], run["steps"] * (case.step_time + all_reduce))
+    return larger if larger.speedup > kept.speedup else kept
 
 
 def print_losses(cache: Cache, seed: int, ddp_counts: tuple[int, ...]) -> None:
@@ -64,10 +67,14 @@ def print_losses(cache: Cache, seed: int, ddp_counts: tuple[int, ...]) -> None:
         click.echo(f"DDP x{count}, seed {seed}: loss {losses.best_ddp(cache, seed, count)['loss']:.4f}")
 
 
-def print_report(folder: Path, step_time: float) -> None:
-    found = [result for result in results.read(folder / TIMES) if result.case.step_time == step_time]
+def print_report(folder: Path, step_time: float | None) -> None:
+    found = [
+        result
+        for result in results.read(folder / TIMES)
+        if result.case.step_time == (step_time or default_step_time(result.case.machines))
+    ]
     if not found:
-        raise click.UsageError(f"{folder} has no results with --step-time {step_time:g}: run without --report first")
+        raise click.UsageError(f"{folder} has no results with this --step-time: run without --report first")
     click.echo("\n".join([report.HEADER, *map(report.row, found)]))
     report.plot(found, folder / "speedup.png")
 
@@ -77,7 +84,7 @@ def print_report(folder: Path, step_time: float) -> None:
 @click.option("--profile", "profiles", type=click.Choice(list(report.STYLES)), multiple=True, default=["ocean", "home"])
 @click.option("--machines", "counts", type=click.IntRange(1), multiple=True, default=[1, 2, 4, 8])
 @click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=[0])
-@click.option("--step-time", type=POSITIVE, default=2.0, help="Seconds to which steps are padded.")
+@click.option("--step-time", type=POSITIVE, help="Seconds to which steps are padded.  [default: 1, or machines / 4]")
 @click.option("--results", "folder", type=click.Path(file_okay=False, path_type=Path), default="build/speedup")
 @click.option("--losses-only", is_flag=True, help="Only download the model, and cache the untimed runs.")
 @click.option("--smoke-test", is_flag=True, help="Only run short, unrecorded gradkv jobs. They fill the kernel cache.")
@@ -87,7 +94,7 @@ def main(
     profiles: tuple[str, ...],
     counts: tuple[int, ...],
     seeds: tuple[int, ...],
-    step_time: float,
+    step_time: float | None,
     folder: Path,
     losses_only: bool,
     smoke_test: bool,
@@ -103,13 +110,15 @@ def main(
             print_losses(cache, seed, counts if "ddp" in methods else ())
     elif smoke_test:
         for seed, profile, count in product(seeds, profiles, counts):
-            case, epochs = Case("gradkv", profile, count, step_time), SMOKE_TEST_EPOCHS_PER_MACHINE * count
+            case = Case("gradkv", profile, count, step_time or default_step_time(count))
+            epochs = SMOKE_TEST_EPOCHS_PER_MACHINE * count
             click.echo(job.measure(case, seed, epochs, new_log_folder(case, seed, folder)))
     else:
         click.echo(report.HEADER)
         for seed, method, profile, count in product(seeds, methods, profiles, counts):
             if count > 1 or profile == profiles[0]:  # one machine uses no link
-                result = measure(Case(method, profile, count, step_time), seed, cache, folder)
+                case = Case(method, profile, count, step_time or default_step_time(count))
+                result = measure(case, seed, cache, folder)
                 results.append(folder / TIMES, result)
                 click.echo(report.row(result))
 

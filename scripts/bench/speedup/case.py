@@ -3,19 +3,34 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
+from kvstore.local_steps.diversity import COORDINATES
 from scripts.accuracy.worth.run import Run
-from scripts.bench.network import PROFILES, Link, Network
+from scripts.bench.network import PROFILES, Link, Network, execute, made
 
-TRAINABLE_PARAMETERS = 393_216
+TRAINABLE_PARAMETERS = 65_536
 TYPICAL_PARAMETERS = 40e6
 TYPICAL_STEP_SECONDS = 12.0
-WARMUP_SHARE = 0.1
+BYTES_PER_PARAMETER = 0.25
+TABLE_BYTES = 8 * COORDINATES
+"""They are sent with each round, whatever the model's size."""
+HEARTBEAT_MBITS = 0.06
+"""Between the first machine and each other one, each way. It is added to the rates, of which it would fill most."""
+MEETING = "+meeting"
+MEETING_MBITS = 1000
+"""After a profile's name, that suffix gives the first machine a link of this rate."""
+
+
+def default_step_time(machines: int) -> float:
+    """The machines of a job then need about one core in all."""
+    return max(machines / 4, 1.0)
 
 
 def one_machine(seed: int) -> Run:
-    return Run("typical", seed, arguments={"warmup_steps": WARMUP_SHARE})
+    return Run("lora_2048", seed)
 
 
 @dataclass(frozen=True, order=True)
@@ -28,10 +43,27 @@ class Case:
     step_time: float
 
     @property
-    def link(self) -> Link:
-        """Sending the trainable parameters takes as many step times as in the typical job on the unscaled link."""
-        size = TRAINABLE_PARAMETERS / TYPICAL_PARAMETERS
-        return PROFILES[self.profile].scaled(size * TYPICAL_STEP_SECONDS / self.step_time)
+    def scale(self) -> float:
+        """With it, what a machine sends at a time takes as many steps as in the typical job on the unscaled link."""
+        tables = TABLE_BYTES / BYTES_PER_PARAMETER if self.method == "gradkv" else 0
+        return (TRAINABLE_PARAMETERS + tables) / (TYPICAL_PARAMETERS + tables) * TYPICAL_STEP_SECONDS / self.step_time
 
-    def network(self) -> Network:
-        return Network(f"speedup{os.getpid()}", self.machines, self.link)
+    @property
+    def link(self) -> Link:
+        return PROFILES[self.profile.removesuffix(MEETING)].scaled(self.scale)
+
+    def rates(self, machine: int) -> tuple[float, float]:
+        """Return its Mbit/s up and down."""
+        up, down = self.link.up, self.link.down
+        if machine == 0 and self.profile.endswith(MEETING):
+            up = down = MEETING_MBITS * self.scale
+        heartbeats = HEARTBEAT_MBITS * (1 if machine else self.machines - 1) if self.method == "gradkv" else 0
+        return up + heartbeats, down + heartbeats
+
+    @contextmanager
+    def network(self) -> Iterator[Network]:
+        network = Network(f"speedup{os.getpid()}", self.machines, self.link)
+        with made(network):
+            for machine in range(self.machines):
+                execute(network.limits(*self.rates(machine), ranks=[machine]))
+            yield network

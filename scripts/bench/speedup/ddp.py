@@ -14,7 +14,7 @@ import torch
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.forked import in_processes
 from scripts.accuracy.worth.task import Task
-from scripts.bench.network import inside, made
+from scripts.bench.network import inside
 from scripts.bench.speedup.case import Case, one_machine
 
 UNTIMED_STEPS = 2
@@ -23,7 +23,7 @@ TIMED_STEPS = 3
 
 
 def seconds_per_step(case: Case) -> float:
-    task, network = load_task(one_machine(0).task_module, 0), case.network()
+    task = load_task(one_machine(0).task_module, 0)
 
     def machine(rendezvous: str, rank: int) -> dict[str, Any]:
         os.environ["GLOO_SOCKET_IFNAME"] = "uplink"
@@ -33,7 +33,7 @@ def seconds_per_step(case: Case) -> float:
             torch.distributed.barrier()
         return {"seconds": seconds}
 
-    with made(network), tempfile.TemporaryDirectory() as folder:
+    with case.network() as network, tempfile.TemporaryDirectory() as folder:
         results = in_processes([partial(machine, f"file://{folder}/store", rank) for rank in range(case.machines)])
     return float(sum(result["seconds"] for result in results) / case.machines)
 

@@ -16,21 +16,24 @@ from typing import Any
 
 import click
 
-from scripts.bench.network import FIRST, Hosts, hosts, made, traffic
+from scripts.bench.network import FIRST, Hosts, hosts, traffic
 from scripts.bench.speedup.case import Case
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT = 900.0
-TIMEOUT_IN_STEPS = 3000
+TIMEOUT_IN_STEPS = 2000
 """For the training itself: four times as long as one machine takes."""
 
 
 def measure(case: Case, seed: int, epochs: float, folder: Path) -> dict[str, Any]:
     """Return the measured fields of a `Result`. `folder` keeps each machine's log and timeline."""
-    network = case.network()
     path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     variables = {"PYTHONPATH": path, "PYTHONSAFEPATH": "1", "HF_HUB_OFFLINE": "1"}
-    with tempfile.TemporaryDirectory() as checkpoints, made(network), hosts(network, **variables) as machines:
+    with (
+        tempfile.TemporaryDirectory() as checkpoints,
+        case.network() as network,
+        hosts(network, **variables) as machines,
+    ):
         job = _Job(machines, folder, [seed, case.step_time, epochs])
         remote = ["--remote-workers", case.machines - 1, "--host", FIRST] if case.machines > 1 else []
         job.start("launch", "--local-steps", "-n", case.machines, *remote, "--checkpoint-dir", checkpoints)
@@ -58,9 +61,17 @@ def summarize(began: float, records: Sequence[dict[str, Any]]) -> dict[str, Any]
         "start_up": max(timeline[0]["began"] for timeline in timelines) - began,
         "last_round": ended - max(timeline[-1]["ended"] for timeline in timelines),
         "rounds": [(length, len(list(steps))) for length, steps in groupby(step["round"] for step in timelines[0])],
+        "training_share": min(map(_training_share, timelines)),
+        "batches": [(size, len(list(steps))) for size, steps in groupby(step["batches"] for step in timelines[0])],
         "overruns": sum(record["overruns"] for record in records),
     }
     return {"loss": records[0]["loss"], "steps": max(map(len, timelines)), "seconds": ended - began, "details": details}
+
+
+def _training_share(timeline: Sequence[dict[str, Any]]) -> float:
+    """Optimizer steps, the Trainer's own work and rounds all count as lost."""
+    trained = sum(step["ended"] - step["began"] for step in timeline)
+    return float(trained / (timeline[-1]["ended"] - timeline[0]["began"]))
 
 
 def _cached_kernels() -> dict[Path, float]:

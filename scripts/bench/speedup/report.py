@@ -9,18 +9,19 @@ from pathlib import Path
 
 from scripts.accuracy.worth.arithmetic import median_worth
 from scripts.bench.network import PROFILES
+from scripts.bench.speedup.case import MEETING
 from scripts.bench.speedup.results import Result
 
 NAMES = {"gradkv": "gradkv", "ddp": "DDP"}
 COLORS = {"gradkv": "tab:blue", "ddp": "tab:orange"}
-STYLES = {"ocean": "o-", "home": "s--"}
+STYLES = {"ocean": "o-", "home": "s--", f"home{MEETING}": "^:"}
 HEADER = (
     "| method | link | machines | seed | loss | steps | time, s | one machine, s | speed-up | start-up, s "
-    "| last round, s | MB sent: first, most of others | round length (for steps) | notes |\n"
-    f"|---|---|{'---:|' * 10}---|---|"
+    "| last round, s | training, % | MB sent: first, most of others | round length (for steps) | batches (for steps) "
+    f"| notes |\n|---|---|{'---:|' * 11}---|---|---|"
 )
 SUBTITLE = (
-    "Emulated on one computer, without GPUs: pythia-14m with LoRA, steps padded to {step_time:g} s by sleeping.\n"
+    "Emulated on one computer, without GPUs: LoRA with 2,048 tokens a step, padded by sleeping.\n"
     "The links' rates are scaled down to match a job of 40M trainable parameters and 12 s a step.\n"
     "gradkv is timed with its start-up and last round. DDP is computed from a few timed steps."
 )
@@ -33,10 +34,11 @@ def row(result: Result) -> str:
     if details:
         first, *others = (sent / 1e6 for sent in details["sent_bytes"])
         cells += [f"{details['start_up']:.1f}", f"{details['last_round']:.1f}"]
+        cells.append(f"{100 * details['training_share']:.1f}")
         cells.append(f"{first:.1f}, {max(others, default=0):.1f}")
-        cells.append(", ".join(f"{length} ({steps})" for length, steps in details["rounds"]))
+        cells += [", ".join(f"{value} ({steps})" for value, steps in details[name]) for name in ("rounds", "batches")]
     else:
-        cells += [""] * 4
+        cells += [""] * 6
     return f"| {' | '.join(map(str, cells))} | {'; '.join(_notes(result))} |"
 
 
@@ -44,6 +46,7 @@ def _notes(result: Result) -> list[str]:
     overruns = result.details.get("overruns")
     notes = {
         f"{result.seconds / result.steps:.2f} s a step": result.case.method == "ddp",
+        "with one machine's batch": result.keeps_batch and result.case.machines > 1,
         "beats the full run, so capped at its time": result.is_capped,
         "worse than one machine's shortest run": math.isnan(result.speedup),
         f"{overruns} steps overran": overruns,
@@ -72,13 +75,13 @@ def plot(results: Sequence[Result], path: Path) -> None:
         for profile, style in STYLES.items():
             if speedups := curve(results, method, profile):
                 label = f"{name}, {profile}"
-                if method == "gradkv":
+                if method == "gradkv" and profile in PROFILES:
                     label += f" ({replace(PROFILES[profile], congestion=None)})"
                 axes.plot(list(speedups), list(speedups.values()), style, color=COLORS[method], label=label)
                 last = max(speedups.items())
                 axes.annotate(f"{last[1]:.1f}", last, xytext=(7, -3), textcoords="offset points")
     figure.suptitle("Speed-up in time to the same held-out loss", fontweight="bold")
-    axes.set_title(SUBTITLE.format(step_time=results[0].case.step_time), fontsize=9, color="dimgrey")
+    axes.set_title(SUBTITLE, fontsize=9, color="dimgrey")
     axes.set(xlabel="machines", ylabel="speed-up over one machine", xticks=counts)
     axes.set(xlim=(0.7, counts[-1] + 0.6), ylim=(0, None))
     axes.grid(alpha=0.3)

@@ -30,6 +30,11 @@ class Result:
         return all(self.loss < loss for _, loss in self.baseline)
 
     @property
+    def keeps_batch(self) -> bool:
+        """Whether DDP divides one machine's batch, and so takes its steps."""
+        return self.case.method == "ddp" and self.steps == self.baseline[-1][0]
+
+    @property
     def steps_alone(self) -> float:
         """One machine's steps to this loss, which is linear in their logarithm between two runs.
 

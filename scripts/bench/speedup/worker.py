@@ -13,16 +13,17 @@ import time
 from pathlib import Path
 from typing import Any
 
+from kvstore.local_steps import length_rule
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.pace import Pace
 from scripts.accuracy.worth.train import evaluate, trainer_of
-from scripts.bench.speedup.case import TRAINABLE_PARAMETERS, one_machine
+from scripts.bench.speedup.case import TRAINABLE_PARAMETERS, TYPICAL_STEP_SECONDS, one_machine
 
 BARRIER_TIMEOUT = 900.0
 
 
 class RecordedPace(Pace):
-    """Records when each padded step began and ended, and the length of its round."""
+    """Records when each padded step began and ended, its batches, and the length of its round."""
 
     def __init__(self, seconds: float, trainer: Any) -> None:
         super().__init__(seconds)
@@ -33,9 +34,9 @@ class RecordedPace(Pace):
         self.timeline.append({"began": time.monotonic(), "cpu": time.process_time(), "round": self._round_length()})
         super().on_step_begin()
 
-    def on_optimizer_step(self, args: Any, *_: Any, **others: Any) -> None:
-        super().on_optimizer_step(args)
-        self.timeline[-1]["ended"] = time.monotonic()
+    def on_pre_optimizer_step(self, args: Any, *_: Any, **others: Any) -> None:
+        super().on_pre_optimizer_step(args)
+        self.timeline[-1] |= {"ended": time.monotonic(), "batches": self.batches[-1]}
 
     def _round_length(self) -> int | None:
         attached = (getattr(callback, "local", None) for callback in self._trainer.callback_handler.callbacks)
@@ -54,8 +55,9 @@ def barrier(path: Path, machine: int) -> None:
 def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float) -> None:
     run = one_machine(seed)
     task = load_task(run.task_module, seed)
-    if (count := task.model.num_parameters(only_trainable=True)) != TRAINABLE_PARAMETERS:
+    if (count := sum(one.numel() for one in task.model.parameters() if one.requires_grad)) != TRAINABLE_PARAMETERS:
         raise SystemExit(f"the task trains {count} parameters: update TRAINABLE_PARAMETERS, which scales the link")
+    length_rule.LEAST_SECONDS_TO_SPLIT *= step_time / TYPICAL_STEP_SECONDS  # type: ignore[attr-defined]
     barrier(folder / "loaded", machine)
     record: dict[str, Any] = {"cpu_at_start": time.process_time()}
     with trainer_of(task, run.arguments | {"seed": seed, "num_train_epochs": epochs}) as trainer:
