@@ -54,6 +54,7 @@ def test_the_clock_runs_from_the_barrier_until_the_last_machine_returns():
 
     first = {"timeline": timeline((103, 1), (105, 2), (107, 2)), "ended": 111, "overruns": 1, "loss": 3.5}
     second = {"timeline": timeline((104, 1), (106, 2)), "ended": 112, "overruns": 2}
+    second["timeline"].append({"began": 108, "round": 2})  # it has skipped that step
     details = {"start_up": 4, "last_round": 3, "rounds": [(1, 1), (2, 2)], "overruns": 3}
     details |= {"training_share": 1.0, "batches": [(4, 3)]}
     assert job.summarize(100, [first, second]) == {"loss": 3.5, "steps": 3, "seconds": 12, "details": details}

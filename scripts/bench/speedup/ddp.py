@@ -45,7 +45,7 @@ def _time_steps(task: Task, step_time: float) -> float:
     batch = torch.utils.data.default_collate(task.samples[: task.batch])
     ends = [time.monotonic()]
     for _ in range(UNTIMED_STEPS + TIMED_STEPS):
-        loss = model(**batch).loss
+        loss = model(**batch)["loss"]
         time.sleep(max(0, ends[-1] + step_time - time.monotonic()))  # a later sleep would hide the all-reduce
         loss.backward()
         optimizer.step()

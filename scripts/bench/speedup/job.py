@@ -55,7 +55,8 @@ def measure(case: Case, seed: int, epochs: float, folder: Path) -> dict[str, Any
 
 def summarize(began: float, records: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Start-up lasts until all machines train, and the last round begins when none does any more."""
-    timelines = [record["timeline"] for record in records]
+    # A straggler's callbacks also see the steps that it skips.
+    timelines = [[step for step in record["timeline"] if "ended" in step] for record in records]
     ended = max(record["ended"] for record in records)
     details = {
         "start_up": max(timeline[0]["began"] for timeline in timelines) - began,

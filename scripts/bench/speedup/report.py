@@ -73,7 +73,7 @@ def plot(results: Sequence[Result], path: Path) -> None:
     axes.plot(counts, counts, ":", color="grey", label="ideal")
     for method, name in NAMES.items():
         for profile, style in STYLES.items():
-            if speedups := curve(results, method, profile):
+            if max(speedups := curve(results, method, profile), default=1) > 1:
                 label = f"{name}, {profile}"
                 if method == "gradkv" and profile in PROFILES:
                     label += f" ({replace(PROFILES[profile], congestion=None)})"
