@@ -21,7 +21,7 @@ from kvstore.shared_types import Limits, OnStale, Role
 from kvstore.terminal import show_messages
 from kvstore.torch_internals import timeout_of
 from kvstore.units import BYTES, ELEMENTS, MEGABYTES_PER_SECOND, SECONDS
-from kvstore.validation import canonical, convert_parameters, did_you_mean, read_boolean, wrong_parameter
+from kvstore.validation import canonical, convert_parameters, did_you_mean, read_boolean, refuse_url, wrong_parameter
 
 log = logging.getLogger("kvstore")
 LONGEST = 1e9
@@ -108,6 +108,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         every 2 to 30 seconds, depending on the size of the model. A job resumes from this directory if it holds a
         checkpoint.
     resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it chose.
+    local_checkpoints: with local steps, a worker of `gradkv join` keeps a copy of the job's checkpoints on its own
+        disk, from which its machine can take over the job.
     max_restarts: how many failures the supervisor recovers from. Default: 0, but 10 under Ray.
     dashboard: the port of the dashboard and of `/metrics`, on localhost, or `off`. Default: any free port.
     imports: modules that servers import, separated by commas, to register optimizers and codecs.
@@ -160,6 +162,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_dir: str = ""
     snapshot_every: Annotated[int, msgspec.Meta(ge=0)] = 0
     resume: str = ""
+    local_checkpoints: bool = True
     max_restarts: Annotated[int, msgspec.Meta(ge=0)] | None = None
     dashboard: int | str = ""
     imports: str = ""
@@ -347,6 +350,8 @@ def _check(config: Config, gossip: bool) -> None:
         shown = re.sub(r"^(\w+://)?.*@", r"\1***@", config.proxy, flags=re.DOTALL)  # without the password
         allowed = "socks5://[USER:PASSWORD@]HOST:PORT, with special characters percent-encoded, such as %40 for @"
         raise wrong_parameter("--proxy or KVSTORE_PROXY", "proxy", shown, allowed)
+    refuse_url("--checkpoint-dir or KVSTORE_CHECKPOINT_DIR", "checkpoint_dir", config.snapshot_dir)
+    refuse_url("--resume or KVSTORE_RESUME", "resume", config.resume)
     if config.dead_after < 2 * config.heartbeat:
         raise refused("dead_after", f"at least twice KVSTORE_HEARTBEAT, {2 * config.heartbeat}")
 

@@ -222,6 +222,16 @@ def _described(kind: inspect.Type) -> str:
     return type(kind).__name__.removesuffix("Type").lower()
 
 
+def refuse_url(owner: str, name: str, path: object) -> None:
+    """Raise ParameterError if a path is a URL, of which the file system would make a local folder such as `s3:`."""
+    if re.match(r"[A-Za-z][A-Za-z0-9+.-]+://", str(path)):
+        allowed = (
+            "a path, not a URL. Mount the bucket, as with `mount-s3 --allow-delete BUCKET /mnt/bucket`, goofys or "
+            "gcsfuse, and pass a directory there"
+        )
+        raise wrong_parameter(owner, name, path, allowed)
+
+
 def wrong_parameter(owner: str, name: str, value: object, allowed: str) -> ParameterError:
     """Return the error for a parameter whose value is not allowed."""
     shown = "..." if name == "secret" else repr(value)

@@ -2,10 +2,13 @@
 
 A writer holds a lock on its draft, so the next writer in the folder can tell which drafts are abandoned. Some network
 file systems do not show a lock to other hosts. So the name says which host wrote it, and others go by its age.
+
+A mounted bucket takes only sequential writes to a new file, which is opened once and is complete when it is closed.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import socket
@@ -14,6 +17,7 @@ import time
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
@@ -24,23 +28,59 @@ _ANY_WRITER = DRAFT.replace("*", "[0-9a-f]" * 8 + "*")
 
 
 @contextmanager
-def new_draft(folder: Path) -> Iterator[Path]:
-    """Create an empty draft, and remove it at the end of the block unless it was renamed. Raises OSError."""
-    host = f"{zlib.crc32(socket.gethostname().encode()):08x}"
-    _remove_abandoned(folder, host)
+def new_draft(folder: Path) -> Iterator[tuple[Path, BinaryIO]]:
+    """Open a new draft, and remove it at the end of the block unless it was renamed. Raises OSError.
+
+    Close the file before renaming it. It stays locked until the end of the block.
+    """
+    _remove_abandoned(folder)
     while True:
-        draft = folder / DRAFT.replace("*", f"{host}-{secrets.token_hex(8)}")
+        draft = _new_name(folder)
         try:
             with draft.open("xb") as holder:
                 if _is_held_by_another(holder) or not draft.exists():
                     continue  # before it was locked, another writer took it for abandoned
-                if sys.platform == "win32":
-                    holder.close()  # an open file cannot be renamed there
-                yield draft
+                with os.fdopen(os.dup(holder.fileno()), "wb") as file:
+                    if sys.platform == "win32":
+                        holder.close()  # an open file cannot be renamed there
+                    yield draft, file
                 return
         finally:
             with suppress(OSError, ValueError):
                 draft.unlink()
+
+
+@lru_cache(maxsize=64)
+def can_rename(folder: Path) -> bool:
+    """Mountpoint for S3 cannot. Any other error is left to the writer."""
+    old, new = _new_name(folder), _new_name(folder)
+    try:
+        old.open("xb").close()
+        old.rename(new)
+    except OSError as error:
+        return error.errno not in (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
+    finally:
+        for probe in (old, new):
+            with suppress(OSError, ValueError):
+                probe.unlink()
+    return True
+
+
+def try_folder(folder: Path) -> None:
+    """Write, read and delete a file, as a job does with its checkpoints. Raises OSError."""
+    probe = _new_name(folder)
+    with probe.open("xb") as file:
+        file.write(DRAFT.encode())
+    probe.read_bytes()
+    probe.unlink()
+
+
+def _new_name(folder: Path) -> Path:
+    return folder / DRAFT.replace("*", f"{_host()}-{secrets.token_hex(8)}")
+
+
+def _host() -> str:
+    return f"{zlib.crc32(socket.gethostname().encode()):08x}"
 
 
 def _is_held_by_another(file: BinaryIO) -> bool | None:
@@ -58,11 +98,11 @@ def _is_held_by_another(file: BinaryIO) -> bool | None:
     return False
 
 
-def _remove_abandoned(folder: Path, host: str) -> None:
+def _remove_abandoned(folder: Path) -> None:
     for draft in folder.glob(_ANY_WRITER):
         with suppress(OSError), draft.open("r+b") as file:
             is_old = time.time() - os.fstat(file.fileno()).st_mtime > ABANDONED_AFTER
-            is_of_this_host = draft.match(DRAFT.replace("*", f"{host}-*"))
+            is_of_this_host = draft.match(DRAFT.replace("*", f"{_host()}-*"))
             if not (is_old or is_of_this_host):
                 continue
             is_held = _is_held_by_another(file)

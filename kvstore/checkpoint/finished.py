@@ -25,8 +25,10 @@ class _Finished(msgspec.Struct):
 
 def mark_finished(folder: Path, jobs: list[str]) -> None:
     """Record the end of the training that these jobs have run. Only a check depends on it, so errors are ignored."""
-    with suppress(CheckpointError), replaced(folder / _NAME) as file:
-        file.write(msgspec.json.encode(_Finished(1, jobs)))
+    with suppress(OSError, CheckpointError):
+        (folder / _NAME).unlink(missing_ok=True)  # a mounted bucket replaces no file
+        with replaced(folder / _NAME) as file:
+            file.write(msgspec.json.encode(_Finished(1, jobs)))
 
 
 def has_finished(checkpoint: PeriodicCheckpoint) -> bool:

@@ -3,7 +3,7 @@
 Layout: a safetensors file (readable by any tool for that format) whose tensors are named by kind and number, and whose
 metadata holds `format`, `version` and `manifest`, a JSON text that says which key each tensor belongs to and what it is
 of that key (`kvstore/values/state` has the names). The tensor `digest` holds the BLAKE2b-256 of the file, taken with
-those 32 bytes as zeros. It detects damage, but not forgery.
+those 32 bytes as zeros. It detects damage, but not forgery. It is written last, so that no writer has to seek.
 
 Version 2 adds the tensors 'registered/NAME': the bytes of a model, an optimizer or whatever else a binding registered.
 Version 3 adds `tables` to the manifest: the row-sparse keys, whose arrays are stored dense, and are written and read
@@ -22,6 +22,7 @@ import hashlib
 import itertools
 import os
 import secrets
+import shutil
 import threading
 import time
 import weakref
@@ -36,7 +37,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from kvstore.checkpoint.drafts import DRAFT as DRAFT
-from kvstore.checkpoint.drafts import new_draft
+from kvstore.checkpoint.drafts import can_rename, new_draft
 from kvstore.errors import ArrayError, CheckpointError
 from kvstore.shared_types import Count, Frame, Key
 from kvstore.values.dtypes import DTYPES, accumulator
@@ -159,7 +160,7 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
         CheckpointError: the file cannot be written; an older one is unchanged.
     """
     _check(checkpoint)
-    tensors: dict[str, Array] = {DIGEST: np.zeros(DIGEST_BYTES, np.uint8)}
+    tensors: dict[str, Array] = {}
     places: list[_Tensor] = []
     for key, arrays in checkpoint.arrays.items():
         for name, array in arrays.items():
@@ -180,23 +181,52 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
 
 @contextlib.contextmanager
 def replaced(path: Path) -> Iterator[BinaryIO]:
-    """Open a new file, which takes the place of `path` in one step at the end of the block. Raises CheckpointError."""
+    """Open a new file, which takes the place of `path` in one step at the end of the block. Raises CheckpointError.
+
+    On a file system without renaming, it has its name from the start, and `path` must not exist. A writer that is
+    killed there leaves a truncated file, which a reader recognizes by its digest.
+    """
     try:
-        with new_draft(path.parent) as draft:
-            with draft.open("r+b") as file:
-                yield file
-                file.flush()
-                os.fsync(file.fileno())
-            draft.replace(path)
+        with _renamed_at_end(path) if can_rename(path.parent) else _created(path) as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
         _flush_folder(path.parent)
     except (OSError, ValueError) as error:
         raise CheckpointError(f"{path} cannot be written: {error}", path=str(path)) from error
 
 
-def rename(file: Path, path: Path) -> None:
-    """Let a complete file take the place of `path` in one step. Raises CheckpointError."""
+@contextlib.contextmanager
+def _renamed_at_end(path: Path) -> Iterator[BinaryIO]:
+    with new_draft(path.parent) as (draft, file):
+        yield file
+        file.close()
+        draft.replace(path)
+
+
+@contextlib.contextmanager
+def _created(path: Path) -> Iterator[BinaryIO]:
+    if path.exists():
+        raise FileExistsError("it exists, and this file system cannot replace a file safely. Choose a new name")
+    file = path.open("xb")
     try:
-        file.replace(path)
+        with file:
+            yield file
+    except BaseException:
+        with contextlib.suppress(OSError):
+            path.unlink()
+        raise
+
+
+def rename(file: Path, path: Path) -> None:
+    """Let a complete file take the place of `path`, as `replaced` does. Raises CheckpointError."""
+    try:
+        if can_rename(path.parent):
+            file.replace(path)
+        else:
+            with file.open("rb") as source, replaced(path) as copy:
+                shutil.copyfileobj(source, copy)
+            file.unlink()
         _flush_folder(path.parent)
     except OSError as error:
         raise CheckpointError(f"{path} cannot be written: {error}", path=str(path)) from error
@@ -220,7 +250,7 @@ def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -
     header: dict[str, Any] = {"__metadata__": metadata}
     end = 0
     # The widest elements come first, as in all such files, so that each tensor is aligned.
-    ordered = sorted(tensors.items(), key=lambda item: (-item[1].dtype.itemsize, item[0]))
+    ordered = sorted(tensors.items(), key=lambda item: (-item[1].dtype.itemsize, item[0] == DIGEST, item[0]))
     for name, array in ordered:
         start, end = end, end + array.nbytes
         header[name] = {"dtype": _TYPE_NAMES[array.dtype], "shape": array.shape, "data_offsets": (start, end)}
@@ -236,7 +266,7 @@ def _pieces(array: Array | Streamed) -> Iterator[Frame]:
 
 
 def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], pause_budget: float = 0.0) -> None:
-    header, ordered = safetensors_layout(tensors, metadata)
+    header, (*ordered, _) = safetensors_layout(tensors | {DIGEST: np.zeros(DIGEST_BYTES, np.uint8)}, metadata)
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     for data in itertools.chain([header], *(_pieces(array) for _, array in ordered)):
         began = time.perf_counter()
@@ -246,9 +276,7 @@ def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], 
             pause = min(PAUSE_PER_WORK * (time.perf_counter() - began), pause_budget)
             pause_budget -= pause
             in_a_hurry.wait(pause)
-    # Go back to the digest's tensor, which was written as zeros.
-    before = itertools.takewhile(lambda tensor: tensor[0] != DIGEST, ordered)
-    file.seek(len(header) + sum(array.nbytes for _, array in before))
+    digest.update(bytes(DIGEST_BYTES))
     file.write(digest.digest())
 
 

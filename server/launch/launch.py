@@ -7,7 +7,6 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,9 +15,10 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import structs
 
+from kvstore.checkpoint.drafts import try_folder
 from kvstore.compression.kernels import threads
 from kvstore.config import ENVIRONMENT, LONGEST, Config, checked_level, environment_of, read_config
-from kvstore.errors import ConfigError
+from kvstore.errors import CheckpointError, ConfigError
 from kvstore.network import addresses
 from kvstore.runtime.member import silence_limit
 from kvstore.server.cli_tools import set_up_log
@@ -109,6 +109,8 @@ def launch(options: Mapping[str, Any]) -> int:
     plan = replace(plan, gpus=gpus)
     for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
         _say(text)
+    if config.snapshot_dir and not plan.gossip:
+        _try_checkpoint_dir(Path(config.snapshot_dir), must_exist=config.snapshot_dir == plan.resume)
     run = partial(_supervise, make_ssh=partial(ssh_workers, options, slots, config) if slots else None)
     if remote > len(slots) and plan.checkpoint_dir and plan.public.listen_port:
         plan = replace(plan, may_be_relaunched=True)
@@ -208,6 +210,21 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
         raise ConfigError(f"--checkpoint-every {config.snapshot_every} needs a --checkpoint-dir")
 
 
+def _try_checkpoint_dir(directory: Path, must_exist: bool) -> None:
+    """A checkpoint that fails later does not stop the training. So find out now whether all of them would."""
+    if must_exist and not directory.is_dir():
+        return  # `--resume` says what is wrong with it
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        try_folder(directory)
+    except OSError as error:
+        raise CheckpointError(
+            f"the checkpoint directory {directory} cannot be used: {error}. A job has to write, read and delete files "
+            "there. Choose another --checkpoint-dir, or mount a bucket with `mount-s3 --allow-delete`",
+            path=str(directory),
+        ) from error
+
+
 def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
     """Run a job that has restarts but no checkpoint directory. Its checkpoints are kept only if it fails."""
     directory, code = tempfile.mkdtemp(prefix="kvstore-checkpoints-"), 1
@@ -224,9 +241,6 @@ def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
 def _with_stored_secret(plan: Plan, run: Callable[[Plan], int]) -> int:
     """Run a job with the secret of the launch that it resumes, so that every `join` that waits can connect."""
     directory, variable = Path(plan.checkpoint_dir), ENVIRONMENT["secret"]
-    if plan.checkpoint_dir != plan.resume:  # a directory to resume from has to exist
-        with suppress(OSError):
-            directory.mkdir(parents=True, exist_ok=True)
     if not os.path.isdir(directory):  # noqa: PTH112 (Path raises for a directory that cannot be searched)
         return run(plan)  # which fails with the reason
     path, secret = directory / stored_secret.FILE, ""

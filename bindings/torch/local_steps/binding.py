@@ -59,7 +59,7 @@ from kvstore.local_steps.run_order import begin_run
 from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, FixedSettings, Interval
 from kvstore.store import KVStore
-from kvstore.validation import convert_value
+from kvstore.validation import convert_value, refuse_url
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -588,6 +588,7 @@ class LocalSteps(FixedSettings):
         Raises:
             CheckpointError: in all processes of the replica, if one cannot write.
         """
+        refuse_url("save_checkpoint", "directory", directory)
         self._refresh()
         self._optimizers.follow_copies(stateful_objects)
         self._checkpoints.writer(stateful_objects).save(Path(directory), strict)
@@ -596,7 +597,8 @@ class LocalSteps(FixedSettings):
         """Restore the weights, buffers, objects, step count, outer optimizer and codec state of `save_checkpoint`.
 
         Call it after a framework has restored the model and the optimizer. With another number of replicas, all
-        continue from replica 0's state. With `strict=False` they also do so if another replica's file is unusable.
+        continue from replica 0's state. With `strict=False` they also do so if another replica's file is unusable,
+        and replica 0 may load what its machine has saved as another replica.
 
         Raises:
             CheckpointError: in all processes, if a file is missing, damaged or does not fit.
