@@ -372,8 +372,7 @@ class LocalTraining(LifeCycle):
         has_state, strict = state is not None, self.local.group_spans_replicas
         if not self.local.group_spans_replicas:
             state = state or {"version": VERSION, "files": {}}
-            # Where machines share a directory, the first replica may have found the file of another.
-            has_state = PATTERN.replace("*", "outer.0") in state.get("files", ())
+            has_state = bool(state.get("files"))
             has_state, steps = self.local.first_replica_value([has_state, steps], "the checkpoint") or (False, steps)
         if state is not None and has_state:
             self.local.load_checkpoint_dict(state, *self._training.replica_state(), strict=strict)

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,6 +29,7 @@ from kvstore.bindings.torch.checkpoint.local_steps_files import (
     file_of,
     metadata_of,
     remove_previous,
+    replicas_in,
     saved_by,
 )
 from kvstore.bindings.torch.checkpoint.local_steps_files import PATTERN as PATTERN
@@ -195,8 +197,8 @@ class CheckpointWriter(_Participant):
         if self._parameters.excluded:
             self._own.registered[EXCLUDED] = serialize(ExcludedState(self._parameters))
         metadata = Metadata(VERSION, layout.count, self._replica.size, layout.job_per_shard, checkpoint_id)
-        if worker is not None and layout.index == 0:
-            metadata.outer_summary = OuterFile.summary_of(outer)
+        if worker is not None:
+            metadata.outer_summary = OuterFile.summary_of(outer) if layout.index == 0 else {}
             metadata.user_state = dict(worker.kvstore.checkpoints.user_state)
             metadata.trained_names = worker.trained_names
         self._own.extra[METADATA] = msgspec.to_builtins(metadata)
@@ -212,7 +214,7 @@ class CheckpointReader(_Participant):
     """The versions that `_choose_files` has chosen."""
     _chosen_save: str | None
     _metadata: Metadata
-    """That of replica 0's worker."""
+    """That of replica 0's worker. Without an outer summary, it has read a file that another replica had written."""
     _fallback_reason = ""
     """Why all replicas continue from the state of replica 0, if they do."""
 
@@ -223,22 +225,27 @@ class CheckpointReader(_Participant):
             if not isinstance(state, Mapping) or state.get("version") != VERSION or "files" not in state:
                 raise CheckpointError(f"this is not version {VERSION} of what LocalSteps.checkpoint_dict returns")
             owners = (0, OUTER) if self._layout.index == 0 else (0, self._layout.index)
-            for file in (self._file(directory, owner) for owner in owners):
-                if file.name in state["files"]:
-                    state["files"][file.name].cpu().numpy().tofile(file)
+            patterns = [self._file(directory, owner).name for owner in owners]
+            if self._layout.index == 0 and patterns[0] not in state["files"]:  # another replica has saved it
+                patterns = [self._file(directory, "*").name]
+            for name, data in state["files"].items():
+                if Path(name).name == name and any(fnmatchcase(name, pattern) for pattern in patterns):
+                    data.cpu().numpy().tofile(directory / name)
 
         self._layout.run_on_all_replicas(write_files, "checkpoint", "the checkpoint was not loaded")
 
     def read(self, directory: Path, strict: bool) -> list[str]:
         """Return the names of the parameters that were trained when the checkpoint was saved."""
         self._directory = directory
-        self._choose_files()
+        self._choose_files(strict)
         self._run_on_all_replicas(self._read_metadata)
         metadata = self._replica.run_on_all_ranks(self._broadcast_metadata)[self._layout.worker_position]
         self._metadata = msgspec.convert(metadata, Metadata)
         saved, now = self._metadata.replicas, self._layout.count
         if saved != now:
             self._fallback_reason = f"the checkpoint has {saved} replicas, and this job has {now}"
+        if not self._metadata.outer_summary:
+            self._fallback_reason = f"{directory} was saved by another replica, so the outer momentum starts anew"
         try:
             self._read_own_file()
         except CheckpointError as error:
@@ -263,12 +270,15 @@ class CheckpointReader(_Participant):
             retention = self._retentions[self._directory.absolute()] = Retention([self._chosen_save])
             retention.note_outcome(self._chosen_save, is_complete=not self._fallback_reason)
 
-    def _choose_files(self) -> None:
+    def _choose_files(self, strict: bool) -> None:
         """Choose the latest checkpoint of replica 0 that all replicas have, or else its latest.
 
-        A process that has no file of it takes today's name, so that reading the file says what is wrong.
+        A process that has no file of it takes today's name, so that reading the file says what is wrong. Unless
+        `strict`, replica 0 may take the files that its machine has saved as another replica.
         """
         directory, index, worker = self._directory, self._layout.index, self._worker
+        if index == 0 and not strict:
+            index = self._replica.leader_value(min(replicas_in(directory, self._replica.position), default=0))
         found = saved_by(directory, index, self._replica.position)
         if worker is not None and index == 0:
             found = [saved for saved in found if saved.outer is not None]
@@ -285,7 +295,7 @@ class CheckpointReader(_Participant):
             return whole.get((common or candidates or [""])[0])
 
         self._chosen_save = self._replica.run_on_all_ranks(agree)[0]
-        self._own_file, self._outer_file = self._file(directory), self._file(directory, OUTER)
+        self._own_file, self._outer_file = self._file(directory, index), self._file(directory, OUTER)
         if chosen := next((saved for saved in found if saved.save == self._chosen_save), None):
             self._own_file, self._outer_file = chosen.path, chosen.outer or self._outer_file
 
@@ -310,6 +320,7 @@ class CheckpointReader(_Participant):
         if self._worker is None or self._layout.index:
             return
         self._metadata = metadata_of(read_header(self._own_file), self._own_file)
+        self._metadata.trained_names = self._metadata.trained_names or self._worker.trained_names  # gradkv 0.6 lacks it
         saved, now = self._metadata.replica_size if self._metadata.sharded else 1, self._layout.shards
         if saved != now:
             reason = (
@@ -345,7 +356,8 @@ class CheckpointReader(_Participant):
         if self._layout.index == 0:
             self._own = self._read_file(self._own_file)
             self._validate(self._worker)
-            OuterFile.verify(self._outer_file, self._metadata.outer_summary)
+            if self._metadata.outer_summary:
+                OuterFile.verify(self._outer_file, self._metadata.outer_summary)
         elif not self._fallback_reason:
             self._own = self._read_other_replica()
             self._validate(self._worker)
@@ -429,12 +441,15 @@ class CheckpointReader(_Participant):
 
     def _restore_worker(self, worker: Worker) -> None:
         """Load the servers' state, and then the worker's weights and step count."""
+        progress = deserialize(self._own.registered.pop(PROGRESS), str(self._directory))
+        if not self._metadata.outer_summary:
+            worker.restart_from(progress, self._metadata.user_state)
+            return
         store, retired = worker.kvstore, worker.release_keys()
         needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
-        progress = self._own.registered.pop(PROGRESS)
         store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
         worker.restore_user_state(self._metadata.user_state)
-        worker.restore(deserialize(progress, str(self._directory)))
+        worker.restore(progress)
 
 
 def _make_directory(directory: Path) -> None:

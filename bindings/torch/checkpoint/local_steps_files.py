@@ -33,7 +33,7 @@ METADATA = "local steps"
 
 
 class Metadata(msgspec.Struct, omit_defaults=True):
-    """Describes one process's file. Only the workers of replica 0 set the fields that have defaults."""
+    """Describes one process's file. Only workers set the fields that have defaults, and only replica 0 the summary."""
 
     version: int
     replicas: int
@@ -82,6 +82,12 @@ def saved_by(directory: Path, replica: int, position: int) -> list[Saved]:
             outer = outer_by_digest.get(metadata.outer_summary.get("digest", ""))
             found.append(Saved(file, header.save, metadata, outer))
     return found
+
+
+def replicas_in(directory: Path, position: int) -> list[int]:
+    """Return the replicas whose process at this position has a file in the directory."""
+    owners = (file.name.split(".")[1] for file in directory.glob(file_of(directory, "*", position).name))
+    return sorted(int(owner) for owner in owners if owner.isdecimal())
 
 
 def remove_previous(directory: Path, replica: int, kept: Collection[str]) -> None:

@@ -47,7 +47,7 @@ from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import MIN_WORKERS
-from kvstore.values.progress import UserState
+from kvstore.values.progress import LAST_ROUND, UserState
 from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
@@ -438,6 +438,16 @@ class Worker:
         self.description.after_load(self._frozen.modified.known)
         self._compare_loaded(has_own_state=not progress.get("stale"))
         self._after_load()
+
+    def restart_from(self, progress: Mapping[str, Any], user_state: UserState) -> None:
+        """`restore` without the servers' state: these weights become the global ones. All workers pass the same."""
+        NamedTensors(self._tensors).load_state_dict(progress["weights"])
+        self.restart(progress["counts"]["steps"])
+        self.restore_user_state({name: value for name, value in user_state.items() if name != LAST_ROUND})
+        counts = self._local.state_dict()
+        # The weights lack the others' steps since the last round, where the user state has the position in the data.
+        counts["riders"] = {} if user_state else progress["counts"].get("riders", {})  # gradkv 0.6 saved only these
+        self.restore({**progress, **progress_of(counts, NamedTensors(self._tensors))})
 
     def _compare_loaded(self, has_own_state: bool) -> None:
         """Learn whether other workers have loaded untrained state that this one lacks. All workers call it."""

@@ -121,6 +121,31 @@ def test_an_incomplete_checkpoint_is_reported_after_the_next_round(
     assert warning is None or warning in caplog.text
 
 
+@pytest.mark.parametrize("settings", [{}, {"delay": 1, "fragments": 2}])
+@pytest.mark.parametrize("workers", [1, 2])
+def test_the_first_replica_may_load_what_another_has_saved(make_job, tmp_path, settings, workers):
+    def first(store):
+        run = Run(store, **settings).train(6)
+        run.local.save_checkpoint(tmp_path / f"{store.rank}", run.optimizer, strict=False)
+        saved = run.values()
+        run.local.finish()
+        return saved
+
+    def second(store):
+        run, directory = Run(store, **settings), tmp_path / ("absent" if store.rank else "1")
+        with pytest.raises(CheckpointError, match=r"local_steps\.0\.0"):
+            run.local.load_checkpoint(directory, run.optimizer)
+        run.local.load_checkpoint(directory, run.optimizer, strict=False)
+        assert store.pull("2.bias").tolist() == run.net[2].bias.tolist()  # which a joiner would get
+        loaded = run.values(), run.local.steps, run.optimizer.state[run.net[2].bias]["step"].item()
+        run.train(13).local.finish()
+        return loaded, run.values()
+
+    saved = make_job(2, 1).parallel(first)[1]
+    results = make_job(workers, 1).parallel(second)
+    assert results == [((saved, 6, 6), results[0][1])] * workers
+
+
 def test_saving_waits_for_no_other_replica(make_job, tmp_path, caplog):
     saved = threading.Event()
 
