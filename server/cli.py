@@ -308,9 +308,21 @@ def launch(**options: Any) -> int:
     help="Connect here instead of the address in the token, for example to the local end of `ssh -L`.",
 )  # fmt: skip
 @click.option("--proxy", metavar="URL", help="Connect through socks5://[USER:PASSWORD@]HOST:PORT [KVSTORE_PROXY].")
+@click.option(
+    "--no-local-checkpoints", is_flag=True,
+    help="With local steps, keep no copy of the job's checkpoints on this machine, which then cannot take over the job "
+    "[KVSTORE_LOCAL_CHECKPOINTS=0].",
+)  # fmt: skip
 @click.argument("token")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
-def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: str | None, proxy: str | None) -> int:
+def join(
+    token: str,
+    command: tuple[str, ...],
+    gpus_per_worker: int,
+    address: str | None,
+    proxy: str | None,
+    no_local_checkpoints: bool = False,
+) -> int:
     """Run COMMAND as a remote worker of a job.
 
     `gradkv launch` prints the TOKEN if it has --remote-workers or --max-workers. If the job has --max-restarts, COMMAND
@@ -334,7 +346,8 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: st
     if command[:1] in (("-h",), ("--help",)):
         click.echo(click.get_current_context().get_help())
         return 0
-    if command and command[0].partition("=")[0] in ("--address", "--proxy", "--gpus-per-worker"):
+    own_options = ("--address", "--proxy", "--gpus-per-worker", "--no-local-checkpoints")
+    if command and command[0].partition("=")[0] in own_options:
         raise ConfigError(
             f"options go before the token: gradkv join {command[0].partition('=')[0]} ... TOKEN -- COMMAND"
         )
@@ -355,6 +368,7 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: st
 
     host, port = split_address(address, "--address") if address else (None, 0)
     job |= environment_of(root_uri=host, root_port=port or None, proxy=proxy)
+    job |= environment_of(local_checkpoints=False if no_local_checkpoints else None)
     environment = joined_environment(job, os.environ)
     if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):  # a tool takes no worker's place
         os.execvpe(command[0], command, environment)

@@ -1,8 +1,8 @@
-"""Where a worker keeps its files of periodic checkpoints if its machine does not share the checkpoint directory.
+"""A machine's own files of periodic checkpoints, if it does not share the checkpoint directory or has joined the job.
 
 They lie in STATE/training-HASH/, in the format and with the names that they have in that directory. A name contains the
-round and the job, so a worker can only ever read the checkpoint that its job has chosen. The directory of a training
-serves only to remove files.
+round and the job, so a worker only ever reads files of its job, or of the one that its job has resumed from. With a
+*copy* of the servers' part, the folder is a checkpoint directory from which this machine can take over the job.
 """
 
 from __future__ import annotations
@@ -15,22 +15,28 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from kvstore.checkpoint import continuations
 from kvstore.checkpoint.format import DRAFT, Checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import (
     KEPT,
     PAUSE_BUDGET,
     PeriodicCheckpoint,
     WorkerFile,
+    jobs_resumed,
+    parts_in,
+    resumed,
     short_name,
     worker_files_in,
 )
 from kvstore.config import STATE_DIR
-from kvstore.errors import CheckpointError
+from kvstore.errors import CheckpointError, ConfigError
 
 log = logging.getLogger("kvstore")
 
 KEPT_ROUNDS = KEPT + 1
 """The job resumes from one of its `KEPT` complete checkpoints, and a worker may have written its file of the next."""
+KEPT_COPIES = 1
+"""A copy replaces the last one only once it is whole on the disk."""
 HOUR = 3600.0
 KEPT_SECONDS = 14 * 24 * HOUR
 KEPT_TRAININGS = 3
@@ -52,7 +58,7 @@ def state_directory(environment: Mapping[str, str]) -> Path | None:
 
 
 class LocalDisk:
-    """One worker's view of the state directory, which the workers of a machine share. No method raises."""
+    """One worker's view of the state directory, which the workers of a machine share. Only `claim` raises."""
 
     def __init__(
         self, directory: str, job: str, earlier_jobs: Sequence[str], resumed: PeriodicCheckpoint | None
@@ -63,68 +69,125 @@ class LocalDisk:
             resumed: the checkpoint that the job began with.
         """  # fmt: skip
         self._root = state_directory(os.environ)
-        self._job, self._resumed = job, resumed
+        self._job, self._earlier_jobs, self._resumed = job, earlier_jobs, resumed
         run = earlier_jobs[0] if earlier_jobs else job
         # Trainings that began with the same file of `save` have the same run, but not the same directory.
         self._name = "training-" + short_name(ascii([run, directory]))
         self._has_written = self._has_warned = False
 
     def files(self) -> list[WorkerFile]:
-        """Return the files of this job and of the checkpoint that it began with, the latest first."""
+        """Return the files of this job, the latest first, then those nearest to the checkpoint that it began with.
+
+        A machine that takes over may have written another last round than this one.
+        """
         found = [file for folder in self._folders() for file in worker_files_in(folder)]
-        usable = [file for file in found if file.job == self._job or self._is_resumed(file)]
-        return sorted(usable, key=self._priority, reverse=True)
+        own = sorted((file for file in found if file.job == self._job), key=lambda file: -file.round)
+        if (start := self._resumed) is None:
+            return own
+        earlier = [file for file in found if file.job == start.job]
+        return own + sorted(earlier, key=lambda file: (abs(file.round - start.round), file.round))
+
+    def latest_copy(self) -> PeriodicCheckpoint | None:
+        """Return the checkpoint from which this machine can take over the job."""
+        with suppress(OSError):
+            return max(parts_in(self._root / self._name), default=None) if self._root else None
+        return None
+
+    def claim(self) -> None:
+        """Call it before this machine trains. Raises ConfigError if it belongs to another continuation of the job."""
+        jobs, is_switching = [*self._earlier_jobs, self._job], False
+        for folder in self._folders():
+            recorded = continuations.read(folder)
+            if continuations.are_rivals(jobs, recorded):
+                raise ConfigError(
+                    f"this machine has trained in run {recorded[0]}, and this job is run {jobs[0]}. Both continue one "
+                    "training, since a machine has taken it over, and they must not mix. Use the `launch` or `join` "
+                    f"command of run {recorded[0]}, or give that run up on this machine: delete {folder}"
+                )
+            is_switching |= bool(recorded) and recorded[0] in jobs[1:] and recorded[0] != jobs[0]
+        if is_switching:
+            with suppress(OSError, CheckpointError):
+                continuations.record(self._made_folder(), self._earlier_jobs)
 
     def resumed_files(self) -> dict[int, WorkerFile]:
         """Return the files of the checkpoint that the job began with, by the rank that wrote them."""
         return {file.rank: file for file in self.files() if self._is_resumed(file)}
 
-    def write(self, number: int, rank: int, content: Checkpoint, strays: Collection[Path] = ()) -> None:
-        """Write a worker's file of round `number`, and remove old files. `strays` are earlier ones to move here."""
+    def write(
+        self,
+        number: int,
+        rank: int,
+        content: Checkpoint | None,
+        strays: Collection[Path] = (),
+        copy: Checkpoint | None = None,
+    ) -> None:
+        """Write a worker's file of round `number`, and a `copy` of the servers' part. Remove old files.
+
+        `strays` are earlier files to move here.
+        """
+        loss = "its own state, such as its optimizer's, on this machine, and would resume without it"
         try:
-            if self._root is None:
-                raise CheckpointError("this user has no home directory")
-            folder = self._root / self._name
-            # The default directory also holds this user's secret, which is refused if others can write there.
-            self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
-            folder.mkdir(mode=0o700, exist_ok=True)
+            folder = self._made_folder()
             if not self._has_written:
                 self._remove_other_trainings()
-            write_checkpoint(WorkerFile(folder, number, self._job, rank).path, content, PAUSE_BUDGET)
+            checkpoint = PeriodicCheckpoint(folder, number, self._job, 1)
+            budget = PAUSE_BUDGET / (1 if copy is None else 2)
+            if content is not None:
+                write_checkpoint(checkpoint.worker_file(rank), content, budget)
+            if copy is not None:
+                loss = "the job's checkpoint on this machine, which therefore could not take over"
+                write_checkpoint(checkpoint.part(0), copy, budget)
+            if not self._has_written:
+                continuations.record(folder, [*self._earlier_jobs, self._job])
         except (OSError, CheckpointError) as error:
             if not self._has_warned:
                 self._has_warned = True
-                log.warning(
-                    "worker %d cannot keep its own state, such as its optimizer's, on this machine, and would resume "
-                    "without it: %s. %s chooses another directory", rank, error, STATE_DIR,
-                )  # fmt: skip
+                log.warning("worker %d cannot keep %s: %s. %s chooses another directory", rank, loss, error, STATE_DIR)
+            self._remove_old_rounds()
             return
         if not self._has_written:
             self._has_written = True
-            log.warning("worker %d keeps its own state in %s, on this machine's disk", rank, folder)
+            more = (
+                "" if copy is None else _describe_copy(_size(checkpoint.worker_file(rank)), _size(checkpoint.part(0)))
+            )
+            log.warning("worker %d keeps its own state in %s, on this machine's disk%s", rank, folder, more)
         for path in strays:
             with suppress(OSError):
                 shutil.move(path, folder / path.name)
-        self._remove_old_rounds(folder)
+        self._remove_old_rounds()
 
     def remove(self) -> None:
         """Remove the files of this training, whichever of this machine's workers wrote them."""
         if self._root is not None:
             _remove_training(self._root / self._name)
 
+    def _made_folder(self) -> Path:
+        if self._root is None:
+            raise CheckpointError("this user has no home directory")
+        # The default directory also holds this user's secret, which is refused if others can write there.
+        self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        (folder := self._root / self._name).mkdir(mode=0o700, exist_ok=True)
+        return folder
+
     def _folders(self) -> list[Path]:
         with suppress(OSError):
             return [] if self._root is None else list(self._root.glob(_TRAININGS))
         return []
 
-    def _is_resumed(self, file: WorkerFile) -> bool:
+    def _is_resumed(self, file: WorkerFile | PeriodicCheckpoint) -> bool:
         return self._resumed is not None and (file.round, file.job) == (self._resumed.round, self._resumed.job)
 
-    def _priority(self, file: WorkerFile) -> tuple[bool, bool, int, str]:
+    def _priority(self, file: WorkerFile | PeriodicCheckpoint) -> tuple[bool, bool, int, str]:
         """Equal for the files of one checkpoint. An earlier job may have written rounds that the training repeats."""
         return file.job == self._job, self._is_resumed(file), file.round, file.job
 
-    def _remove_old_rounds(self, folder: Path) -> None:
+    def _remove_old_rounds(self) -> None:
+        if self._root is None:
+            return
+        folder = self._root / self._name
+        with suppress(OSError):
+            for old in sorted(parts_in(folder), key=self._priority)[:-KEPT_COPIES]:
+                old.part(0).unlink(missing_ok=True)
         files = worker_files_in(folder)
         kept = sorted(set(map(self._priority, files)))[-KEPT_ROUNDS:]
         for file in files:
@@ -141,6 +204,11 @@ class LocalDisk:
                 _remove_training(folder)
 
 
+def disk_of(directory: str, job: str, resume: str) -> LocalDisk:
+    """Return the view of a job with this id and this value of KVSTORE_RESUME."""
+    return LocalDisk(directory, short_name(job), jobs_resumed(resume), resumed(resume)[0] if resume else None)
+
+
 def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
     """Decide which rank's file each worker loads, given the ranks whose files each worker can read.
 
@@ -151,7 +219,27 @@ def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
     for rank in sorted(visible.keys() - matched.keys()):
         if left := set(visible[rank]).difference(matched.values()):
             matched[rank] = min(left)
+            continue
+        for other, file in sorted(matched.items()):  # one that can read more files may take another
+            if file in visible[rank] and (left := set(visible[other]).difference(matched.values())):
+                matched[rank], matched[other] = file, min(left)
+                break
     return matched
+
+
+def _describe_copy(own: int, copy: int) -> str:
+    most = (KEPT_ROUNDS + 1) * own + (KEPT_COPIES + 1) * copy
+    return (
+        f", with a copy of the job's checkpoint from which this machine can take over. The copy has {copy / 1e6:,.1f} "
+        f"MB, and all files take up to {most / 1e6:,.1f} MB. `gradkv join --no-local-checkpoints` keeps no copy"
+    )
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except OSError:
+        return 0
 
 
 def _age(path: Path) -> float:
@@ -165,6 +253,7 @@ def _age(path: Path) -> float:
 def _remove_training(folder: Path) -> None:
     """Remove only what workers have written: the user may have chosen a directory that holds other files."""
     with suppress(OSError):
-        for path in (*(file.path for file in worker_files_in(folder)), *folder.glob(DRAFT)):
+        files = [*(file.path for file in worker_files_in(folder)), *(copy.part(0) for copy in parts_in(folder))]
+        for path in (*files, *folder.glob(DRAFT), folder / continuations.NAME):
             path.unlink(missing_ok=True)
         folder.rmdir()

@@ -7,7 +7,8 @@ a checkpoint exists as soon as its last part does. The hex digits are a hash of 
 Per-worker state, such as residuals, lies beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can resume
 without these files, which dead workers do not write. Workers on other machines keep theirs there (`local_disk`).
 
-A *run* is a job together with the jobs that resumed from it. Every part names its run by the hash of the first job.
+A *run* is a job together with the jobs that resumed from it. Every part names its run by the hash of the first job,
+and lists the jobs that have led to it. A joined machine's copy of a checkpoint names a new run (`continuations`).
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ PAUSE_BUDGET = 60.0
 _PART = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.server-([0-9]{1,4})-of-([0-9]{1,4})")
 _OWN = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.worker-([0-9]{1,7})")
 _REGISTERED = re.compile(r"([0-9]+/)?kept state .+")  # in this layout, registered state is stored as keys
-CHUNKS, _RUN, _ABSENT = "chunks", "run", "absent"  # in the `extra` of a part
+CHUNKS, _RUN, _JOBS, _ABSENT = "chunks", "run", "jobs", "absent"  # in the `extra` of a part
 
 
 class WorkerFile(NamedTuple):
@@ -120,6 +121,31 @@ def short_name(job: str) -> str:
     return hashlib.blake2b(job.encode(), digest_size=4).hexdigest()
 
 
+def part_of(
+    job: str,
+    chunks: Sequence[HeldChunk],
+    optimizer: Mapping[str, Any],
+    user_state: UserState,
+    earlier_jobs: Sequence[str],
+    absent: Sequence[int] = (),
+) -> Checkpoint:
+    """Return the content of a part; see `write_part`."""
+    jobs = [*earlier_jobs, job]
+    return Checkpoint(
+        arrays={number: chunk.arrays for number, chunk in enumerate(chunks)},
+        steps={number: chunk.step for number, chunk in enumerate(chunks)},
+        optimizer=dict(optimizer) or None, optimizer_name=optimizer.get("name"),
+        tables={number: chunk.table for number, chunk in enumerate(chunks) if chunk.table is not None},
+        extra={
+            CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
+            USER_STATE: user_state,
+            _RUN: jobs[0],
+            _JOBS: jobs,
+            _ABSENT: list(absent),
+        },
+    )  # fmt: skip
+
+
 def write_part(
     periodic: PeriodicCheckpoint,
     part: int,
@@ -135,18 +161,7 @@ def write_part(
     of `jobs_resumed`; files of any other job are never removed. `absent` has the ranks that were out of the job, and so
     write no file. Raises CheckpointError.
     """
-    content = Checkpoint(
-        arrays={number: chunk.arrays for number, chunk in enumerate(chunks)},
-        steps={number: chunk.step for number, chunk in enumerate(chunks)},
-        optimizer=dict(optimizer) or None, optimizer_name=optimizer.get("name"),
-        tables={number: chunk.table for number, chunk in enumerate(chunks) if chunk.table is not None},
-        extra={
-            CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
-            USER_STATE: user_state,
-            _RUN: earlier_jobs[0] if earlier_jobs else periodic.job,
-            _ABSENT: list(absent),
-        },
-    )  # fmt: skip
+    content = part_of(periodic.job, chunks, optimizer, user_state, earlier_jobs, absent)
     write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
     try:
         found = {other: parts for other, parts in parts_in(periodic.folder).items() if other.job == periodic.job}
@@ -195,8 +210,8 @@ def run_of(periodic: PeriodicCheckpoint, part: int = 0) -> str:
 
 def resume_text(periodic: PeriodicCheckpoint) -> str:
     """Return the value of KVSTORE_RESUME. It includes the user's state, since only rank 0 reads the parts."""
-    user_state, run = read_header(periodic.part(0)).extra.get(USER_STATE), run_of(periodic)
-    jobs = set()
+    extra, run = read_header(periodic.part(0)).extra, run_of(periodic)
+    user_state, jobs = extra.get(USER_STATE), set(extra.get(_JOBS, ()))
     for other, parts in parts_in(periodic.folder).items():
         with suppress(CheckpointError):  # a damaged file is not known to belong to this run
             if run_of(other, min(parts)) == run:

@@ -6,10 +6,14 @@ Its methods are the events of `kvstore.checkpoint.pending`, and ways to correct 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from typing import TypeAlias
 
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
+
+GlobalWeights: TypeAlias = Callable[[], Mapping[Key, NDArray]]
+"""Returns the servers' values after this worker's last push, or nothing if they have not arrived."""
 
 
 class StepCheckpoints:
@@ -19,7 +23,7 @@ class StepCheckpoints:
     has_copy = False
     """Whether a copy waits for `write`. Every step reads it."""
 
-    def take_over(self) -> None:
+    def take_over(self, global_weights: GlobalWeights = dict) -> None:
         """Take checkpoints only through this object from now on, and no longer between any two steps of the store."""
 
     def release(self) -> None:

@@ -6,7 +6,9 @@ worker saves its *unsent progress* on them: how far it has moved their weights s
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -28,7 +30,8 @@ class PeriodicSteps:
     def __init__(self, kv: KVStore, fragments: Partition, schedule: Schedule) -> None:
         self._kv, self._fragments, self._schedule = kv, fragments, schedule
         self.checkpoints = kv.checkpoints.steps
-        self.checkpoints.take_over()
+        # The store must not keep the model alive.
+        self.checkpoints.take_over(partial(_arrived_weights, weakref.ref(fragments)))
         kv.participation.has_finished = False
         self._memory: dict[Key, ReusedMemory] = {}
         """For the unsent progress."""
@@ -112,6 +115,14 @@ def with_unsent_progress(weights: Mapping[Key, NDArray], saved: Mapping[str, NDA
         if progress is not None and progress.shape == value.shape:
             result[key] = np.asarray(value.astype(progress.dtype) + progress).astype(value.dtype)
     return result
+
+
+def _arrived_weights(reference: weakref.ref[Partition]) -> dict[Key, NDArray]:
+    """The other fragments were pushed before the first, whose result has arrived. So this hardly waits."""
+    fragments = reference()
+    if fragments is None or any(fragment.join() for fragment in fragments):
+        return {}
+    return fragments.global_weights()
 
 
 def _name(key: Key) -> str:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from kvstore.config import REQUIRED_FOR_GOSSIP, Config, environment_of, read_config
 from kvstore.errors import ConfigError, JoinError
@@ -32,9 +33,13 @@ from kvstore.server.launch.gpus import Gpus
 from kvstore.server.launch.join_server import LAUNCHER_ROUTE
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.remote_workers import round_trip_text
+from kvstore.server.launch.takeover import takeover_command
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.server.tables import remark
 from kvstore.terminal import show_messages, write_line
+
+if TYPE_CHECKING:
+    from kvstore.checkpoint.local_disk import LocalDisk
 
 LAUNCHER = "launcher"
 SILENT = 3.0  # seconds without an answer after which the cause is shown
@@ -94,12 +99,15 @@ class _Join:
         self.command_file = command_file.CommandFile()  # of that child
         self.terminated: subprocess.Popen[bytes] | None = None  # the latest child that was told to stop by SIGTERM
         self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
+        self.disk: LocalDisk | None = None  # of the latest worker's job, if that has checkpoints
+        self.survivors = 0  # that job's remote workers
         self.display = TransferDisplay(self.config.progress)
         self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
         self.guard: guard.Guard | None = None
         self.answered_at = self.sent_at = time.monotonic()
         self.has_answered = self.interrupted = False
         self.outage_messages: set[str] = set()  # those that were shown for the current outage
+        self.advice = ""  # the last that was shown for it
 
     def run(self) -> int:
         if text := gossip_warning(self.config):
@@ -125,6 +133,8 @@ class _Join:
         if self.signals:
             return self._stop(self.signals.pop(0))
         if self.assignment.code:
+            if self.assignment.code == STOPPED + signal.SIGTERM and (advice := self._takeover_advice()):
+                self._say(f"the first machine has been shut down. {advice}")
             return self.assignment.code
         if not self.assignment.run:
             return 0
@@ -258,9 +268,11 @@ class _Join:
         if text not in self.outage_messages and (cause or (not self.outage_messages and silence > UNEXPLAINED)):
             self.outage_messages.add(text)
             self._say(text)
-            if self.has_answered and not has_finished and (advice := self._outage_advice(timeout, setting)):
-                self.outage_messages.add(advice)
-                self._say(advice)
+            self.advice = ""  # a worker that has failed meanwhile has printed much
+        is_interrupted_job = self.outage_messages and self.has_answered and not has_finished
+        if is_interrupted_job and (advice := self._outage_advice(timeout, setting)) != self.advice:
+            self.advice = advice
+            self._say(advice)
         if self._runs or silence <= timeout:
             return True
         if has_finished:
@@ -270,15 +282,25 @@ class _Join:
         )
 
     def _outage_advice(self, timeout: float, setting: str) -> str:
-        """Return it once in each outage."""
         if not self.config.snapshot_dir:
             return ""
-        advice = (
+        return (
             f"this machine waits up to {timeout:g} s for the first machine ({setting}). If that has restarted, run the "
-            "same `gradkv launch` there: the job resumes from its checkpoint. This machine's files have only its own "
-            "part of that, but a checkpoint of your framework here can continue without gradkv"
+            "same `gradkv launch` there: the job resumes from its checkpoint. "
+        ) + (self._takeover_advice() or "This machine has no copy of that checkpoint, so it cannot take over")
+
+    def _takeover_advice(self) -> str:
+        copy = self.disk.latest_copy() if self.disk else None
+        if copy is None:
+            return ""
+        command = takeover_command(
+            self.config, self.environment, self.command, copy, self.survivors, self.gpus.per_worker
         )
-        return "" if advice in self.outage_messages else advice
+        return (
+            f"If it is gone for good, end every `join` with Ctrl-C, and take over on one machine that the others can "
+            f"reach. This one continues from round {copy.round} with\n  {command}\nThat prints the new `join` command. "
+            "Add --host if the others reach this machine by another address than its own"
+        )
 
     @property
     def _address_hint(self) -> str:
@@ -331,6 +353,12 @@ class _Join:
             guard.send(-self.child.pid, signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
 
     def _start_worker(self, assignment: JoinAssignment, resume: str) -> None:
+        if self.config.snapshot_dir:
+            from kvstore.checkpoint.local_disk import disk_of  # needs NumPy
+
+            self.disk = disk_of(self.config.snapshot_dir, assignment.job, resume)
+            self.disk.claim()
+        self.survivors = assignment.remote_workers
         self.last_rank, self.last_local_rank = assignment.rank, assignment.local_rank
         variables = environment_of(worker_id=assignment.rank, local_rank=assignment.local_rank, resume=resume)
         variables |= {**self.gpus.of_worker(assignment.local_rank), guard.REMOTE_MARK: self.mark}

@@ -379,6 +379,8 @@ class RemoteWorkers:
             rank=rank,
             local_rank=worker.local_rank,
             resume=plan.env.get(ENVIRONMENT["resume"], ""),
+            job=plan.job,
+            remote_workers=plan.remote_workers,
             files=files,
             text=text,
         )

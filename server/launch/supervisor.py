@@ -112,10 +112,12 @@ def _with_checkpoint(plan: Plan, err: Sink) -> Plan:
     """Return the plan with the checkpoint that its next start resumes from, if there is one."""
     if not (plan.checkpoint_dir or plan.resume):
         return plan
-    from kvstore.launchers.resume import find_starting_point  # needs NumPy
+    from kvstore.checkpoint.local_disk import disk_of  # needs NumPy
+    from kvstore.launchers.resume import find_starting_point
 
     start = find_starting_point(plan.checkpoint_dir, plan.resume)
     if start.resume:
+        disk_of(start.directory, plan.job, start.resume).claim()
         say(err, f"resuming from {start.description}; later rounds will be repeated")
     return replace(plan, env={**plan.env, **environment_of(snapshot_dir=start.directory, resume=start.resume)})
 

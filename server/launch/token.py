@@ -21,7 +21,7 @@ _ALWAYS = tuple(
 )
 """In every token, and without their names, so that it fits into one line. The address is the launcher's gateway."""
 _OF_MACHINE = (
-    *("interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "transport"),
+    *("interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "transport", "local_checkpoints"),
     "trace",  # it can overwrite a file
 )
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank", "gateway")
@@ -34,7 +34,7 @@ _ADVICE = "copy everything that `gradkv launch` printed between `join` and `--`"
 def write_token(environment: Mapping[str, str]) -> str:
     """Return the token of the job whose workers have this environment."""
     always = [environment.get(name, "") for name in _ALWAYS]
-    others = [f"{name}={value}" for name, value in environment.items() if value and _is_optional(name)]
+    others = [f"{name}={value}" for name, value in settings_in(environment).items()]
     return _pack("\0".join(always + others).encode(errors="surrogateescape"))
 
 
@@ -62,6 +62,11 @@ def read_token(text: str) -> dict[str, str]:
     if foreign := [name for name in others if not _is_optional(name)]:
         raise ConfigError(f"the token sets {', '.join(foreign)}, which is not a job setting: do not trust it")
     return dict(zip(_ALWAYS, values, strict=False)) | others
+
+
+def settings_in(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that a token may set, except the job's address, size and secret."""
+    return {name: value for name, value in environment.items() if value and _is_optional(name)}
 
 
 def _is_optional(name: str) -> bool:

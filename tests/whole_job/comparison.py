@@ -4,7 +4,7 @@ import math
 import re
 from collections import Counter, defaultdict
 
-from tests.whole_job.draw import BATCH_SIZE, SLOTS
+from tests.whole_job.draw import BATCH_SIZE, SLOTS, TAKEOVERS
 from tests.whole_job.runs import notes
 
 
@@ -18,11 +18,14 @@ class Comparison:
         self.draw, self.command, self.job = draw, draw.command, job
         [self.alone] = alone.steps_by_process()
         self.processes = job.history.steps_by_process()
-        firsts = {steps[0].run: steps[0].step for steps in self.processes if steps[0].machine == 0}
+        firsts = {one.run: one.step for one, *_ in self.processes if one.machine == job.launchers[one.run]}
         joiners = {event.machines[0] for event in draw.events if event.kind == "join"}
+        self.restarts = [event for event in draw.events if event.begins_run]
+        taken_over = {run for run, event in enumerate(self.restarts, 1) if event.kind in TAKEOVERS}
         self.steps, self.uncertain = [], []
         for steps in self.processes:
             has_joined = steps[0].machine in joiners or steps[0].step != firsts[steps[0].run]  # or is late for a resume
+            has_joined |= steps[0].run in taken_over and steps[0].machine != job.launchers[steps[0].run]
             joiners.discard(steps[0].machine)
             undone_from = min((step for run, step in firsts.items() if run > steps[0].run), default=math.inf)
             self.steps += [one for one in steps[has_joined:] if one.step < undone_from]
@@ -39,7 +42,7 @@ class Comparison:
         if not self.steps:
             return ["the job has taken no step"]
         checks = (self.samples, self.settings, self.rates, self.equal_rates, self.callbacks, self.model, self.last_line)
-        checks += (self.accumulation, self.saves, self.random_numbers)
+        checks += (self.accumulation, self.saves, self.random_numbers, self.optimizer_state)
         return [f"{check.__name__}: {text}" for check in checks for text in check()]
 
     def samples(self):
@@ -61,7 +64,7 @@ class Comparison:
     def settings(self):
         """The checkpoint's hold after a resume. Another optimizer has its own."""
         changed_at = math.inf
-        for run, event in enumerate((one for one in self.draw.events if one.kind in ("resume", "reload")), 1):
+        for run, event in enumerate(self.restarts, 1):
             if event.change == "optimizer":
                 changed_at = run
         right = self.alone[0].values["settings"]
@@ -101,18 +104,26 @@ class Comparison:
             return
         found = [
             len(self.before) + sum(len(one.samples) for one in self.steps if one.step < note.step) / command.per_step
-            for note in notes(self.job.history, "saved")
+            for note in self.job.saves()
         ]
         wanted = range(len(self.before) + command.save_interval, command.steps_alone, command.save_interval)
         if missed := [step for step in wanted if all(abs(step - other) > self.slack for other in found)]:
             yield f"there is no checkpoint near one machine's steps {missed}, but at {found}"
-        if len({note.step for note in notes(self.job.history, "saved")}) > len(wanted) + 1 + len(self.draw.events):
+        if len({note.step for note in self.job.saves()}) > len(wanted) + 1 + len(self.draw.events):
             yield f"there are more checkpoints than on one machine, at {found}"
+
+    def optimizer_state(self):
+        """All machines keep it in a takeover from the job's checkpoint."""
+        for first, *_ in self.processes:
+            is_takeover = first.run and self.restarts[first.run - 1].kind in TAKEOVERS[:2]
+            if is_takeover and first.machine in self.restarts[first.run - 1].machines and first.updates == 1:
+                yield f"machine {first.machine} begins anew in step {first.step}"
 
     def random_numbers(self):
         machines = defaultdict(set)
         for one in self.steps:
-            machines[one.values["random"]].add(one.machine)
+            # The first machine draws what it would without gradkv, whichever machine that is.
+            machines[self.job.launchers[one.run], one.values["random"]].add(one.machine)
         if self.command.loop != "bare" and len(shared := max(machines.values(), key=len)) > 1:
             yield f"machines {shared} draw the same number"
 
@@ -140,11 +151,10 @@ class Comparison:
             yield f"the machines end with {models}"
 
     def last_line(self):
-        command, line = self.command, self.job.outputs[0].splitlines()[-1]
+        command, output = self.command, self.job.outputs[self.job.launchers[-1]]
+        line = output.splitlines()[-1]
         asked, unit = (command.samples, "samples") if command.samples else (command.steps_alone, "steps")
-        found = re.search(
-            rf"the job has succeeded: ([\d,]+) {unit} trained, {asked:,} asked for(;|$)", self.job.outputs[0]
-        )
+        found = re.search(rf"the job has succeeded: ([\d,]+) {unit} trained, {asked:,} asked for(;|$)", output)
         seen = sum(len(one.samples) for one in self.before + self.steps + self.uncertain) if command.samples else asked
         if not found or not asked <= int(found[1].replace(",", "")) <= seen:
             yield f"the machines have trained on {seen} {unit}, and the job ends with {line!r}"

@@ -6,6 +6,8 @@ import msgspec
 
 LOOPS = ("trainer", "bare", "accelerate", "lightning")
 STARTS = ("fresh", "plain checkpoint", "job's checkpoint")
+FROM_FRAMEWORK = "takeover from the framework's checkpoint"
+TAKEOVERS = ("takeover after SIGKILL", "takeover after SIGTERM", FROM_FRAMEWORK)
 CHANGES = ("nothing", "rate", "optimizer")
 BATCH_SIZE, LEARNING_RATE, WEIGHT_DECAY = 4, 0.01, 0.02
 STEPS_ALONE = 240
@@ -64,12 +66,19 @@ class Command(msgspec.Struct, frozen=True):
 
 
 class Event(msgspec.Struct, frozen=True):
-    """`share`: how much of the job precedes it. At a resume, `machines` start, and `change` names what is different."""
+    """`share`: how much of the job precedes it. At a resume, `machines` start, and `change` names what is different.
+
+    In a takeover, the first of them launches the job, after SIGKILL or SIGTERM has ended the one that did before.
+    """
 
     kind: str
     share: float
     machines: tuple[int, ...]
     change: str = "nothing"
+
+    @property
+    def begins_run(self):
+        return self.kind in ("resume", "reload", *TAKEOVERS)
 
 
 class Draw(msgspec.Struct, frozen=True):
@@ -103,16 +112,24 @@ def draw(seed):
     if start == "job's checkpoint":
         kinds = ["reload", *kinds[:2]]
     machines = chance.choice((1, 2, 2))
+    if seed % 5 < 2:
+        kinds = [TAKEOVERS[seed % 5] if kind == "resume" else kind for kind in kinds]
+    elif seed % 5 > 2 and command.saves:
+        kinds = [FROM_FRAMEWORK if kind == "resume" else kind for kind in kinds]
     return Draw(command, start, machines, _events(chance, kinds, machines, share), share)
 
 
 def _events(chance, kinds, machines, first_share):
-    """The first machine always stays. A resume may have a new machine, which has no state of its own."""
+    """The first machine goes only in a takeover. A resume may have a new machine, which has no state of its own."""
     present, events, change = list(range(machines)), [], chance.choice(CHANGES)
     for number, drawn in enumerate(kinds):
         share = first_share + (1 - first_share) * (number + chance.uniform(0.8, 1.1)) / (len(kinds) + 1.5)
         kind = drawn
-        if kind in ("leave", "preempt") and len(present) == 1:
+        if kind in TAKEOVERS and len(present) > 1:
+            present = present[:0:-1]  # the latest to have joined takes over
+            events.append(Event(kind, share, tuple(present)))
+            continue
+        if kind in ("leave", "preempt", *TAKEOVERS) and len(present) == 1:
             kind = "join"
         if kind == "join" and len(present) == SLOTS:
             kind = "leave"

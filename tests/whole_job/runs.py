@@ -3,19 +3,20 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
 from kvstore.checkpoint.periodic import complete, parts_in
-from scripts.bench import network
 from scripts.tools.spot.driver import GRADKV, NO_LIMIT, POLL_SECONDS
 from scripts.tools.spot.history import MACHINE, Gate, History
-from scripts.tools.spot.machines import PORT, environment, machines
-from tests.whole_job.draw import SLOTS
+from scripts.tools.spot.machines import environment, machines
+from tests.whole_job.draw import FROM_FRAMEWORK, SLOTS, TAKEOVERS
 
 SCRIPT = str(Path(__file__).with_name("training.py"))
 LEAD = 6
@@ -26,11 +27,22 @@ VARIABLES = {"KVSTORE_DEAD_AFTER": "8", "KVSTORE_DASHBOARD": "off", "PYTHONUNBUF
 
 @dataclass
 class Run:
-    """`first_step`: that of the plain checkpoint. `outputs`: by machine, of those that were there at the end."""
+    """`first_step`: that of the plain checkpoint. `outputs`: by machine, of those that were there at the end.
+
+    `launchers`: the first machine of each run.
+    """
 
     history: History
     first_step: int
     outputs: dict[int, str]
+    launchers: list[int]
+
+    def saves(self):
+        return sorted(
+            (note for number in set(self.launchers) for note in notes(self.history, "saved", number)
+             if self.launchers[note.run] == number),
+            key=lambda note: note.step,
+        )  # fmt: skip
 
 
 def notes(history, name, machine=0):
@@ -39,7 +51,7 @@ def notes(history, name, machine=0):
 
 def run_alone(command, folder, python):
     """Return the history. The script's files stay in the folder."""
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
     history = History(folder)
     Gate(0, msgspec.to_builtins(command), step=NO_LIMIT).write(folder)
     variables = os.environ | environment(folder) | {MACHINE: "0"}
@@ -54,7 +66,7 @@ def run_alone(command, folder, python):
 def run_job(draw, alone, alone_folder, folder, python):
     folder.mkdir()
     count = 1 + max(draw.machines - 1, *(number for event in draw.events for number in event.machines), 0)
-    with machines(count, folder, **VARIABLES) as made:
+    with machines(count, folder, None, range(count), **VARIABLES) as made:
         return _Driver(draw, folder, made, python).run(alone, alone_folder)
 
 
@@ -62,7 +74,8 @@ class _Driver:
     def __init__(self, draw, folder, made, python):
         self.draw, self.folder, self.machines, self.python = draw, folder, made, python
         self.command, self.history, self.gate = draw.command, History(folder), Gate(0, {})
-        self.present, self.first_step = set(), 0
+        self.present, self.first_step, self.launchers = set(), 0, []
+        self.first, self.directory, self.earlier_jobs = 0, "saved", set()
 
     def run(self, alone, alone_folder):
         if self.draw.start == "plain checkpoint":
@@ -83,18 +96,32 @@ class _Driver:
         for number in finishers:
             assert self.machines[number].exit_code == 0, self.describe(number)
         outputs = {number: self.machines[number].output.read_text() for number in finishers}
-        return Run(self.history, self.first_step, outputs)
+        return Run(self.history, self.first_step, outputs, self.launchers)
 
     def is_ready_for(self, event):
         command = self.command
         share = self.history.step / command.steps_alone
         if command.samples:
             share = (self.first_step + self.history.samples / command.per_step) / command.steps_alone
-        if event.kind == "resume" and not complete(parts_in(self.machines[0].work / "saved")):
+        if event.kind == "resume" and not complete(parts_in(self.machines[self.first].work / self.directory)):
             return False
-        steps = [one for one in self.history.records if (one.run, one.kind, one.machine) == (self.gate.run, "step", 0)]
-        has_trained = bool(steps) and steps[-1].step > steps[0].step + steps[0].values["round"]  # joiners await a round
-        return has_trained and share >= event.share and (event.kind != "reload" or bool(notes(self.history, "saved")))
+        if event.kind in TAKEOVERS and not all(map(self.has_copy, event.machines)):
+            return False
+        has_saved = event.kind not in ("reload", FROM_FRAMEWORK) or notes(self.history, "saved", event.machines[0])
+        return self.has_had_a_round() and share >= event.share and has_saved
+
+    def has_had_a_round(self):
+        """Joiners wait for one."""
+        own = (self.gate.run, "step", self.first)
+        steps = [one for one in self.history.records if (one.run, one.kind, one.machine) == own]
+        return bool(steps) and steps[-1].step > steps[0].step + steps[0].values["round"]
+
+    def has_copy(self, number):
+        """Whether it has one of a checkpoint of the running job."""
+        with suppress(OSError):
+            jobs = {one.job for one in parts_in(self.machines[self.first].work / self.directory)} - self.earlier_jobs
+            return any(one.job in jobs for folder in self.machines[number].state.iterdir() for one in parts_in(folder))
+        return False
 
     def cause(self, event):
         number = event.machines[0]
@@ -107,8 +134,49 @@ class _Driver:
         elif event.kind == "preempt":
             self.present.remove(number)
             self.machines[number].power_off()
+        elif event.kind in TAKEOVERS:
+            self.take_over(event)
         else:
             self.resume(event)
+
+    def take_over(self, event):
+        """Do what the new first machine's `join` says."""
+        lost, new = self.machines[self.first], self.machines[event.machines[0]]
+        self.present.remove(self.first)
+        earlier = new.output.read_text().count("\n  gradkv launch")
+        if event.kind.endswith("SIGTERM"):
+            lost.command.terminate()
+            self.wait("the stop", lambda: not lost.pids())
+        lost.destroy()
+        self.wait("the advice", lambda: new.output.read_text().count("\n  gradkv launch") > earlier, advances=False)
+        stopped, self.present = [self.machines[number] for number in self.present], set()
+        for machine in stopped:
+            machine.command.send_signal(signal.SIGINT)
+        self.wait("the stop", lambda: not any(machine.pids() for machine in stopped), advances=False)
+
+        arguments = new.takeover_arguments()
+        if event.kind == FROM_FRAMEWORK:
+            del arguments[(place := arguments.index("--resume")) : place + 2]
+            self.load_from(new)
+        self.first, self.directory = new.number, arguments[arguments.index("--checkpoint-dir") + 1]
+        self.history.is_finishing = False
+        self.gate.run += 1
+        self.launch(event.machines, arguments[: arguments.index("--")])
+
+        def have_started():
+            return {one.machine for one in self.history.records if one.run == self.gate.run} == set(event.machines)
+
+        self.wait(event, self.has_had_a_round)
+        self.wait(event, have_started, advances=False)
+
+    def load_from(self, machine):
+        """Have the command load that machine's last checkpoint, which also has to resume without gradkv."""
+        saved = notes(self.history, "saved", machine.number)[-1]
+        self.command = msgspec.structs.replace(self.command, load=saved.values["saved"])
+        if self.command.loop in ("trainer", "lightning", "accelerate"):
+            folder = shutil.copytree(machine.work, self.folder / f"alone-{self.gate.run}")
+            [[first, *_]] = run_alone(self.command, folder, self.python).steps_by_process()
+            assert first.updates != 1, f"without gradkv, {self.command.load} does not load the optimizer"
 
     def resume(self, event):
         """A `reload` has lost the periodic checkpoints, so it continues from the framework's."""
@@ -125,14 +193,17 @@ class _Driver:
         self.gate.run += 1
         self.launch(event.machines)
 
-    def launch(self, numbers):
+    def launch(self, numbers, arguments=None):
         self.gate.settings = msgspec.to_builtins(self.command)
         self.gate.step = max(self.history.step, self.first_step) + 1
         self.gate.write(self.folder)
-        known = len(self.tokens())
+        known, first = len(self.tokens()), self.machines[self.first]
         options = f"-n {len(numbers)} --remote-workers {len(numbers) - 1} --max-workers {SLOTS}"
-        options += f" --host {network.FIRST}:{PORT} --checkpoint-dir saved --checkpoint-every 2"
-        self.boot(0, "launch", *options.split())
+        options += f" --host {first.address} --checkpoint-dir {self.directory} --checkpoint-every 2"
+        with suppress(OSError):
+            self.earlier_jobs |= {one.job for one in parts_in(first.work / self.directory)}
+        self.launchers.append(self.first)
+        self.boot(self.first, *(arguments or ["launch", *options.split()]))
         self.wait("the token", lambda: len(self.tokens()) > known)
         for number in numbers[1:]:
             self.boot(number, "join", self.tokens()[-1])
@@ -142,7 +213,7 @@ class _Driver:
         self.present.add(number)
 
     def tokens(self):
-        output = self.machines[0].output
+        output = self.machines[self.first].output
         return re.findall(r"gradkv join (\S+) --", output.read_text()) if output.exists() else []
 
     def wait(self, what, is_done, advances=True):
@@ -155,7 +226,7 @@ class _Driver:
             assert not exited, f"before {what}: {self.describe(exited[0])}"
             if len(self.history.records) + 1 > known:
                 known, deadline = len(self.history.records) + 1, time.monotonic() + STUCK
-            assert time.monotonic() < deadline, f"nothing happens before {what}: {self.describe(0)}"
+            assert time.monotonic() < deadline, f"nothing happens before {what}: {self.describe(self.first)}"
             if advances and self.history.run == self.gate.run and self.history.step + LEAD > self.gate.step:
                 self.gate.step = self.history.step + LEAD
                 self.gate.write(self.folder)

@@ -13,12 +13,12 @@ import pytest
 from scripts.tools.soak import parse_seeds
 from tests.scripts.test_network import needs_root
 from tests.whole_job.comparison import Comparison
-from tests.whole_job.draw import CHANGES, LOOPS, STARTS, draw
+from tests.whole_job.draw import CHANGES, LOOPS, STARTS, TAKEOVERS, draw
 from tests.whole_job.runs import run_alone, run_job
 
 pytestmark = pytest.mark.slow
 
-IN_CI = "3 17 27 44 52 62"
+IN_CI = "3 17 20 27 41 44 48 52 62"
 
 
 @needs_root
@@ -42,6 +42,6 @@ def test_the_draws_of_ci_have_every_loop_start_event_and_change():
     events = [event for one in draws for event in one.events]
     assert {one.command.loop for one in draws} == set(LOOPS)
     assert {one.start for one in draws} == set(STARTS)
-    assert {event.kind for event in events} == {"join", "leave", "preempt", "resume", "reload"}
+    assert {event.kind for event in events} == {"join", "leave", "preempt", "resume", "reload", *TAKEOVERS}
     assert {event.change for event in events} == set(CHANGES)
     assert {one.command.may_divide for one in draws} == {True, False}

@@ -56,7 +56,8 @@ class Probe:
         if IN_JOB:
             time.sleep(STEP_SECONDS * (COMMAND.slowness if OWN_MACHINE == SLOW_MACHINE else 1))
             values |= {"round": self.local().sync_every, "random": torch.rand(1, dtype=torch.float64).item()}
-        log("step", step=self.steps, rate=group["lr"], samples=self.samples, values=values)
+        updates = int(optimizer.state[group["params"][0]].get("step", 0))
+        log("step", step=self.steps, rate=group["lr"], samples=self.samples, updates=updates, values=values)
         self.samples = []
         self.steps_alone += 1
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 
 from kvstore.checkpoint.finished import mark_finished
 from kvstore.checkpoint.format import Checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import source_of
-from kvstore.checkpoint.local_disk import LocalDisk, match_files
+from kvstore.checkpoint.local_disk import disk_of, match_files
 from kvstore.checkpoint.periodic import (
     KEPT,
     PAUSE_BUDGET,
@@ -23,6 +24,7 @@ from kvstore.checkpoint.periodic import (
     short_name,
     worker_files_in,
 )
+from kvstore.checkpoint.versions import discard
 from kvstore.config import Config
 from kvstore.errors import CheckpointError
 from kvstore.group.group import Group
@@ -42,14 +44,23 @@ class OwnFiles:
         self._rank, self._job = member.rank or 0, short_name(member.job)
         self._folder = Path(config.snapshot_dir)
         self._resumed = resumed(config.resume)[0] if config.resume else None
-        self.local_disk = LocalDisk(config.snapshot_dir, self._job, jobs_resumed(config.resume), self._resumed)
+        self.local_disk = disk_of(config.snapshot_dir, member.job, config.resume)
         self._unconfirmed: list[Path] = []
         """The files that this worker has written to the directory without seeing any of the servers' there."""
         self._is_local = False
 
-    def write(self, checkpoint: PeriodicCheckpoint, content: Checkpoint) -> None:
-        """Raises CheckpointError if the checkpoint directory is shared, but cannot be written."""
-        content.extra[INCARNATION] = self._member.incarnation
+    def write(self, checkpoint: PeriodicCheckpoint, content: Checkpoint | None, copy: Checkpoint | None = None) -> None:
+        """Raises CheckpointError if the checkpoint directory is shared, but cannot be written.
+
+        With a `copy` of the servers' part, the local disk gets all files. A shared directory may vanish with the first
+        machine.
+        """
+        if content is not None:
+            content.extra[INCARNATION] = self._member.incarnation
+        if copy is not None:
+            self.local_disk.write(checkpoint.round, self._rank, content, copy=copy)
+        if content is None:
+            return
         if self._is_confirmed_as_shared():
             self._unconfirmed, self._is_local = [], False
             write_checkpoint(checkpoint.worker_file(self._rank), content, PAUSE_BUDGET)
@@ -61,7 +72,10 @@ class OwnFiles:
                 self._unconfirmed.append(checkpoint.worker_file(self._rank))
                 return
         strays, self._unconfirmed, self._is_local = self._unconfirmed, [], True
-        self.local_disk.write(checkpoint.round, self._rank, content, strays)
+        if copy is None:
+            self.local_disk.write(checkpoint.round, self._rank, content, strays)
+        else:
+            discard(strays)
 
     def conclude(self) -> None:
         """The program has finished its training, and is about to end."""
@@ -95,12 +109,11 @@ class OwnFiles:
         return found or self._latest_on_local_disk(ranks) or self._resumed_in_elastic_job(ranks)
 
     def _latest_on_local_disk(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
-        files = self.local_disk.files()
-        files.sort(key=lambda file: (file.job == self._job, file.round, file.rank == self._rank), reverse=True)
-        for file in files:
-            if file.rank in ranks or (self._rank in ranks and self._is_inherited(file)):
-                with suppress(CheckpointError):  # it may have been removed just now
-                    return str(file), file.read()
+        for _, of_checkpoint in groupby(self.local_disk.files(), key=lambda file: (file.job, file.round)):
+            for file in sorted(of_checkpoint, key=lambda file: file.rank != self._rank):
+                if file.rank in ranks or (self._rank in ranks and self._is_inherited(file)):
+                    with suppress(CheckpointError):  # it may have been removed just now
+                        return str(file), file.read()
         return None
 
     def _is_inherited(self, file: WorkerFile) -> bool:

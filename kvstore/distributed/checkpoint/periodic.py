@@ -36,6 +36,7 @@ from kvstore.checkpoint.periodic import (
 )
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
+from kvstore.distributed.checkpoint.local_copy import LocalCopy
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.taken import Taken, warn_of_failure
 from kvstore.distributed.checkpoint.worker_state import WorkerState
@@ -72,6 +73,7 @@ class Copy:
         model: the replicated registered state, if it leads.
         own: its own registered state. None: it writes no file of its own.
         in_reserve: no checkpoint is due.
+        servers_part: that of a `LocalCopy`, if this machine keeps one.
     """
 
     number: int
@@ -80,6 +82,7 @@ class Copy:
     model: dict[str, NDArray] = field(default_factory=dict)
     own: dict[str, NDArray] | None = field(default_factory=dict)
     in_reserve: bool = False
+    servers_part: Checkpoint | None = None
 
 
 class PeriodicWriter:
@@ -107,6 +110,9 @@ class PeriodicWriter:
         self._worker, self._calls, self._rank = worker, worker.calls, worker.rank
         self._state_machine = state_machine
         self.own_files = own_files
+        self.local_copy = None
+        if config.gateway and config.local_checkpoints:
+            self.local_copy = LocalCopy(worker.settings, state_machine.member.job, config.resume)
         self._folder = Path(config.snapshot_dir)
         self._num_servers = config.num_servers
         self._earlier_jobs = jobs_resumed(config.resume)
@@ -300,16 +306,19 @@ class PeriodicWriter:
             self._folder, number, short_name(self._state_machine.member.job), self._num_servers + 1
         )
 
+        servers_part = copy.servers_part
+
         def write() -> None:
             own = copy.own  # it may have been corrected while it was in reserve
+            content = None
             if has_own_file and own is not None:
-                arrays.update({name: {VALUE: state} for name, state in own.items()})
-                self.own_files.write(checkpoint, Checkpoint(arrays))
+                content = Checkpoint(arrays | {name: {VALUE: state} for name, state in own.items()})
+            self.own_files.write(checkpoint, content, servers_part)
             if model:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
                 write_part(checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs)
 
-        self.latest = taken = Taken(number, write if has_own_file or model else None)
+        self.latest = taken = Taken(number, write if has_own_file or model or servers_part else None)
         if not in_reserve or number in self._wanted_rounds:
             taken.start()
         self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]

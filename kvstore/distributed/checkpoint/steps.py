@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from kvstore.checkpoint.pending import Event, State
-from kvstore.checkpoint.steps import StepCheckpoints
+from kvstore.checkpoint.steps import GlobalWeights, StepCheckpoints
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import Copy, PeriodicWriter
 from kvstore.distributed.checkpoint.worker_state import WorkerState
@@ -39,13 +39,18 @@ class DistStepCheckpoints(StepCheckpoints):
         """The store's round at the last call of `announce`."""
         self._has_warned = False
         self._at_exit: AtExit | None = None
+        self._global_weights: GlobalWeights = dict
 
-    def take_over(self) -> None:
+    def take_over(self, global_weights: GlobalWeights = dict) -> None:
+        self._global_weights = global_weights
+        if self._writer.local_copy is not None:
+            self._writer.local_copy.begin_run()
         self._writer.follows_pushes, self._writer.latest = False, None
         self.discard()
         self.note_finished(False)
 
     def release(self) -> None:
+        self._global_weights = dict
         self._writer.follows_pushes, self._writer.latest = True, None
         self.discard()
 
@@ -55,6 +60,8 @@ class DistStepCheckpoints(StepCheckpoints):
         self._advance(Event.ANNOUNCE)
         self._writer.stop_if_ending()
         with self._locked():
+            if self._writer.local_copy is not None:
+                self._writer.local_copy.learn_optimizer()
             current = self._round()
             following = max(self._worker.keys[key].rounds_in_all for key in keys) + 1
             if current == self._last_round and following <= current:
@@ -123,6 +130,8 @@ class DistStepCheckpoints(StepCheckpoints):
     def _hand_over(self, event: Event, in_reserve: bool) -> None:
         assert self._copy is not None
         try:
+            if self._writer.local_copy is not None:
+                self._copy.servers_part = self._writer.local_copy.of(self._global_weights(), self._copy.user_state)
             with self._locked():
                 self._writer.write(self._copy, in_reserve)
         finally:  # not before, or SIGTERM would stop waiting and write the previous checkpoint

@@ -67,6 +67,7 @@ class JoinAssignment(Tagged, frozen=True, kw_only=True, tag="join_assignment"):
     Attributes:
         run: when this number changes, `join` ends its worker. Unless the number is 0, it then starts another one.
         rank, local_rank, resume: the settings of that worker.
+        job, remote_workers: the id of its job, and how many workers that has on other machines than the first.
         files: path and size of each file that the worker resumes from.
         piece: the requested piece of `files` that is in the message's frame.
         signal: to be sent to the worker, once.
@@ -81,6 +82,8 @@ class JoinAssignment(Tagged, frozen=True, kw_only=True, tag="join_assignment"):
     rank: Rank | None = None
     local_rank: Count = 0
     resume: str = ""
+    job: str = ""
+    remote_workers: Count = 0
     files: list[tuple[str, Count]] = []
     piece: Count | None = None
     signal: Count = 0

@@ -1,4 +1,4 @@
-"""Machines for a job, each behind a NAT router of its own. Only the first router forwards a port. It needs root.
+"""Machines for a job, each behind a NAT router of its own. By default only the first forwards a port. It needs root.
 
 All machines use the same paths for their working directory, `HOME` and `TMPDIR`. A mount namespace puts a machine's own
 disk there, and so hides those of the others.
@@ -7,10 +7,12 @@ disk there, and so hides those of the others.
 from __future__ import annotations
 
 import os
+import re
 import secrets
+import shlex
 import shutil
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -41,6 +43,8 @@ class Machine:
         self._name = f"machine-{number}"
         self._disk = folder / "disks" / self._name
         self.work, self.output = self._disk / "work", folder / f"{self._name}.out"
+        self.state = self._disk / "home" / ".local" / "state" / "gradkv"
+        self.address = f"{network.address(number)}:{PORT}"
         self.command: subprocess.Popen[str] | None = None
         for name in ("work", "home", "tmp"):
             (self._disk / name).mkdir(parents=True)
@@ -68,6 +72,15 @@ class Machine:
         self.set_link(carries=False)
         self._hosts.kill(self.number)
 
+    def destroy(self) -> None:
+        self.power_off()
+        shutil.rmtree(self._disk)
+
+    def takeover_arguments(self) -> list[str] | None:
+        """Return those of the last `gradkv launch` that its `join` has printed, with its router's address."""
+        printed = re.findall(r"^  gradkv launch (.*)", self.output.read_text(), re.MULTILINE)
+        return ["launch", "--host", self.address, *shlex.split(printed[-1])] if printed else None
+
     def set_link(self, carries: bool) -> None:
         execute([self._network.plug(self.number, carries)])
 
@@ -82,9 +95,11 @@ def environment(folder: Path) -> dict[str, str]:
 
 
 @contextmanager
-def machines(count: int, folder: Path, link: str | None = None, **variables: str) -> Iterator[list[Machine]]:
+def machines(
+    count: int, folder: Path, link: str | None = None, reachable: Collection[int] = (FIRST,), /, **variables: str
+) -> Iterator[list[Machine]]:
     """Yield machines that are switched off. At the end their processes are killed, and their disks stay."""
-    nat = {number: PORT if number == FIRST else None for number in range(count)}
+    nat = {number: PORT if number in reachable else None for number in range(count)}
     network = Network(f"spot-{secrets.token_hex(4)}", count, PROFILES[link] if link else Link(), nat)
     with made(network), hosts(network, **environment(folder), **variables) as all_hosts:
         yield [Machine(number, network, all_hosts, folder) for number in range(count)]

@@ -102,11 +102,11 @@ def run(tool: Tool, python: Path, folder: Path) -> str:
         try:
             for machine in (first, other):
                 machine.start(tool.prepare)
-                _wait_for_success(machine)
+                wait_for_success(machine)
             _train(tool, first, other)
             summary = _check(tool, first, other)
             other.start(tool.load)
-            _wait_for_success(other)
+            wait_for_success(other)
         except RuntimeError as error:
             raise RuntimeError(f"{first.output[-6000:]}\n-----\n{other.output[-6000:]}\n{folder}: {error}") from None
     return summary
@@ -117,26 +117,26 @@ def _train(tool: Tool, first: Machine, other: Machine) -> None:
         (first.folder / "gate").write_text(str(step))
         (first.folder / "gate").replace(first.folder.with_name("gate"))
 
-    options = f"-n 1 --max-workers 8 --host 127.0.0.1:{_free_port()} --checkpoint-dir saved"
+    options = f"-n 1 --max-workers 8 --host 127.0.0.1:{free_port()} --checkpoint-dir saved"
     launch = f"gradkv launch --local-steps {options} -- {tool.train}"
     hold_at(JOIN_AT)
     first.start(launch)
-    token = _wait(lambda: re.search(r"gradkv join (\S+) --", first.output), first)[1]
+    token = wait(lambda: re.search(r"gradkv join (\S+) --", first.output), first)[1]
     other.start(f"gradkv join {token} -- {tool.train}")
-    _wait(lambda: first.has_reached(JOIN_AT) and other.runs, first, other)
+    wait(lambda: first.has_reached(JOIN_AT) and other.runs, first, other)
 
     hold_at(PREEMPT_AT)
     # A slower machine may skip that step, and wait in the next round for the one that is held.
-    _wait(lambda: first.has_reached(PREEMPT_AT) or other.has_reached(PREEMPT_AT), first, other)
+    wait(lambda: first.has_reached(PREEMPT_AT) or other.has_reached(PREEMPT_AT), first, other)
     first.preempt()
-    _wait(lambda: first.exit_code is not None, other)
+    wait(lambda: first.exit_code is not None, other)
 
     hold_at(PREEMPT_AT + JOIN_AT)
     first.start(launch)
-    _wait(lambda: len(first.runs) == len(other.runs) == 2, first, other)
+    wait(lambda: len(first.runs) == len(other.runs) == 2, first, other)
     hold_at(NO_LIMIT)
-    _wait_for_success(first)
-    _wait_for_success(other)
+    wait_for_success(first)
+    wait_for_success(other)
 
 
 def _check(tool: Tool, first: Machine, other: Machine) -> str:
@@ -165,7 +165,7 @@ def _check(tool: Tool, first: Machine, other: Machine) -> str:
     return f"one model, {epochs:.2f} epochs, resumed at step {resumed_at}, {sum(joiner_steps)} steps by the joiner"
 
 
-def _wait(condition: Callable[[], Any], *running: Machine) -> Any:
+def wait(condition: Callable[[], Any], *running: Machine) -> Any:
     """Return the first true result. The machines must not exit before it."""
     progress, deadline = None, 0.0
     while True:
@@ -182,11 +182,11 @@ def _wait(condition: Callable[[], Any], *running: Machine) -> Any:
         time.sleep(0.2)
 
 
-def _wait_for_success(machine: Machine) -> None:
-    _wait(lambda: machine.exit_code == 0, machine)
+def wait_for_success(machine: Machine) -> None:
+    wait(lambda: machine.exit_code == 0, machine)
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])

@@ -172,6 +172,10 @@ def test_no_file_is_loaded_twice():
     assert match_files({0: [], 1: [2, 3], 2: [2, 3], 3: [1], 4: [2, 3]}) == {1: 3, 2: 2, 3: 1}
 
 
+def test_a_worker_leaves_its_ranks_file_to_one_that_has_no_other():
+    assert match_files({0: [1], 1: [1, 2]}) == {0: 1, 1: 2}
+
+
 def test_the_default_directory_follows_xdg():
     assert state_directory({}) == state_directory({"XDG_STATE_HOME": "relative"}) == Path.home() / ".local/state/gradkv"
     assert state_directory({"XDG_STATE_HOME": "/state"}) == Path("/state/gradkv")
