@@ -328,6 +328,7 @@ def join(
     `gradkv launch` prints the TOKEN if it has --remote-workers or --max-workers. If the job has --max-restarts, COMMAND
     is restarted when it fails, and when the whole job restarts. If the job has a fixed port and --checkpoint-dir,
     COMMAND is also restarted after a reboot of the launcher's machine. Ctrl-C leaves a job with --max-workers at once.
+    With local steps, this machine keeps checkpoints in KVSTORE_STATE_DIR, and can take over if the launcher's is lost.
 
     \b
     gradkv join TOKEN -- python train.py

@@ -230,9 +230,13 @@ def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
 def _describe_copy(own: int, copy: int) -> str:
     most = (KEPT_ROUNDS + 1) * own + (KEPT_COPIES + 1) * copy
     return (
-        f", with a copy of the job's checkpoint from which this machine can take over. The copy has {copy / 1e6:,.1f} "
-        f"MB, and all files take up to {most / 1e6:,.1f} MB. `gradkv join --no-local-checkpoints` keeps no copy"
+        f", with a copy of the job's checkpoint from which this machine can take over. The copy has {_as_size(copy)}, "
+        f"and all files take up to {_as_size(most)}. `gradkv join --no-local-checkpoints` keeps no copy"
     )
+
+
+def _as_size(size: int) -> str:
+    return f"{size / 1e3:.0f} kB" if size < 1e6 else f"{size / 1e6:,.1f} MB"
 
 
 def _size(path: Path) -> int:

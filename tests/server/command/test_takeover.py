@@ -1,5 +1,6 @@
 """The first machine vanishes with its disk, and a joined machine continues the job from its own checkpoint."""
 
+import re
 import shlex
 import shutil
 import signal
@@ -125,7 +126,7 @@ def test_a_joined_machine_has_the_servers_weights_and_continues_the_job(start, t
     assert own.arrays.keys() == theirs.arrays.keys() - {key for key in theirs.arrays if is_piggyback_key(key)}
     for key, arrays in own.arrays.items():
         np.testing.assert_array_equal(arrays[VALUE], theirs.arrays[key][VALUE], strict=True)
-    assert "The copy has 0.0 MB, and all files take up to" in job.joins["second"].printed
+    assert re.search(r"The copy has [1-9]\d* kB, and all files take up to \d+ kB", job.joins["second"].printed)
 
     second = job.take_over()
     assert "this machine waits up to 900 s" in job.joins["second"].printed
