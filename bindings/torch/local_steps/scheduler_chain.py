@@ -49,10 +49,10 @@ class SchedulerChain:
         """Set these schedulers to their positions. The others keep theirs."""
         wanted = [positions.get(scheduler, scheduler.last_epoch) for scheduler in self._schedulers]
         if not _can_reach(self._positions(), wanted):
-            if self._latest is not None and _can_reach(self._latest.positions, wanted):
-                self._restore(self._latest)
-            elif _can_reach(self._initial.positions, wanted):
-                self._restore(_with_base_rates(self._initial, self._base_rates()))  # a checkpoint may have set them
+            for state in filter(None, (self._latest, self._initial)):
+                if _can_reach(state.positions, wanted):
+                    self._restore(_with_base_rates(state, self._base_rates()))  # a checkpoint may have set them
+                    break
         for scheduler, position in zip(self._schedulers, wanted, strict=True):
             _advance(scheduler, position - scheduler.last_epoch)
         state_dicts = [copy.deepcopy(scheduler.state_dict()) for scheduler in self._schedulers]

@@ -161,3 +161,19 @@ def test_a_scheduler_that_cannot_be_saved_does_not_end_the_training(make_job, tm
         for stepping in (*script.optimizers, script.per_step, script.local):
             stepping.step()
     assert script.local.steps == 6 and "/state/attachment, which cannot be saved" in caplog.text
+
+
+def test_a_step_back_keeps_the_base_rate_of_a_checkpoint_that_was_loaded_since_the_last_move():
+    def halving(rate):
+        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], rate)
+        chain, scheduler = SchedulerChain(optimizer), lr_scheduler.ExponentialLR(optimizer, 0.5)
+        chain.add(scheduler)
+        return optimizer, chain, scheduler
+
+    (saved_optimizer, saved_chain, saved), (optimizer, chain, scheduler) = halving(1.0), halving(3.0)
+    saved_chain.move_to({saved: 3})
+    chain.move_to({scheduler: 0})
+    optimizer.load_state_dict(saved_optimizer.state_dict())
+    scheduler.load_state_dict(saved.state_dict())
+    chain.move_to({scheduler: 2})
+    assert optimizer.param_groups[0]["lr"] == 0.25
