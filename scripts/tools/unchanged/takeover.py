@@ -29,7 +29,8 @@ from scripts.tools.unchanged.tools import EPOCHS, PYTHIA, TOOLS, Tool
 RECORDS, HELD_OUT, BATCH = 384, 128, 2
 MACHINES = ("first", "second", "third")
 HALF_WAY = RECORDS * EPOCHS // BATCH // len(MACHINES) // 2
-JOIN_AT = 2
+JOIN_AT = 12
+"""The first machine waits there for the others, who can join only after a round."""
 
 
 def hold_at(folder: Path, step: int) -> None:
@@ -56,7 +57,7 @@ def take_over(tool: Tool, lost: Machine, survivors: Sequence[Machine]) -> None:
     for machine in survivors:
         machine.processes()[0].send_signal(signal.SIGINT)
     wait(lambda: all(machine.exit_code is not None for machine in survivors))
-    hold_at(new.folder.parent, 0)
+    hold_at(new.folder.parent, HALF_WAY + 2 * JOIN_AT)
     start(f"gradkv launch --host 127.0.0.1 {command}", tool, survivors)
 
 

@@ -37,6 +37,10 @@ def assignments(job: Supervision) -> list[JoinAssignment]:
     return [worker.assignment for worker in job.remote.by_node.values()]
 
 
+def started(**fields: Any) -> JoinAssignment:
+    return JoinAssignment(job=PLAN.job, remote_workers=2, **fields)
+
+
 def ranks(job: Supervision) -> list[int | None]:
     return [worker.rank for worker in job.remote.by_node.values()]
 
@@ -54,8 +58,8 @@ def test_ranks_are_kept_when_the_job_restarts() -> None:
     job = supervised(replace(PLAN, env={"KVSTORE_RESUME": "round 40"}), job.remote)
     assert heartbeat(job, "a", run=1, code=-9) == [], "that was a worker of the job before"
     assert assignments(job) == [
-        JoinAssignment(run=3, rank=1, resume="round 40"),
-        JoinAssignment(run=4, rank=2, resume="round 40"),
+        started(run=3, rank=1, resume="round 40"),
+        started(run=4, rank=2, resume="round 40"),
     ]
 
 
@@ -80,7 +84,7 @@ def test_a_spare_takes_the_place_of_a_silent_join_which_stays_out() -> None:
         heartbeat(job, "a", run=1)
         heartbeat(job, "c")
     assert heartbeat(job, "b", run=2, code=1) == []
-    assert assignments(job) == [JoinAssignment(run=1, rank=1), spare, JoinAssignment(run=3, rank=2)]
+    assert assignments(job) == [started(run=1, rank=1), spare, started(run=3, rank=2)]
 
 
 def test_a_gossip_job_takes_any_number() -> None:
@@ -251,7 +255,7 @@ def test_dismissing_a_join_that_has_left_changes_nothing():
     job = arrived("ab")
     (exit,) = heartbeat(job, "a", run=1, code=3, leaves=True)
     job.remote.dismiss(exit)
-    assert assignments(job) == [JoinAssignment(run=2, rank=2)]
+    assert assignments(job) == [started(run=2, rank=2)]
 
 
 def test_a_dismissed_join_does_not_wait_for_the_next_launcher():

@@ -60,7 +60,7 @@ def test_a_file_of_version_1_is_read_also_with_resume(launch, file):
 )
 def test_nothing_is_stored_that_no_join_could_use(launch, tmp_path, options, variables):
     launch(options, **variables)
-    assert not list(tmp_path.iterdir())
+    assert list(tmp_path.rglob("*")) == ([] if "--resume" in options else [tmp_path / "saved"])
 
 
 @pytest.mark.parametrize("fault", ["readable", "foreign", "empty", "link"])
