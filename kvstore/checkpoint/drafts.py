@@ -16,7 +16,7 @@ import sys
 import time
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
@@ -24,6 +24,8 @@ from typing import BinaryIO
 DRAFT = ".gradkv-*.tmp"
 ABANDONED_AFTER = 3600.0
 """Seconds without a write after which the draft of another host is removed."""
+UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
+"""The errors of a file system without renaming."""
 _ANY_WRITER = DRAFT.replace("*", "[0-9a-f]" * 8 + "*")
 
 
@@ -37,13 +39,13 @@ def new_draft(folder: Path) -> Iterator[tuple[Path, BinaryIO]]:
     while True:
         draft = _new_name(folder)
         try:
-            with draft.open("xb") as holder:
-                if _is_held_by_another(holder) or not draft.exists():
+            with ExitStack() as stack:
+                file = stack.enter_context(draft.open("xb"))
+                if _is_held_by_another(file) or not draft.exists():
                     continue  # before it was locked, another writer took it for abandoned
-                with os.fdopen(os.dup(holder.fileno()), "wb") as file:
-                    if sys.platform == "win32":
-                        holder.close()  # an open file cannot be renamed there
-                    yield draft, file
+                if sys.platform != "win32":  # an open file cannot be renamed there
+                    stack.callback(os.close, os.dup(file.fileno()))  # this one keeps the lock
+                yield draft, file
                 return
         finally:
             with suppress(OSError, ValueError):
@@ -58,7 +60,7 @@ def can_rename(folder: Path) -> bool:
         old.open("xb").close()
         old.rename(new)
     except OSError as error:
-        return error.errno not in (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
+        return error.errno not in UNSUPPORTED
     finally:
         for probe in (old, new):
             with suppress(OSError, ValueError):

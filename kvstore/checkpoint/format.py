@@ -37,7 +37,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from kvstore.checkpoint.drafts import DRAFT as DRAFT
-from kvstore.checkpoint.drafts import can_rename, new_draft
+from kvstore.checkpoint.drafts import UNSUPPORTED, can_rename, new_draft
 from kvstore.errors import ArrayError, CheckpointError
 from kvstore.shared_types import Count, Frame, Key
 from kvstore.values.dtypes import DTYPES, accumulator
@@ -221,9 +221,11 @@ def _created(path: Path) -> Iterator[BinaryIO]:
 def rename(file: Path, path: Path) -> None:
     """Let a complete file take the place of `path`, as `replaced` does. Raises CheckpointError."""
     try:
-        if can_rename(path.parent):
+        try:
             file.replace(path)
-        else:
+        except OSError as error:
+            if error.errno not in UNSUPPORTED:
+                raise
             with file.open("rb") as source, replaced(path) as copy:
                 shutil.copyfileobj(source, copy)
             file.unlink()
