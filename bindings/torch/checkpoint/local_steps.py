@@ -245,7 +245,7 @@ class CheckpointReader(_Participant):
         if saved != now:
             self._fallback_reason = f"the checkpoint has {saved} replicas, and this job has {now}"
         if not self._metadata.outer_summary:
-            self._fallback_reason = f"{directory} was saved by another replica, so the outer momentum starts anew"
+            self._fallback_reason = f"{directory} was saved by another replica, so the outer momentum is reset"
         try:
             self._read_own_file()
         except CheckpointError as error:

@@ -12,8 +12,10 @@ import sys
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from kvstore.local_steps import length_rule
+from kvstore.local_steps.overlap import LEAST_SECONDS_TO_SPLIT
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.pace import Pace
 from scripts.accuracy.worth.train import evaluate, trainer_of
@@ -57,7 +59,9 @@ def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float)
     task = load_task(run.task_module, seed)
     if (count := sum(one.numel() for one in task.model.parameters() if one.requires_grad)) != TRAINABLE_PARAMETERS:
         raise SystemExit(f"the task trains {count} parameters: update TRAINABLE_PARAMETERS, which scales the link")
-    length_rule.LEAST_SECONDS_TO_SPLIT *= step_time / TYPICAL_STEP_SECONDS  # type: ignore[attr-defined]
+    # The limit for fragments is in seconds, so it has to shrink with the emulated step.
+    scaled_limit = LEAST_SECONDS_TO_SPLIT * step_time / TYPICAL_STEP_SECONDS
+    patch.object(length_rule, "LEAST_SECONDS_TO_SPLIT", scaled_limit).start()
     barrier(folder / "loaded", machine)
     record: dict[str, Any] = {"cpu_at_start": time.process_time()}
     with trainer_of(task, run.arguments | {"seed": seed, "num_train_epochs": epochs}) as trainer:
