@@ -342,7 +342,7 @@ def join(
     gradkv join - -- python train.py < token.txt
     """
     from kvstore.server.launch.command import hint_for, split_command
-    from kvstore.server.launch.token import read_token
+    from kvstore.server.launch.remote.token import read_token
 
     if command[:1] in (("-h",), ("--help",)):
         click.echo(click.get_current_context().get_help())
@@ -364,8 +364,8 @@ def join(
         os.execve(sys.executable, [sys.executable, *("-" if word == token else word for word in sys.orig_argv[1:])],
                   {**os.environ, TOKEN: token})  # fmt: skip
     with lasting_imports():
-        from kvstore.server.launch.address import split_address
         from kvstore.server.launch.plan import joined_environment
+        from kvstore.server.launch.remote.address import split_address
 
     host, port = split_address(address, "--address") if address else (None, 0)
     job |= environment_of(root_uri=host, root_port=port or None, proxy=proxy)
@@ -374,8 +374,8 @@ def join(
     if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):  # a tool takes no worker's place
         os.execvpe(command[0], command, environment)
     with lasting_imports():
-        from kvstore.server.launch.gpus import find_gpus
-        from kvstore.server.launch.join import join as run
+        from kvstore.server.launch.processes.gpus import find_gpus
+        from kvstore.server.launch.remote.join import join as run
 
     _outlast_log_files()
     return run(command, environment, find_gpus(environment, gpus_per_worker))
@@ -434,7 +434,7 @@ def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None =
 
 def _outlast_log_files() -> None:
     """For the commands that run a job. The output of the others is their result, so they fail if it is lost."""
-    from kvstore.server.launch.log_file import piped_log_files
+    from kvstore.server.launch.processes.log_file import piped_log_files
 
     click.get_current_context().find_root().with_resource(piped_log_files())
 

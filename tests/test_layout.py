@@ -33,7 +33,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
         "kvstore/compat/discovery.py",
         "kvstore/compat/torch_files.py",
         "kvstore/launchers/process_group.py",
-        "kvstore/local_steps/device.py",
+        "kvstore/local_steps/rounds/device.py",
         "kvstore/launchers/torchrun.py",
         "kvstore/values/arrays.py",
         "kvstore/values/buckets.py",
@@ -78,8 +78,8 @@ SEARCHES = {
     "kvstore/compat/callers.py": {"bindings/torch/optimizer/distributed.py"},
     "kvstore/compat/discovery.py": {
         "bindings/torch/edits/max_norm.py",
-        "bindings/torch/local_steps/optimizers.py",
-        "bindings/torch/local_steps/wrappers.py",
+        "bindings/torch/local_steps/optim/optimizers.py",
+        "bindings/torch/local_steps/replica/wrappers.py",
     },
     "kvstore/compat/trainer_search.py": {"bindings/huggingface/base.py"},
 }

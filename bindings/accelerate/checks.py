@@ -14,7 +14,7 @@ from kvstore.bindings.accelerate import internals
 from kvstore.bindings.accelerate.mesh import check_mesh
 from kvstore.bindings.frameworks.patches import require_version
 from kvstore.bindings.frameworks.wrappers import ddp_around, sharding_of
-from kvstore.bindings.torch.ddp.job import has_other_workers, refuse_sharding_under_launch
+from kvstore.bindings.torch.ddp.job.job import has_other_workers, refuse_sharding_under_launch
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.errors import ConfigError, NotSupportedError
 

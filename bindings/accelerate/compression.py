@@ -14,8 +14,8 @@ from kvstore.bindings.accelerate import internals
 from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.patches import Patches
-from kvstore.bindings.torch.ddp.job import Job
-from kvstore.bindings.torch.ddp.job_data import shard_loader
+from kvstore.bindings.torch.ddp.job.data import shard_loader
+from kvstore.bindings.torch.ddp.job.job import Job
 from kvstore.bindings.torch.internals import at_end_of_pass, tensors_in, uncompiled
 from kvstore.errors import NotSupportedError
 

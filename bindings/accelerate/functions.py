@@ -23,7 +23,7 @@ from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
-from kvstore.bindings.torch.ddp.job import find_job
+from kvstore.bindings.torch.ddp.job.job import find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
 from kvstore.bindings.torch.model.parameters import refused

@@ -25,9 +25,9 @@ from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.fsdp import average_shards
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
-from kvstore.bindings.torch.ddp.job import JobChannel, RankInJob, find_job, job_to_average_over, rank_in_job
-from kvstore.bindings.torch.ddp.job_average import SHARD_THE_DATA, check_same_step
-from kvstore.bindings.torch.ddp.reducer import Reducer
+from kvstore.bindings.torch.ddp.job.average import SHARD_THE_DATA, check_same_step
+from kvstore.bindings.torch.ddp.job.job import JobChannel, RankInJob, find_job, job_to_average_over, rank_in_job
+from kvstore.bindings.torch.ddp.reduce.reducer import Reducer
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.internals import comm_hook_name, parameter_groups, uncompiled

@@ -15,7 +15,7 @@ import torch
 from kvstore.bindings.torch.checkpoint.random_state import global_state, set_global_state
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
 

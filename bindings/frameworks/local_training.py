@@ -34,10 +34,10 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.randomness import OwnRandomness
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.gather import gather_states
-from kvstore.bindings.torch.checkpoint.local_steps_files import PATTERN, VERSION
 from kvstore.bindings.torch.communication.store import open_store
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.checkpoint.files import PATTERN, VERSION
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.model.parameters import Exclusion
 from kvstore.bindings.torch.model.sharding import independent_replicas

@@ -15,7 +15,7 @@ from kvstore.bindings.accelerate.checks import warn_of_dispatching
 from kvstore.bindings.huggingface.internals import TrainerRun, TrlMetrics, override_arguments, with_collectives
 from kvstore.bindings.huggingface.known_trainers import is_known
 from kvstore.bindings.huggingface.within_replica import COLLECTIVES, WithinReplica
-from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.local_steps.settings import Interval
 
 log = logging.getLogger("kvstore")

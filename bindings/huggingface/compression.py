@@ -27,7 +27,7 @@ from kvstore.bindings.huggingface.internals import (
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
-from kvstore.bindings.torch.ddp.job import JobChannel, find_job
+from kvstore.bindings.torch.ddp.job.job import JobChannel, find_job
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 

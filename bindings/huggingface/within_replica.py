@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
-from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.replica.group import Replica
 
 COLLECTIVES = ("gather", "gather_for_metrics", "reduce", "pad_across_processes")
 

@@ -12,8 +12,8 @@ from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.base import CommunicationCallback
-from kvstore.bindings.torch.ddp.job import find_job, has_other_workers
-from kvstore.bindings.torch.ddp.job_data import shard_loader
+from kvstore.bindings.torch.ddp.job.data import shard_loader
+from kvstore.bindings.torch.ddp.job.job import find_job, has_other_workers
 from kvstore.compression.policy import AUTO
 
 _SHARDING_TRAINERS: WeakSet[Any] = WeakSet()

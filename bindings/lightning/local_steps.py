@@ -27,7 +27,7 @@ from kvstore.compression.policy import AUTO
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
-from kvstore.local_steps.outer import Merge
+from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.settings import Delay, FixedSettings, Interval, check_division
 from kvstore.validation import convert_value
 

@@ -7,8 +7,8 @@ written once, here and in `bindings/torch/communication/differing_tensors.py`.
 |---|---|---|
 | `SingleProcessGroup` | one | this file |
 | `StoreGroup` | the workers of a distributed store | `kvstore/distributed/group.py` |
-| `Replica` | the processes that share a model under `LocalSteps` | `bindings/torch/local_steps/replica.py` |
-| `BaseChannel` | a process group, for the DDP hook and for checkpoints | `bindings/torch/ddp/channel.py` |
+| `Replica` | the processes that share a model under `LocalSteps` | `bindings/torch/local_steps/replica/group.py` |
+| `BaseChannel` | a process group, for the DDP hook and for checkpoints | `bindings/torch/ddp/reduce/channel.py` |
 
 Every rank of a group must make the same calls in the same order. A `topic` names a call in error messages. Over a
 store it also keeps different calls apart.

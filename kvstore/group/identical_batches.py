@@ -8,7 +8,7 @@ A single round proves nothing: all workers may begin with the same dummy batch.
 
 - A store takes them (`fingerprints.py`) and sends them with a heartbeat, so no worker waits. The scheduler
   collects them in `IdenticalWorkers`.
-- The DDP hook has no scheduler, and all-gathers them (`bindings/torch/ddp/checks.py`).
+- The DDP hook has no scheduler, and all-gathers them (`bindings/torch/ddp/reduce/checks.py`).
 """
 
 from __future__ import annotations

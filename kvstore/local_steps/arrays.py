@@ -30,7 +30,7 @@ from kvstore.values.dtypes import NDArray, as_bytes_view, is_float, rounded
 from kvstore.values.keys import mirrored, single_values
 
 if TYPE_CHECKING:
-    from kvstore.local_steps.device import DeviceWeights
+    from kvstore.local_steps.rounds.device import DeviceWeights
 
 
 def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
@@ -126,7 +126,7 @@ def device_weights(
     params = parse_params(compression_params)
     if params.type != "balanced" or params.momentum or feedback_enabled(make_codec(params)):
         return None
-    from kvstore.local_steps.device import DeviceWeights  # imports PyTorch
+    from kvstore.local_steps.rounds.device import DeviceWeights  # imports PyTorch
 
     return DeviceWeights(kv, has_delay)
 

@@ -35,11 +35,12 @@ from typing import Any
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.local_steps.arrays import flatten, validate, write
-from kvstore.local_steps.outer import Merge, is_auto_scaled, outer_optimizer, with_auto_scale
+from kvstore.local_steps.auto_scale.rule import Scaling
+from kvstore.local_steps.outer.optimizer import Merge, is_auto_scaled, outer_optimizer, with_auto_scale
 from kvstore.local_steps.ownership import check_owner
+from kvstore.local_steps.resume.run_order import begin_run
+from kvstore.local_steps.resume.step_count import record_round
 from kvstore.local_steps.run import Phase, Run
-from kvstore.local_steps.run_order import begin_run
-from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     Delay,
@@ -55,7 +56,6 @@ from kvstore.local_steps.settings import (
     deadline_seconds,
     sync_interval,
 )
-from kvstore.local_steps.step_count import record_round
 from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
 from kvstore.piggyback import Piggyback

@@ -6,13 +6,13 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 from kvstore.local_steps.arrays import read, write
-from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.diloco import LocalSteps
-from kvstore.local_steps.precision import in_job_dtype, with_same_progress
+from kvstore.local_steps.resume.run_order import CurrentRun, current_run
+from kvstore.local_steps.rounds.precision import in_job_dtype, with_same_progress
 from kvstore.local_steps.run import Phase
-from kvstore.local_steps.run_order import CurrentRun, current_run
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.timing.balance import Balancer
+from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.shared_types import Key
 from kvstore.values.arrays import describe, host_view
 from kvstore.values.dtypes import NDArray

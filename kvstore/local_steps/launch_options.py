@@ -11,7 +11,7 @@ from typing import Any
 
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, nearest_first
-from kvstore.local_steps.outer import Merge, outer_optimizer, with_auto_scale
+from kvstore.local_steps.outer.optimizer import Merge, outer_optimizer, with_auto_scale
 from kvstore.local_steps.settings import (
     check_delay,
     check_division,

@@ -7,7 +7,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from kvstore.errors import ConfigError
-from kvstore.local_steps.outer import is_auto_scaled, is_default
+from kvstore.local_steps.outer.optimizer import is_auto_scaled, is_default
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.store import KVStore
 from kvstore.wording import setting

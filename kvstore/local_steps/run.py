@@ -10,20 +10,20 @@ from typing import Any
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.errors import KVStoreError, is_aborted
-from kvstore.local_steps.advice import Advisor
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
-from kvstore.local_steps.auto_length import AutoLength
-from kvstore.local_steps.auto_scale import AutoScale
-from kvstore.local_steps.catch_up import CatchUp
-from kvstore.local_steps.diversity import Diversity
-from kvstore.local_steps.fragment import Fragment
+from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.ownership import is_owner, keep_auto_scale, outer_obstacle, take_over
-from kvstore.local_steps.partition import Partition
-from kvstore.local_steps.periodic import PeriodicSteps
-from kvstore.local_steps.run_order import CurrentRun, begin_run, check_job_is_at
-from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.resume.catch_up import CatchUp
+from kvstore.local_steps.resume.periodic_checkpoint import PeriodicSteps
+from kvstore.local_steps.resume.run_order import CurrentRun, begin_run, check_job_is_at
+from kvstore.local_steps.resume.step_count import steps_after
+from kvstore.local_steps.rounds.fragment import Fragment
+from kvstore.local_steps.rounds.partition import Partition
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.step_count import steps_after
+from kvstore.local_steps.timing.advice import Advisor
+from kvstore.local_steps.timing.auto_length import AutoLength
+from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.runtime.interrupts import held
 from kvstore.shared_types import Key
 from kvstore.store import KVStore

@@ -13,7 +13,7 @@ from msgspec import Meta
 from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
 from kvstore.errors import ConfigError, ParameterError
-from kvstore.local_steps.outer import AUTO_SCALED_DEFAULT
+from kvstore.local_steps.outer.optimizer import AUTO_SCALED_DEFAULT
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.shared_types import Key
 from kvstore.store import KVStore

@@ -1,6 +1,6 @@
 """The update rules sgd, nag and signum. Names, defaults, formulas and order of rounding are those of MXNet 1.9.1.
 
-The adaptive rules are in `adaptive`, and diloco is in `kvstore.local_steps.outer`.
+The adaptive rules are in `adaptive`, and diloco is in `kvstore.local_steps.outer.optimizer`.
 
 Every rule works element by element with single correctly rounded operations, so results do not depend on how a key is
 cut into chunks. Scalars are rounded to the value's dtype first, as MXNet does. Below, g is

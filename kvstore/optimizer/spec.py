@@ -172,7 +172,7 @@ OPTIMIZERS: dict[str, type[Optimizer[Any]] | str] = {
     "adagrad": "kvstore.optimizer.adaptive:AdaGrad",
     "rmsprop": "kvstore.optimizer.adaptive:RmsProp",
     "signum": "kvstore.optimizer.rules:Signum",
-    "diloco": "kvstore.local_steps.outer:Diloco",
+    "diloco": "kvstore.local_steps.outer.optimizer:Diloco",
     "test": "kvstore.optimizer.rules:Test",
 }
 """Name -> class, or 'module:Class' that is imported on first use."""

@@ -26,8 +26,8 @@ from torch import Tensor
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from kvstore.bindings.torch.ddp.buckets import Names
-from kvstore.bindings.torch.ddp.channel import Channel
-from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
+from kvstore.bindings.torch.ddp.reduce.channel import Channel
+from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import parse_params

@@ -32,8 +32,8 @@ from unittest.mock import patch
 import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from kvstore.local_steps import length_rule
 from kvstore.local_steps.settings import Interval
+from kvstore.local_steps.timing import length_rule
 from kvstore.runtime.handle import Handle
 from kvstore.server.measure import plan
 from kvstore.store import KVStore

@@ -23,10 +23,10 @@ from kvstore.errors import JoinError
 from kvstore.launchers.link import SchedulerLink
 from kvstore.launchers.supervised import Answer
 from kvstore.network.messages import Exited, LauncherHeartbeat, Status
-from kvstore.server.launch.children import TICK, Children, say
-from kvstore.server.launch.exits import Exit
-from kvstore.server.launch.gateway import Gateway
-from kvstore.server.launch.output import Process, Sink
+from kvstore.server.launch.processes.children import TICK, Children, say
+from kvstore.server.launch.processes.exits import Exit
+from kvstore.server.launch.processes.output import Process, Sink
+from kvstore.server.launch.remote.gateway import Gateway
 from kvstore.server.launch.supervision import SCHEDULER, Action, Dismiss, Phase, Restart, Say, Signal, Supervision
 from kvstore.shared_types import MUST_RESTART, Failure, Role
 

@@ -16,8 +16,8 @@ import msgspec
 from kvstore.config import REQUIRED_FOR_GOSSIP, read_config, set_log_level
 from kvstore.errors import KVStoreError
 from kvstore.launchers.supervised import Answer, Share
-from kvstore.server.launch.log_file import piped_log_files
 from kvstore.server.launch.plan import plan_of
+from kvstore.server.launch.processes.log_file import piped_log_files
 from kvstore.server.launch.supervisor import supervise
 from kvstore.shared_types import Failure
 

@@ -22,11 +22,12 @@ from kvstore.errors import CheckpointError, ConfigError
 from kvstore.network import addresses
 from kvstore.runtime.member import silence_limit
 from kvstore.server.cli_tools import set_up_log
-from kvstore.server.launch import stored_secret, supervisor
-from kvstore.server.launch.address import PublicAddress, is_unspecified, local_address, split_address
+from kvstore.server.launch import supervisor
 from kvstore.server.launch.command import split_command
-from kvstore.server.launch.gpus import Gpus, find_gpus
 from kvstore.server.launch.plan import SET_BY_LAUNCHER, Plan, plan_of, variables
+from kvstore.server.launch.processes.gpus import Gpus, find_gpus
+from kvstore.server.launch.remote import stored_secret
+from kvstore.server.launch.remote.address import PublicAddress, is_unspecified, local_address, split_address
 from kvstore.server.launch.ssh.options import placement_of, ssh_workers, tunnels
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.server.process import STOPPED

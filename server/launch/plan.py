@@ -16,11 +16,11 @@ from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
 from kvstore.launchers.supervised import Share
 from kvstore.runtime.member import silence_limit
-from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.command import hint_for
-from kvstore.server.launch.gpus import Gpus
-from kvstore.server.launch.output import Process, counted
-from kvstore.server.launch.token import write_token
+from kvstore.server.launch.processes.gpus import Gpus
+from kvstore.server.launch.processes.output import Process, counted
+from kvstore.server.launch.remote.address import PublicAddress
+from kvstore.server.launch.remote.token import write_token
 from kvstore.server.observe.web import HANDED_OVER, LOOPBACK, Address
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from kvstore.shared_types import Role

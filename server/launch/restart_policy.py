@@ -27,9 +27,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.exits import Exit
-from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.processes.exits import Exit
+from kvstore.server.launch.processes.output import Process
 from kvstore.server.launch.roster_view import RosterView
 from kvstore.shared_types import MUST_RESTART, Role
 

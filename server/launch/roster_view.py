@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from kvstore.launchers.link import LAST
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.output import Process
+from kvstore.server.launch.processes.output import Process
 from kvstore.shared_types import Role
 from kvstore.values.tally import Tally
 

@@ -24,10 +24,10 @@ from kvstore.network.messages import Exited, LauncherHeartbeat, Status
 from kvstore.network.messages.launch import CommandState
 from kvstore.runtime.roster import SlotState
 from kvstore.server.grace import EXPLAIN_AFTER
-from kvstore.server.launch.exits import Exit, describe_loss, shell_code
-from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.processes.exits import Exit, describe_loss, shell_code
+from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.restart_policy import (
     ALL_LOST,
     FAILED_AFTER_TRAINING,

@@ -20,12 +20,12 @@ from kvstore.launchers.link import SchedulerLink
 from kvstore.launchers.machine import this_machine
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.runtime.member import silence_limit
-from kvstore.server.launch.children import say
 from kvstore.server.launch.event_loop import STOPPING, EventLoop, Resources
-from kvstore.server.launch.gateway import Gateway
-from kvstore.server.launch.output import Sink
 from kvstore.server.launch.plan import Plan, new_job
-from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.processes.children import say
+from kvstore.server.launch.processes.output import Sink
+from kvstore.server.launch.remote.gateway import Gateway
+from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.supervision import SCHEDULER, Supervision
 from kvstore.server.observe.web import Address
 from kvstore.server.process import caught_signals

@@ -14,7 +14,7 @@ from rich.text import Text
 from kvstore.config import Config
 from kvstore.errors import KVStoreError
 from kvstore.network.addresses import scheduler_endpoint
-from kvstore.server.launch.output import counted
+from kvstore.server.launch.processes.output import counted
 from kvstore.server.observe.history import NO_STATUS, PACE, History, Point
 from kvstore.server.observe.progress import progress
 from kvstore.server.observe.view import View, view_of

@@ -15,7 +15,7 @@ from kvstore.errors import AddressError, JoinError, KVStoreError, OperationTimeo
 from kvstore.network.addresses import GATEWAY, choose_endpoint, scheduler_endpoint, split_tcp
 from kvstore.network.messages import AskStatus, Failed, ProcessStatus, Status
 from kvstore.network.wire import Wire
-from kvstore.server.launch.output import name
+from kvstore.server.launch.processes.output import name
 from kvstore.shared_types import Role
 
 T = TypeVar("T")

@@ -24,7 +24,7 @@ from kvstore.network.messages import Status
 from kvstore.network.messages.gossip import GossipStatus
 from kvstore.optimizer.spec import spec_from_json
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.output import counted, name
+from kvstore.server.launch.processes.output import counted, name
 from kvstore.server.status.ask import Finding, JobStatus
 from kvstore.server.tables import console, percentage, plain, ratio, size, table
 from kvstore.shared_types import Role

@@ -194,7 +194,7 @@ JOBS = {
 FSDP_FRAMEWORKS = "tests/bindings/frameworks/huggingface/test_fsdp.py::"
 IN_ONE_GROUP = FSDP_FRAMEWORKS + "test_two_machines_of_two_ranks"
 LAUNCHED = FSDP_FRAMEWORKS + "test_launched_machines_of_two_and_three_ranks"
-SHARDED = "tests/bindings/torch/local_steps/test_sharded.py::"
+SHARDED = "tests/bindings/torch/local_steps/replica/test_sharded.py::"
 OPTIMIZER = "tests/bindings/torch/optimizer/"
 
 CITED = {

@@ -121,7 +121,7 @@ def test_a_round_may_hold_pushes_of_different_parameters(register):
 @pytest.mark.slow
 def test_the_ddp_hook_decodes_with_the_parameters(register):
     torch = pytest.importorskip("torch")
-    from kvstore.bindings.torch.ddp import host, plan, state
+    from kvstore.bindings.torch.ddp.reduce import host, plan, state
 
     register()
     policy, flat = CompressionPolicy.parse(SETTING), torch.ones(100)

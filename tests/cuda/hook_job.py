@@ -11,8 +11,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from kvstore.bindings.torch import codec_hook
-from kvstore.bindings.torch.ddp.channel import Channel
-from kvstore.bindings.torch.ddp.reducer import Reducer
+from kvstore.bindings.torch.ddp.reduce.channel import Channel
+from kvstore.bindings.torch.ddp.reduce.reducer import Reducer
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel
 from kvstore.compression.batched import batch
 from kvstore.errors import NonFiniteError

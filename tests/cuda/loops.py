@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from kvstore.bindings.torch import LocalSteps, codec_hook
 from kvstore.compression.kernels import choose
 from tests.bindings.frameworks.scenarios import run_scenarios
-from tests.bindings.torch.local_steps.sharded_replicas import whole
+from tests.bindings.torch.local_steps.replica.sharded_replicas import whole
 from tests.cuda.process import encode_on_the_device
 from tests.cuda.sanitizer import Sanitizer
 

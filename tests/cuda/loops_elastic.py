@@ -17,7 +17,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
-from tests.bindings.torch.local_steps.sharded_replicas import own_part, start
+from tests.bindings.torch.local_steps.replica.sharded_replicas import own_part, start
 from tests.cuda import loops
 from tests.cuda.loops import DEVICE, FOLDER, MACHINE, RANK, Loop, digest
 from tests.cuda.test_loops import wait_for

@@ -10,7 +10,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy
 from torch.nn.parallel import DistributedDataParallel
 
 from kvstore.bindings.torch import DistributedOptimizer, average_shards, codec_hook, comm_hook
-from tests.bindings.torch.local_steps.copying_optimizers import MasterSGD
+from tests.bindings.torch.local_steps.optim.copying_optimizers import MasterSGD
 from tests.cuda import loops
 from tests.cuda.loops import DEVICE, FOLDER, RANK, Loop, new_model, on_side_stream, sharded, with_hook
 

@@ -14,7 +14,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from kvstore.bindings.torch import LocalSteps, codec_hook
-from kvstore.bindings.torch.ddp.channel import sending_device
+from kvstore.bindings.torch.ddp.reduce.channel import sending_device
 from tests.bindings.frameworks.scenarios import run_scenarios
 from tests.cuda.process import LOCAL_RANK, MACHINE, encode_on_the_device, use_only_nccl_variables
 

@@ -15,7 +15,8 @@ import pytest
 
 from kvstore.config import Config, read_config
 from kvstore.distributed.store import DistStore
-from kvstore.local_steps import length_rule, run
+from kvstore.local_steps import run
+from kvstore.local_steps.timing import length_rule
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint, split_tcp
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport

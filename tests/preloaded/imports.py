@@ -19,7 +19,7 @@ GRADKV = (
     "kvstore.network.tunnel.relay",
     "kvstore.server.cli",
     "kvstore.server.launch.external",
-    "kvstore.server.launch.join",
+    "kvstore.server.launch.remote.join",
     "kvstore.server.launch.launch",
     "kvstore.server.observe.web",
     "kvstore.server.scheduler.run",
@@ -85,7 +85,7 @@ def load_kernels():
 
     from kvstore.compression.kernels.cpu import outer
     from kvstore.compression.policy import CompressionPolicy, warm_up
-    from kvstore.local_steps.spectral import flatten_spectrum
+    from kvstore.local_steps.outer.spectral_merge import flatten_spectrum
 
     for codec in CODECS:
         warm_up(CompressionPolicy.parse({"type": codec}))

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
 from kvstore.bindings.torch.communication.differing_tensors import equalize as equalize_tensors
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, sending_device
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, sending_device
 from kvstore.bindings.torch.ddp.streams.connect import fastest
 from kvstore.errors import OperationTimeoutError, PeerLostError
 from kvstore.group.group import Group

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
 from typing import Any, NoReturn, TypeAlias, TypeVar
 
-from kvstore.bindings.torch.ddp.plan import Gradient
+from kvstore.bindings.torch.ddp.reduce.plan import Gradient
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import FLOATS
 from kvstore.errors import ConfigError, NotSupportedError, nearest_first

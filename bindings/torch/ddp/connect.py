@@ -19,9 +19,9 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, reporting, sending_device, uses_nccl
-from kvstore.bindings.torch.ddp.layout import Layout
-from kvstore.bindings.torch.ddp.machine import Machine
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, reporting, sending_device, uses_nccl
+from kvstore.bindings.torch.ddp.reduce.layout import Layout
+from kvstore.bindings.torch.ddp.reduce.machine import Machine
 from kvstore.bindings.torch.ddp.streams.connect import chosen_interface, fastest, own_host
 from kvstore.bindings.torch.internals import gloo_options, nccl_options
 from kvstore.config import Config

@@ -23,8 +23,8 @@ from kvstore.bindings.torch.communication.differing_tensors import equalize
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.connect import connect
-from kvstore.bindings.torch.ddp.job import refuse_sharding_under_launch
-from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
+from kvstore.bindings.torch.ddp.job.job import refuse_sharding_under_launch
+from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.internals import (
     ParameterGroup,
     at_end_of_pass,

@@ -18,10 +18,10 @@ from kvstore.bindings.torch.communication.muon import MuonWatcher
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns, hook_factory
 from kvstore.bindings.torch.ddp.connect import connect
-from kvstore.bindings.torch.ddp.job import Job, find_job, has_other_workers, job_to_average_over
-from kvstore.bindings.torch.ddp.job_average import JobAverage, check_ddp
-from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
-from kvstore.bindings.torch.ddp.state import Saved
+from kvstore.bindings.torch.ddp.job.average import JobAverage, check_ddp
+from kvstore.bindings.torch.ddp.job.job import Job, find_job, has_other_workers, job_to_average_over
+from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy
+from kvstore.bindings.torch.ddp.reduce.state import Saved
 from kvstore.bindings.torch.internals import at_end_of_pass, comm_hooks, is_computing_gradients, is_in_backward
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO

@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.gather import _TransferChannel
 from kvstore.bindings.torch.communication.differing_tensors import equalize
-from kvstore.bindings.torch.ddp.channel import BaseChannel, reporting, sending_device
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, reporting, sending_device
 from kvstore.bindings.torch.edits import checksum
 from kvstore.bindings.torch.internals import names_that_ddp_ignores
 from kvstore.bindings.torch.model.parameters import has_elements, refused

@@ -17,14 +17,14 @@ from typing import Annotated, Any, cast
 from msgspec import Meta
 
 import torch
-from kvstore.bindings.torch.checkpoint.local_steps import PATTERN
-from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
 from kvstore.bindings.torch.communication.store import Compression, Store
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.internals import local_part
+from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
+from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import PATTERN
 from kvstore.bindings.torch.local_steps.data.batches import Batches
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import (
@@ -35,18 +35,18 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import (
 )
 from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batch_size, start_sharing
 from kvstore.bindings.torch.local_steps.data.stream import Stream
-from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
-from kvstore.bindings.torch.local_steps.layout import Layout, has_job
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
-from kvstore.bindings.torch.local_steps.replica import Replica
-from kvstore.bindings.torch.local_steps.round_check import RoundCheck
-from kvstore.bindings.torch.local_steps.schedules import Schedules
-from kvstore.bindings.torch.local_steps.shard_settings import settings_for_shards
+from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
+from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
+from kvstore.bindings.torch.local_steps.replica.exclusion import check_late_wrapper, check_left_alone, parameters_of
+from kvstore.bindings.torch.local_steps.replica.group import Replica
+from kvstore.bindings.torch.local_steps.replica.layout import Layout, has_job
+from kvstore.bindings.torch.local_steps.replica.shard_settings import settings_for_shards
+from kvstore.bindings.torch.local_steps.replica.wrappers import contained_in, reshard
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.local_steps.worker import Worker
-from kvstore.bindings.torch.local_steps.wrappers import contained_in, reshard
+from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
@@ -54,9 +54,9 @@ from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.group.description import Subject
 from kvstore.launchers.process_group import rank_and_size
-from kvstore.local_steps.outer import Merge
-from kvstore.local_steps.run_order import begin_run
-from kvstore.local_steps.scaling import Scaling
+from kvstore.local_steps.auto_scale.rule import Scaling
+from kvstore.local_steps.outer.optimizer import Merge
+from kvstore.local_steps.resume.run_order import begin_run
 from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, FixedSettings, Interval
 from kvstore.store import KVStore
 from kvstore.validation import convert_value, refuse_url

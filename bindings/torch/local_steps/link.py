@@ -10,18 +10,18 @@ from typing import TypeVar, cast
 
 import msgspec
 
-from kvstore.bindings.torch.local_steps.edit_observer import EditObserver, serve_leader, watches_frozen
-from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
-from kvstore.bindings.torch.local_steps.layout import Layout
-from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
-from kvstore.bindings.torch.local_steps.process_edits import ProcessEdits
-from kvstore.bindings.torch.local_steps.recovery import RECOVER_SHARDS, recover
-from kvstore.bindings.torch.local_steps.requests import Requests
-from kvstore.bindings.torch.local_steps.status import WorkerStatus
-from kvstore.bindings.torch.local_steps.worker import Worker
+from kvstore.bindings.torch.local_steps.edits.observer import EditObserver, serve_leader, watches_frozen
+from kvstore.bindings.torch.local_steps.edits.process_edits import ProcessEdits
+from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
+from kvstore.bindings.torch.local_steps.replica.layout import Layout
+from kvstore.bindings.torch.local_steps.replica.requests import Requests
+from kvstore.bindings.torch.local_steps.worker.recovery import RECOVER_SHARDS, recover
+from kvstore.bindings.torch.local_steps.worker.status import WorkerStatus
+from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
-from kvstore.local_steps.scaling import Scaling
+from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.runtime.termination import Watch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
 

@@ -8,19 +8,19 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
-from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.edits.hooks import unwrap
+from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.data.samples import Samples, warn_if_elastic
-from kvstore.bindings.torch.local_steps.inner_scaling import InnerScaling
-from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.optimizer_settings import OptimizerSettings
-from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
-from kvstore.bindings.torch.local_steps.recovery import recover
-from kvstore.bindings.torch.local_steps.schedules import Schedules
-from kvstore.bindings.torch.local_steps.worker import Worker
+from kvstore.bindings.torch.local_steps.optim.inner_scaling import InnerScaling
+from kvstore.bindings.torch.local_steps.optim.optimizer_settings import OptimizerSettings
+from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
+from kvstore.bindings.torch.local_steps.replica.layout import Layout
+from kvstore.bindings.torch.local_steps.worker.recovery import recover
+from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.errors import ParameterError
 from kvstore.group.description import Part, Subject

@@ -9,8 +9,8 @@ from os import PathLike, environ, fspath
 from typing import Any
 
 from kvstore.bindings.torch.communication.store import open_store
-from kvstore.bindings.torch.local_steps.layout import Layout, saved_by_more
 from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.replica.layout import Layout, saved_by_more
 from kvstore.checkpoint import shard_files
 from kvstore.errors import CheckpointError, ConfigError, PeerLeftError, PeerLostError
 from kvstore.launchers.place import foreign_local_rank

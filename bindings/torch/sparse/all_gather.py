@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 import torch
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps
 from kvstore.bindings.torch.sparse.gradients import coalesced
 from kvstore.errors import MismatchError, PayloadError
 from kvstore.values.arrays import like

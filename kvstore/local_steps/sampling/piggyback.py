@@ -12,14 +12,14 @@ import msgspec
 
 from kvstore.errors import CheckpointError
 from kvstore.group.description import DATASET_LENGTH, STREAM_SHARDS
-from kvstore.local_steps.auto_length import AutoLength
-from kvstore.local_steps.division import batches_per_step
+from kvstore.local_steps.auto_scale.division import batches_per_step
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
 from kvstore.local_steps.sampling.plan import Planner, Report
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
-from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.timing.auto_length import AutoLength
+from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore

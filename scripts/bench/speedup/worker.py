@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.local_steps import length_rule
-from kvstore.local_steps.overlap import LEAST_SECONDS_TO_SPLIT
+from kvstore.local_steps.timing import length_rule
+from kvstore.local_steps.timing.auto_delay import LEAST_SECONDS_TO_SPLIT
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.pace import Pace
 from scripts.accuracy.worth.train import evaluate, trainer_of

@@ -14,8 +14,8 @@ from typing import Any
 
 from kvstore.errors import KVStoreError
 from kvstore.launchers import guard
-from kvstore.server.launch.children import TICK
 from kvstore.server.launch.plan import new_job
+from kvstore.server.launch.processes.children import TICK
 from kvstore.server.launch.ssh.attempts import Cause, Logins, cause_of
 from kvstore.server.launch.ssh.login import SSH_FAILED, Login
 from kvstore.server.launch.ssh.session import Output, Session

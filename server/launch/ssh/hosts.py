@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvstore.errors import ConfigError
-from kvstore.server.launch.address import local_address
-from kvstore.server.launch.output import counted
+from kvstore.server.launch.processes.output import counted
+from kvstore.server.launch.remote.address import local_address
 
 # ssh may put a user or host into a shell command (ProxyCommand), so neither has special characters or begins with '-'.
 _HOST = re.compile(

@@ -11,7 +11,7 @@ import math
 import shlex
 from dataclasses import asdict, dataclass
 
-from kvstore.server.launch.output import counted
+from kvstore.server.launch.processes.output import counted
 from kvstore.server.launch.ssh.attempts import Attempts, Cause
 from kvstore.server.observe.web import LOOPBACK
 

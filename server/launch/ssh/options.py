@@ -14,8 +14,8 @@ from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
 from kvstore.network.addresses import is_loopback
 from kvstore.runtime.member import silence_limit
-from kvstore.server.launch.address import split_address
 from kvstore.server.launch.plan import JOIN_TIMEOUT, Plan, variables
+from kvstore.server.launch.remote.address import split_address
 from kvstore.server.launch.ssh.hosts import Placement, Slot, parse_hosts, place, read_hostfile
 
 if TYPE_CHECKING:

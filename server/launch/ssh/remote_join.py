@@ -15,11 +15,11 @@ import click
 
 from kvstore.config import ENVIRONMENT, environment_of
 from kvstore.errors import ConfigError, KVStoreError
-from kvstore.server.launch.gpus import find_gpus
-from kvstore.server.launch.join import join
 from kvstore.server.launch.plan import joined_environment, thread_limits
+from kvstore.server.launch.processes.gpus import find_gpus
+from kvstore.server.launch.remote.join import join
+from kvstore.server.launch.remote.token import read_token
 from kvstore.server.launch.ssh.login import SSH_FAILED, Task
-from kvstore.server.launch.token import read_token
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.server.tables import remark
 

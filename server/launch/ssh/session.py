@@ -17,7 +17,7 @@ from functools import partial
 from typing import IO
 
 from kvstore import __version__
-from kvstore.server.launch.output import Lines, Process, Sink, prefix
+from kvstore.server.launch.processes.output import Lines, Process, Sink, prefix
 from kvstore.server.launch.ssh.frames import ERR, EXIT, OUT, Frame, split_frame
 from kvstore.server.launch.ssh.login import HEARTBEAT, LOGGED_IN, READY, SSH_FAILED, Task
 

@@ -18,10 +18,11 @@ from dataclasses import dataclass, replace
 from kvstore.config import ENVIRONMENT, environment_of
 from kvstore.network.messages import Exited
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.exits import Exit, shell_code
-from kvstore.server.launch.output import Process, Sink
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.processes.exits import Exit, shell_code
+from kvstore.server.launch.processes.output import Process, Sink
+from kvstore.server.launch.remote.token import write_token
+from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.restart_policy import NEEDS_STORE, WRONG_SETTINGS
 from kvstore.server.launch.roster_view import RosterView
 from kvstore.server.launch.ssh.connections import HANG_UP, Connections
@@ -29,7 +30,6 @@ from kvstore.server.launch.ssh.hosts import Slot
 from kvstore.server.launch.ssh.login import SSH_FAILED, Login, Task
 from kvstore.server.launch.ssh.session import Channel, Output
 from kvstore.server.launch.supervision import Action, Phase, Say, Signal, Supervision
-from kvstore.server.launch.token import write_token
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.shared_types import Role
 

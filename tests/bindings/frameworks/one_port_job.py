@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 import kvstore
 from kvstore.bindings.torch import rank_in_job
-from tests.bindings.torch.ddp.one_port import Report
+from tests.bindings.torch.ddp.job.one_port import Report
 
 EXACT = {"type": "auto", "min_elements": 10**6}  # no parameter is large enough to be compressed
 TOPK = {"type": "topk", "ratio": 0.05}

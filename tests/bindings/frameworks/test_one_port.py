@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from tests.bindings.torch.ddp.one_port import run_machines
+from tests.bindings.torch.ddp.job.one_port import run_machines
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import torch
 
 from kvstore.config import ENVIRONMENT
 from tests.bindings.lightning.test_one_worker import pl  # noqa: F401
-from tests.bindings.torch.local_steps.test_divide_accumulation import steady_rounds  # noqa: F401
+from tests.bindings.torch.local_steps.data.test_divide_accumulation import steady_rounds  # noqa: F401
 
 pytestmark = [
     pytest.mark.slow,

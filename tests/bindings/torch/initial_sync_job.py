@@ -39,7 +39,10 @@ def check_a_tensor_enters_a_machine_once():
         model = Adapted(0)
         model.base.weight[-1, -1] += RANK in lacking
         # It is sent in several pieces, as a large one is.
-        with sends_base(times, FIRST_MACHINE), mock.patch("kvstore.bindings.torch.ddp.channel.PIECE_BYTES", 300_000):
+        with (
+            sends_base(times, FIRST_MACHINE),
+            mock.patch("kvstore.bindings.torch.ddp.reduce.channel.PIECE_BYTES", 300_000),
+        ):
             wrap_in_ddp(model)
         assert differing(model) == []
 

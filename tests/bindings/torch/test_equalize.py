@@ -7,7 +7,7 @@ import pytest
 from kvstore.distributed.group import StoreGroup
 from kvstore.errors import MismatchError, PeerLostError
 from kvstore.group.group import Gathered
-from tests.kvstore.local_steps.test_catch_up import replace
+from tests.kvstore.local_steps.resume.test_catch_up import replace
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 

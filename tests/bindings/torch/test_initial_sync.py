@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import wrap_in_ddp  # noqa: E402
 from kvstore.bindings.torch.checkpoint.gather import gather_states  # noqa: E402
-from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import Channel  # noqa: E402
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of  # noqa: E402
 from tests.launched import run_ranks  # noqa: E402
 

@@ -57,7 +57,7 @@ def test_a_third_party_name_stays_a_string():
 @pytest.mark.slow
 def test_the_state_of_the_ddp_hook_loads_with_weights_only():
     torch = pytest.importorskip("torch")
-    from kvstore.bindings.torch.ddp.state import Saved
+    from kvstore.bindings.torch.ddp.reduce.state import Saved
 
     torch.save(Saved(CompressionType.TWO_BIT).as_dict(), file := io.BytesIO())
     file.seek(0)

@@ -19,7 +19,7 @@ from kvstore.errors import ArrayError, ConfigError, JoinError, NotSupportedError
 from kvstore.network.messages import Assign, AssignEntry, Declare, KeyEntry
 from kvstore.network.messages.data import Declared, DeclaredEntry
 from kvstore.values.arrays import Template
-from tests.kvstore.local_steps.test_catch_up import replace
+from tests.kvstore.local_steps.resume.test_catch_up import replace
 
 MakeJob = Callable[..., Any]
 

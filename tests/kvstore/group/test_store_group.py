@@ -7,7 +7,7 @@ import kvstore
 from kvstore.distributed.group import PIECE_BYTES
 from kvstore.errors import CheckpointError, KVStoreError, MismatchError
 from kvstore.group.group import ranks_by_host
-from tests.kvstore.local_steps.test_catch_up import replace
+from tests.kvstore.local_steps.resume.test_catch_up import replace
 
 pytestmark = pytest.mark.slow
 

@@ -5,8 +5,8 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.local_steps.balance import Balancer
-from kvstore.local_steps.speeds import Speeds
+from kvstore.local_steps.timing.balance import Balancer
+from kvstore.local_steps.timing.speeds import Speeds
 from tests.kvstore.conftest import make_job, wait_for_snapshot
 from tests.kvstore.local_steps.test_diloco import advance, start
 

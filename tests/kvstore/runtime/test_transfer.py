@@ -1,7 +1,7 @@
 """How a long transfer is shown."""
 
 from kvstore.runtime.transfer import Transfer, TransferDisplay
-from kvstore.server.launch.output import Lines
+from kvstore.server.launch.processes.output import Lines
 
 
 def run(mode, seconds, quiet=0.0):

@@ -14,11 +14,11 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.network.tunnel import Tunnel
-from kvstore.server.launch.address import PublicAddress
-from kvstore.server.launch.gateway import Gateway
-from kvstore.server.launch.output import Process
-from kvstore.server.launch.remote_workers import RemoteWorkers
-from kvstore.server.launch.token import read_token, write_token
+from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.remote.address import PublicAddress
+from kvstore.server.launch.remote.gateway import Gateway
+from kvstore.server.launch.remote.token import read_token, write_token
+from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.shared_types import Role
 from tests.launched import GRADKV, Commands, reserved_port
 from tests.server.command.remote import Relay, ssh

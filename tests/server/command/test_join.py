@@ -24,13 +24,13 @@ from kvstore.network.messages import JoinAssignment, JoinHeartbeat
 from kvstore.network.tunnel.client import LinkStatus
 from kvstore.network.wire import Wire
 from kvstore.server.cli import cli
-from kvstore.server.launch import join as join_module
-from kvstore.server.launch import join_server
-from kvstore.server.launch.address import PublicAddress
-from kvstore.server.launch.gateway import Gateway
-from kvstore.server.launch.join import gossip_warning, launcher_timeout
-from kvstore.server.launch.remote_workers import RemoteWorkers
-from kvstore.server.launch.token import write_token
+from kvstore.server.launch.remote import join as join_module
+from kvstore.server.launch.remote import join_server
+from kvstore.server.launch.remote.address import PublicAddress
+from kvstore.server.launch.remote.gateway import Gateway
+from kvstore.server.launch.remote.join import gossip_warning, launcher_timeout
+from kvstore.server.launch.remote.token import write_token
+from kvstore.server.launch.remote.workers import RemoteWorkers
 from tests.launched import Command, Commands, finish_all
 
 JOB = {
@@ -45,7 +45,7 @@ Ran = list[tuple[tuple[str, ...], dict[str, str]]]
 def ran(monkeypatch: pytest.MonkeyPatch) -> Ran:
     """What would have been run."""
     found: Ran = []
-    monkeypatch.setattr("kvstore.server.launch.join.join", lambda *arguments: found.append(arguments[:2]))
+    monkeypatch.setattr("kvstore.server.launch.remote.join.join", lambda *arguments: found.append(arguments[:2]))
     return found
 
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from kvstore.launchers.link import LAST
 from kvstore.network.messages import Exited, ProcessStatus, Status
-from kvstore.server.launch.exits import Exit
-from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.processes.exits import Exit
+from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.supervision import SCHEDULER, Supervision
 from kvstore.shared_types import Role
 

@@ -9,12 +9,12 @@ import pytest
 
 from kvstore.network.messages import LauncherHeartbeat
 from kvstore.network.messages.launch import CommandState
-from kvstore.server.launch.exits import Exit
-from kvstore.server.launch.remote_workers import TOO_LATE
+from kvstore.server.launch.processes.exits import Exit
+from kvstore.server.launch.remote.workers import TOO_LATE
 from kvstore.server.launch.supervision import AWAITS_OUTCOME, Dismiss, Phase, Restart, Say
 from kvstore.shared_types import MUST_RESTART
 from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, status
-from tests.server.launch.test_remote_workers import ELASTIC, arrived, assignments, heartbeat
+from tests.server.launch.remote.test_workers import ELASTIC, arrived, assignments, heartbeat
 
 STARTING, JOINED, FINISHED, REFUSED = CommandState
 

@@ -10,15 +10,15 @@ from click.testing import CliRunner
 from kvstore.errors import ConfigError
 from kvstore.local_steps.launch_options import decode_options, encode_options
 from kvstore.server.cli import cli
-from kvstore.server.launch.exits import Exit
-from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan, joined_environment
+from kvstore.server.launch.processes.exits import Exit
+from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.remote.token import read_token, write_token
 from kvstore.server.launch.restart_policy import NO_TRAINER
 from kvstore.server.launch.supervision import Dismiss, Phase
-from kvstore.server.launch.token import read_token, write_token
 from kvstore.shared_types import Role
 from tests.kvstore.conftest import make_job
-from tests.server.launch.test_remote_ends import NOT_STARTED, W0, W1, remote_exit, supervised
+from tests.server.launch.remote.test_remote_ends import NOT_STARTED, W0, W1, remote_exit, supervised
 
 __all__ = ["make_job"]
 

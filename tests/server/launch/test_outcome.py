@@ -4,8 +4,8 @@ import pytest
 from msgspec import structs
 
 from kvstore.network.report import Report
-from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.processes.exits import Exit
 from kvstore.server.launch.supervision import Phase
 from kvstore.values.tally import Tally
 from tests.server.launch.jobs import S0, SCHED, W0, W1, status, supervised

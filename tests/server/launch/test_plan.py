@@ -11,10 +11,10 @@ from msgspec import structs
 
 from kvstore.config import REQUIRED_FOR_GOSSIP, read_config
 from kvstore.errors import ConfigError
-from kvstore.server.launch.address import PublicAddress
-from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan, variables
-from kvstore.server.launch.token import read_token
+from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.remote.address import PublicAddress
+from kvstore.server.launch.remote.token import read_token
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from kvstore.shared_types import Role
 

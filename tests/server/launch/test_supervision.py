@@ -9,10 +9,10 @@ import pytest
 
 from kvstore.config import read_config
 from kvstore.launchers.supervised import Share
-from kvstore.server.launch.exits import Exit
-from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan, plan_of
-from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.processes.exits import Exit
+from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.supervision import Action, Dismiss, Phase, Restart, Say, Signal, Supervision
 from kvstore.shared_types import MUST_RESTART, Role
 from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, W1, remote_exit, report, status, supervised

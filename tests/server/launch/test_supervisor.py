@@ -23,10 +23,10 @@ from kvstore.launchers import guard
 from kvstore.launchers.link import SchedulerLink
 from kvstore.network.messages import Exited, JoinHeartbeat, Status
 from kvstore.server.launch import event_loop, supervisor
-from kvstore.server.launch.address import PublicAddress
-from kvstore.server.launch.children import Children
-from kvstore.server.launch.output import Sink
 from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.processes.children import Children
+from kvstore.server.launch.processes.output import Sink
+from kvstore.server.launch.remote.address import PublicAddress
 from kvstore.server.launch.supervisor import supervise
 from kvstore.shared_types import MUST_RESTART, Role
 from tests.server.launch.jobs import NOT_STARTED, SCHED, W0, status
@@ -370,8 +370,8 @@ def test_a_process_that_cannot_be_terminated_is_named_and_its_last_output_is_sho
     reading, writing = os.pipe()
     child = mock.Mock(stdout=os.fdopen(reading, "rb"), stderr=None)
     monkeypatch.setattr("subprocess.Popen", lambda *arguments, **options: child)
-    monkeypatch.setattr("kvstore.server.launch.children.guard", mock.Mock(**{"end.return_value": {4711}}))
-    monkeypatch.setattr("kvstore.server.launch.children.LAST_OUTPUT", 0.0)
+    monkeypatch.setattr("kvstore.server.launch.processes.children.guard", mock.Mock(**{"end.return_value": {4711}}))
+    monkeypatch.setattr("kvstore.server.launch.processes.children.LAST_OUTPUT", 0.0)
     children = Children(make_plan(""), Sink(1), Sink(2))
     children.start(W0, 1)
     with os.fdopen(writing, "wb", buffering=0) as output:

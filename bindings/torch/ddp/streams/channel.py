@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 import torch
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps, lost_connection
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps, lost_connection
 from kvstore.bindings.torch.ddp.streams.mailbox import HEADER, Mailbox
 from torch import Tensor
 

@@ -18,7 +18,7 @@ from datetime import timedelta
 
 import msgspec
 
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.errors import AddressError, KVStoreError

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from kvstore.bindings.torch.ddp.channel import lost_connection, timed_out, too_large
+from kvstore.bindings.torch.ddp.reduce.channel import lost_connection, timed_out, too_large
 from kvstore.errors import KVStoreError
 
 Outcome: TypeAlias = dict[int, bytearray] | KVStoreError

@@ -15,7 +15,7 @@ from fractions import Fraction
 import msgspec
 
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.progress import Plan

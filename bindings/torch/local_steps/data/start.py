@@ -12,7 +12,7 @@ from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import Data, DataSettings
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.group.description import DATASET_LENGTH, Part, Subject, compare_in, decode
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.sampling.ledger import BatchCount

@@ -16,7 +16,7 @@ from typing import Any, cast
 from kvstore.bindings.torch.local_steps.data.datasets_internals import check_stream, files_mixed
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.ledger import SHARDS
 from kvstore.local_steps.sampling.order import shuffled

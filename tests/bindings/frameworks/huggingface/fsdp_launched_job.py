@@ -11,7 +11,7 @@ from probes import run_checks
 from transformers import TrainerCallback
 
 from kvstore.bindings.huggingface import LocalStepsCallback
-from tests.bindings.torch.local_steps.sharded_replicas import Machine
+from tests.bindings.torch.local_steps.replica.sharded_replicas import Machine
 
 
 def check_trainer_ends_with_one_model_and_resumes():

@@ -23,7 +23,7 @@ from kvstore.bindings.accelerate import use_local_steps
 from kvstore.bindings.huggingface import CompressionCallback, automatic
 from kvstore.bindings.huggingface.internals import callbacks_of
 from kvstore.errors import ConfigError, ParameterError
-from kvstore.local_steps.balance import Balancer
+from kvstore.local_steps.timing.balance import Balancer
 
 SIZE = 48
 DATA = [{"number": torch.tensor([float(number)])} for number in range(SIZE)]

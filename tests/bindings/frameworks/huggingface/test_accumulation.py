@@ -13,7 +13,7 @@ from kvstore.bindings.huggingface import LocalStepsCallback  # noqa: E402
 from kvstore.errors import ConfigError, ParameterError  # noqa: E402
 from tests.bindings.frameworks.huggingface.test_claims import train_together  # noqa: E402
 from tests.bindings.frameworks.huggingface.test_job_progress import Events  # noqa: E402
-from tests.bindings.torch.local_steps.test_divide_accumulation import steady_rounds  # noqa: E402, F401
+from tests.bindings.torch.local_steps.data.test_divide_accumulation import steady_rounds  # noqa: E402, F401
 
 pytestmark = pytest.mark.slow
 

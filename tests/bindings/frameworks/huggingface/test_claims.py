@@ -13,7 +13,7 @@ from kvstore.checkpoint.periodic import latest_whole, resume_text  # noqa: E402
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError  # noqa: E402
 from kvstore.values.tally import Tally  # noqa: E402
 from tests.bindings.frameworks.huggingface.test_job_progress import DATA, Model, trainer_of  # noqa: E402
-from tests.bindings.torch.local_steps.test_stragglers import clock  # noqa: E402, F401
+from tests.bindings.torch.local_steps.worker.test_stragglers import clock  # noqa: E402, F401
 from tests.kvstore.conftest import wait_for_snapshot  # noqa: E402
 
 pytestmark = pytest.mark.slow

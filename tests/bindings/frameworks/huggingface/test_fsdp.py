@@ -13,7 +13,7 @@ from torch.torch_version import TorchVersion
 
 from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
-from tests.bindings.torch.local_steps.test_sharded import launch, results
+from tests.bindings.torch.local_steps.replica.test_sharded import launch, results
 from tests.launched import run_ranks
 
 pytestmark = pytest.mark.slow

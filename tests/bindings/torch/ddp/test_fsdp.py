@@ -25,8 +25,8 @@ import torch._dynamo  # which optimizers import: here once for all processes
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from kvstore.bindings.torch import LocalSteps, average_shards
-from kvstore.bindings.torch.ddp import channel as channels
-from kvstore.bindings.torch.ddp.channel import Channel
+from kvstore.bindings.torch.ddp.reduce import channel as channels
+from kvstore.bindings.torch.ddp.reduce.channel import Channel
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 
 def model(seed):

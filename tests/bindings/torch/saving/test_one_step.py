@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.local_steps.balance import Balancer
-from kvstore.local_steps.round import Stopwatch
+from kvstore.local_steps.rounds.round import Stopwatch
+from kvstore.local_steps.timing.balance import Balancer
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")

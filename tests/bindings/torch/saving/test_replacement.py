@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import ConfigError
 from tests.kvstore.conftest import wait_for_snapshot
-from tests.kvstore.local_steps.test_catch_up import replace
+from tests.kvstore.local_steps.resume.test_catch_up import replace
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 

@@ -14,7 +14,7 @@ from kvstore.config import read_config
 from kvstore.distributed.checkpoint.taken import Taken
 from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, NonFiniteError
-from kvstore.local_steps.fragment import Fragment
+from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.runtime.termination import Stop
 from tests.kvstore.conftest import Job, wait_for_snapshot
 

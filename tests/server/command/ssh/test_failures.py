@@ -11,8 +11,8 @@ import pytest
 from kvstore import __version__
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import JoinHeartbeat
-from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.processes.exits import Exit
 from kvstore.server.launch.ssh import connections, remote, remote_join, workers
 from kvstore.server.launch.ssh.frames import ERR, EXIT, Frame
 from kvstore.server.launch.ssh.hosts import Slot

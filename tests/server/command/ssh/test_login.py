@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.network.messages import JoinHeartbeat
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.ssh.login import LOGGED_IN, Login
 from kvstore.server.launch.ssh.options import tunnels
 

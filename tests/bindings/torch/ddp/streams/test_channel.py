@@ -13,10 +13,10 @@ from tests.cases.garbage import flat_memory
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.reducer import Reducer, parse_policy  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import channel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.mailbox import Mailbox  # noqa: E402
-from tests.bindings.torch.ddp.test_all_reduce import AUTO, Ranks, drawn, same  # noqa: E402
+from tests.bindings.torch.ddp.reduce.test_all_reduce import AUTO, Ranks, drawn, same  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from kvstore.network.tunnel import LinkStatus, Tunnel
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
+from kvstore.bindings.torch.ddp.reduce.channel import Channel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel  # noqa: E402
 

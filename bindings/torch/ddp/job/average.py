@@ -1,0 +1,239 @@
+"""`JobAverage`: averages a model's gradients over all processes of a `Job`, at the end of backward.
+
+Each machine has a DDP of its own, or none. Its buckets, their order and its record of unused parameters are that
+machine's alone. So the gradients are taken from the parameters, in the model's order, once DDP has finished with them.
+The `Reducer` sums them within the machine, and its one rail is the leaders' channel through the store.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.communication.differing_tensors import equalize
+from kvstore.bindings.torch.ddp.buckets import Names
+from kvstore.bindings.torch.ddp.connect import connect_within
+from kvstore.bindings.torch.ddp.job.job import Job, JobChannel
+from kvstore.bindings.torch.ddp.reduce.channel import finish
+from kvstore.bindings.torch.ddp.reduce.machine import Machine
+from kvstore.bindings.torch.ddp.reduce.reducer import Reducer
+from kvstore.bindings.torch.internals import is_under_join
+from kvstore.compression.policy import CompressionPolicy
+from kvstore.errors import CheckpointError, NotSupportedError
+from torch import Tensor, nn
+
+log = logging.getLogger("kvstore")
+
+SHARD_THE_DATA = (
+    "Under `gradkv launch`, a DistributedSampler and the frameworks shard the data only within each machine. Pass "
+    "share_data=True to CompressionCallback, call kvstore.bindings.accelerate.share_data, or give DistributedSampler "
+    "the rank and the number of processes from kvstore.bindings.torch.rank_in_job()"
+)
+BATCH_ELEMENTS = 2**25
+"""Gradients are copied into flat tensors of about this size, one after the other, which bounds the extra memory."""
+
+_SAMPLED_WEIGHTS = 1024
+_SAME_CHECKPOINT = 1e-4
+"""The relative distance up to which weights come from the same step. Different devices may round differently."""
+_DRIFT = 0.05
+"""The distance between the machines' weights, relative to how far they have been trained, that rounding explains."""
+_LONGEST_INTERVAL = 1024
+
+
+class JobAverage:
+    """Every process of the job creates it before its first training step, and calls `average` after each backward."""
+
+    def __init__(self, job: Job, model: nn.Module, policy: CompressionPolicy, names: Names) -> None:
+        """`model`: a DDP wrapper, or the module itself on a machine of one process.
+
+        Raises:
+            NotSupportedError: the job or the wrapper has a feature that needs more than this. Else as `Job.join`.
+        """
+        ignored: set[str] = set()
+        if isinstance(model, nn.parallel.DistributedDataParallel):
+            ignored, model = set(model.parameters_to_ignore), model.module
+        job.join()
+        job.local.run_on_all_ranks(partial(_check_store, job))
+        self._job = job
+        self._names = names
+        self._parameters = {names.name(p): p for name, p in model.named_parameters() if name not in ignored}
+        # Buffers are numbered, because `torch.compile` on some machines would change their names.
+        buffers = [buffer for name, buffer in model.named_buffers() if name not in ignored]
+        self._buffers = {f"buffer {number}": buffer for number, buffer in enumerate(buffers)}
+        rail = job.rail()
+        self._everyone = JobChannel(job, rail)
+        self._device = next(iter(self._parameters.values())).device
+        machine = Machine(job.layout, *connect_within(job.local.size, self._device), rail)
+        self.reducer = Reducer(policy, job.rank, job.layout.world_size, machine, names.exempt, SHARD_THE_DATA)
+        self.reducer.connect_by(partial(JobChannel, job, rail))
+        self._steps = 0
+        self._initial_sample: list[float] | None = None
+        """None once the weights have drifted apart."""
+
+    def start(self, resumed_at: int) -> None:
+        """Give all machines the first one's weights. `resumed_at`: the step of a loaded checkpoint, else 0.
+
+        Raises:
+            CheckpointError: the machines have loaded different checkpoints. No weight has changed.
+            MismatchError: they differ in their models.
+        """
+        everyone = self._everyone
+        check_same_step(everyone, resumed_at)
+        trained = {name: str(tuple(p.shape)) for name, p in self._parameters.items() if p.requires_grad}
+        everyone.check_settings("the gradient hook", {"trainable parameters": trained})
+        tensors: dict[str, Tensor] = dict(self._parameters)
+        if resumed_at:
+            first, *others = everyone.all_gather(self._sample(), "a sample of the weights", list[float]).values()
+            if any(math.dist(first, other) > _SAME_CHECKPOINT * math.hypot(*first) for other in others):
+                raise _different_checkpoints(f"all are at step {resumed_at}, but their weights differ")
+        else:
+            tensors |= self._buffers  # later on, each machine has its own statistics
+        self._job.local.run_on_all_ranks(partial(self._equalize_leaders, tensors))
+        equalize(self._job.local, tensors, "the initial weights")
+        self._initial_sample = self._sample()
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]  # torch is not read by mypy
+    def average(self) -> float:
+        """Replace each gradient by its mean. A parameter for which no process has a gradient keeps None.
+
+        Returns the seconds that it took. Raises as the futures of `Reducer.submit`, and as the store.
+        """
+        if self._device.type == "cuda":  # the host runs ahead of backward's kernels, whose time is not communication
+            torch.cuda.current_stream(self._device).synchronize()
+        started = time.perf_counter()
+        self._steps += 1
+        self._warn_of_drift()
+        parameters = {name: p for name, p in self._parameters.items() if p.requires_grad}
+        has_gradient = np.packbits([p.grad is not None for p in parameters.values()])
+        flags = self._everyone.all_gather_tensor(torch.from_numpy(has_gradient))
+        next(flags)  # they are in flight together with the gradients
+
+        dense, missing = {}, set()
+        for name, parameter in parameters.items():
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+                missing.add(name)
+            if parameter.grad.is_sparse:
+                mean = self.reducer.submit_rows(name, parameter.grad)
+                parameter.grad = mean.result()
+            else:
+                dense[name] = torch.view_as_real(parameter.grad) if parameter.is_complex() else parameter.grad
+        try:
+            for batch in _batches(dense):
+                self._average_dense({name: dense[name] for name in batch})
+        except Exception:
+            flags.close()
+            raise
+
+        is_used = np.unpackbits(np.bitwise_or.reduce(torch.stack(finish(flags)).numpy()))
+        for (name, parameter), used in zip(parameters.items(), is_used, strict=False):
+            if name in missing and not used:
+                parameter.grad = None
+        return time.perf_counter() - started
+
+    def _average_dense(self, gradients: Mapping[str, Tensor]) -> None:
+        flat = torch.cat([gradient.reshape(-1) for gradient in gradients.values()])
+        described = [self._names.gradient(name, gradient.shape, flat) for name, gradient in gradients.items()]
+        self.reducer.submit(flat, described).result()
+        for gradient, mean in zip(gradients.values(), flat.split([each.n for each in described]), strict=True):
+            gradient.copy_(mean.view(gradient.shape))
+
+    def _equalize_leaders(self, tensors: Mapping[str, Tensor]) -> None:
+        if self._job.store is not None:
+            equalize(self._job.store.group, tensors, "the initial weights")
+
+    def _warn_of_drift(self) -> None:
+        """Equal gradients keep the weights equal only if all optimizers take the same steps, so check that."""
+        is_power_of_two = self._steps & (self._steps - 1) == 0
+        is_due = self._steps > 1 and (is_power_of_two or self._steps % _LONGEST_INTERVAL == 0)
+        if not is_due or self._initial_sample is None:
+            return
+        samples = self._everyone.all_gather(self._sample(), "a sample of the weights", list[float])
+        limit = _DRIFT * math.dist(samples[0], self._initial_sample)
+        apart = [rank for rank, sample in samples.items() if math.dist(samples[0], sample) > limit]
+        if not apart:
+            return
+        self._initial_sample = None
+        if self._job.is_leader:
+            log.warning(
+                "after %d steps the weights of rank %d differ from those of rank 0, although their gradients are "
+                "equal, so the machines train different models. Give all the same optimizer, learning rate, schedule "
+                "and checkpoint; none of these may depend on the number of processes of one machine",
+                self._steps - 1, apart[0],
+            )  # fmt: skip
+
+    def _sample(self) -> list[float]:
+        """Return some weights, the same in every call. They are finite, as JSON requires."""
+        chosen = [p.detach() for p in self._parameters.values() if p.numel() and p.is_floating_point()]
+        sample = []
+        for weights in chosen:
+            count = math.ceil(_SAMPLED_WEIGHTS / len(chosen))
+            sample += weights.reshape(-1)[:: math.ceil(weights.numel() / count)].float().nan_to_num().tolist()
+        return sample
+
+
+def check_ddp(ddp: Any) -> None:
+    """Raise NotSupportedError if this wrapper would leave out the steps, or the ends of steps, that others take."""
+    if is_under_join(ddp):
+        raise NotSupportedError(
+            "DDP's join() covers only the processes of one machine, so the other machines of this `gradkv launch` job "
+            "would wait for it: remove it, and give all processes equally many batches, as DistributedSampler does"
+        )
+    if getattr(ddp, "skip_all_reduce_unused_params", False):
+        raise NotSupportedError(
+            "with skip_all_reduce_unused_params, DDP skips the parameters that one machine has not used, although "
+            "another machine of this `gradkv launch` job may have: remove it. Their zeros cost one byte for each row"
+        )
+
+
+def check_same_step(everyone: JobChannel, step: int) -> None:
+    """Raise CheckpointError in all processes unless they start at the same step."""
+    steps = everyone.all_gather(step, "the step of the checkpoint", int)
+    if len(set(steps.values())) > 1:
+        found = ", ".join(f"rank {rank} at step {other}" for rank, other in steps.items())
+        raise _different_checkpoints(f"they would continue with {found}")
+
+
+def _check_store(job: Job) -> None:
+    if job.store is None:
+        return
+    if job.store.checkpoints.periodic or job.store.checkpoints.resuming:
+        raise NotSupportedError(
+            "--checkpoint-dir and --resume save and restore the job's servers, but with compression in every step only "
+            "the machines hold the weights: launch without these options, and use the checkpoints of your script or "
+            "framework"
+        )
+    if job.store.average:
+        raise NotSupportedError(
+            "codec_hook sends its bytes as sums through the job's store, which was created with average=True: omit that"
+        )
+
+
+def _different_checkpoints(detail: str) -> CheckpointError:
+    return CheckpointError(
+        f"the machines resume from different checkpoints: {detail}. Copy one machine's checkpoint to the others, and "
+        "resume from it on all of them"
+    )
+
+
+def _batches(gradients: Mapping[str, Tensor]) -> Iterator[Sequence[str]]:
+    """Yield the names of the gradients that share a flat tensor. These have one dtype."""
+    for dtype in dict.fromkeys(gradient.dtype for gradient in gradients.values()):
+        batch: list[str] = []
+        elements = 0
+        for name, gradient in gradients.items():
+            if gradient.dtype != dtype:
+                continue
+            if batch and elements + gradient.numel() > BATCH_ELEMENTS:
+                yield batch
+                batch, elements = [], 0
+            batch.append(name)
+            elements += gradient.numel()
+        yield batch

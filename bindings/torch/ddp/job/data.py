@@ -1,0 +1,93 @@
+"""`shard_loader`: divides a data loader's samples among all processes of a `Job`, which take equally many steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sized
+from typing import Any
+
+from kvstore.bindings.torch.ddp.job.job import Job, JobChannel
+from kvstore.bindings.torch.description.data import summarize_samples
+from kvstore.bindings.torch.local_steps.data.shared_loader import LOADER_OPTIONS
+from kvstore.errors import ConfigError
+from kvstore.group.description import Part, Subject, compare_in
+from kvstore.group.mismatch import accepts_mismatch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
+
+_OWN_SHARDS = "or leave share_data out, and shard the data by kvstore.bindings.torch.rank_in_job()"
+
+
+def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any:
+    """Return a loader of this process's share of `loader`, which covers the whole dataset. Every process calls it.
+
+    Args:
+        seed: of the order of samples. The first machine's is used.
+        shuffle: whether to shuffle a dataset even if the loader does not.
+
+    Raises:
+        ConfigError: the loader has a sampler whose order cannot be divided.
+        MismatchError: the processes differ in their data or their batch size. Else as `Job.join`.
+    """
+    job.join()
+    if not isinstance(loader, DataLoader):
+        raise ConfigError(f"share_data needs a DataLoader, but got a {type(loader).__name__}: use one, {_OWN_SHARDS}")
+    dataset, is_stream = loader.dataset, isinstance(loader.dataset, IterableDataset)
+    if not is_stream:
+        shuffle = _shuffles(loader) or shuffle
+    settings = {
+        "samples": len(dataset) if isinstance(dataset, Sized) else None,
+        "batch_size": loader.batch_size,
+        "drop_last": loader.drop_last,
+        "shuffle": shuffle,
+        "num_workers": max(loader.num_workers, 1) if is_stream else None,  # each has its own part of a stream
+    }
+    everyone = JobChannel(job, job.rail())
+    everyone.check_settings("share_data", settings)
+    if not is_stream:
+        compare_in(everyone, Subject.DATA, Part(samples=summarize_samples(loader), accepts=accepts_mismatch()))
+    seed = everyone.all_gather(seed, "the seed of the data", int)[0]
+    options = {name: getattr(loader, name) for name in (*LOADER_OPTIONS, "batch_size", "drop_last")}
+    if is_stream:
+        return DataLoader(_StreamShard(dataset, job.rank, everyone.size), **options)
+    return DataLoader(dataset, sampler=DistributedSampler(dataset, everyone.size, job.rank, shuffle, seed), **options)
+
+
+def _shuffles(loader: Any) -> bool:
+    """Raises ConfigError unless the loader draws every sample once, in batches of one size."""
+    sampler, batch_sampler = loader.sampler, loader.batch_sampler
+    if batch_sampler is not None and (type(batch_sampler) is not BatchSampler or loader.batch_size is None):
+        sampler = batch_sampler
+    elif isinstance(sampler, SequentialSampler):
+        return False
+    elif isinstance(sampler, DistributedSampler) and type(sampler).__iter__ is DistributedSampler.__iter__:
+        return bool(sampler.shuffle)
+    elif isinstance(sampler, RandomSampler) and not sampler.replacement and len(sampler) == len(loader.dataset):
+        return True
+    raise ConfigError(
+        f"share_data cannot divide the order of a {type(sampler).__name__} among the machines: use "
+        f"DataLoader(dataset, batch_size, shuffle=...), {_OWN_SHARDS}"
+    )
+
+
+class _StreamShard(IterableDataset):  # type: ignore[misc]  # torch is not read by mypy
+    """One sample of every `size` in a stream. A last, incomplete group is left out, so all shards are equally long."""
+
+    def __init__(self, stream: Any, rank: int, size: int) -> None:
+        self._stream = stream
+        self._rank = rank
+        self._size = size
+
+    def set_epoch(self, epoch: int) -> None:
+        if hasattr(self._stream, "set_epoch"):
+            self._stream.set_epoch(epoch)
+
+    def __iter__(self) -> Iterator[Any]:
+        samples = iter(self._stream)
+        for group in zip(*[samples] * self._size, strict=False):
+            yield group[self._rank]

@@ -1,0 +1,228 @@
+"""A job of `gradkv launch` in which each worker is a whole process group, as under `launch -- torchrun --standalone`.
+
+The first process of each group, its leader, is the worker of the job's store. The job numbers all processes, machine
+after machine.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from kvstore import joined
+from kvstore.bindings.torch.communication.launched import worker_name
+from kvstore.bindings.torch.communication.store import open_store
+from kvstore.bindings.torch.ddp.connect import lone_channel
+from kvstore.bindings.torch.ddp.job.store_channel import KEY_PREFIX, StoreChannel
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, Steps, finish
+from kvstore.bindings.torch.ddp.reduce.layout import Layout
+from kvstore.config import ENVIRONMENT, read_config
+from kvstore.errors import ConfigError, NotSupportedError
+from kvstore.factory import STORES
+from kvstore.launchers.place import start_timeout
+from kvstore.launchers.process_group import Rendezvous, leader_timeout, new_subgroups, rank_and_size
+from kvstore.store import KVStore
+from torch import Tensor
+
+log = logging.getLogger("kvstore")
+
+_JOBS: WeakKeyDictionary[Any, Job | None] = WeakKeyDictionary()
+"""The result of `find_job`, by default process group."""
+
+
+class RankInJob(NamedTuple):
+    """A process's number among the processes of all machines, and how many there are."""
+
+    rank: int
+    world_size: int
+
+
+def rank_in_job() -> RankInJob:
+    """Return this process's rank and the number of processes in the whole job, by which to shard the data::
+
+        rank, world_size = rank_in_job()
+        sampler = DistributedSampler(dataset, num_replicas=world_size, rank=rank)
+
+    If each machine of `gradkv launch` and `join` has a process group of its own, these count the processes of all
+    machines, and the first call waits for them. Otherwise they are those of the default process group, or (0, 1)
+    without one. Call it in every process, after the process group has been created.
+
+    Raises:
+        ConfigError: torchrun has started several processes, which have no process group yet.
+        NotSupportedError: machines may join or leave the job, so its processes have no fixed numbers.
+    """
+    if rank_and_size() is None and os.environ.get("WORLD_SIZE", "1") != "1":
+        raise ConfigError(
+            f"WORLD_SIZE is {os.environ['WORLD_SIZE']}, but there is no process group yet: call rank_in_job after "
+            "init_process_group, or after the framework has created the group"
+        )
+    job = find_job()
+    if job is None:
+        return RankInJob(*(rank_and_size() or (0, 1)))
+    job.join()
+    return RankInJob(job.rank, job.layout.world_size)
+
+
+def has_other_workers() -> bool:
+    """Whether `gradkv launch` or `join` has started this process, in a job with room for several workers."""
+    workers = os.environ.get(ENVIRONMENT["num_workers"], "").strip()
+    is_launched = worker_name() is not None and bool(os.environ.get(ENVIRONMENT["root_uri"]))
+    return is_launched and workers not in ("", "1")
+
+
+def find_job() -> Job | None:
+    """Return the job of which the default process group, or a process without one, is one of several workers.
+
+    Every process calls it. It does not wait for other machines. Raises JoinError.
+    """
+    if not has_other_workers():
+        return None
+    _, size = rank_and_size() or (0, 1)
+    if size == 1:
+        return _job_of_one_process()
+    world = dist.group.WORLD
+    if world not in _JOBS:
+        config = read_config(os.environ, ())
+        timeout = max(start_timeout(config), config.peer_timeout or 0.0)  # a rank may be busy, as before any collective
+        names = Rendezvous("codec_hook", worker_name(), timeout).values(range(size), timeout)
+        _JOBS[world] = None
+        if len(set(names)) == 1:
+            _JOBS[world] = Job(Channel(new_subgroups([range(size)], leader_timeout(), "gloo")))
+    return _JOBS[world]
+
+
+def job_to_average_over() -> Job | None:
+    """As `find_job`, but None, with a warning, if the script synchronizes the machines itself."""
+    job = find_job()
+    if job is None or not any(job.local.run_on_all_ranks(_is_used_by_script)):
+        return job
+    if job.is_leader:
+        log.warning(
+            "this script exchanges values with the other machines itself, by local steps or through a store, so "
+            "gradient compression averages only over the %d process(es) of this machine",
+            job.local.size,
+        )
+    return None
+
+
+@cache
+def _job_of_one_process() -> Job:
+    return Job(lone_channel())
+
+
+def refuse_sharding_under_launch() -> None:
+    """Raise NotSupportedError if the process group is one worker of a job. Every process calls it."""
+    if find_job() is not None:
+        raise NotSupportedError(
+            "under `gradkv launch` each machine has a process group of its own, and the gradients of FSDP2 are "
+            "averaged only within one: use DDP or local steps, or start all machines with `torchrun --nnodes`"
+        )
+
+
+class Job:
+    """This machine's part in the job. All of its processes make the same calls.
+
+    Attributes:
+        local: the channel among them, for the training thread.
+        layout, rank: the ranks of each machine, and that of this process. `join` sets them.
+        store: the leader's, after `join`; else None.
+    """
+
+    layout: Layout
+    rank: int
+
+    def __init__(self, local: Channel) -> None:
+        self.local = local
+        self.store: KVStore | None = None
+        self._has_joined = False
+
+    @property
+    def is_leader(self) -> bool:
+        return self.local.rank == 0
+
+    def join(self) -> None:
+        """Wait for the other machines, unless that has been done. Raises as `rank_in_job` and `kvstore.create`."""
+        if self._has_joined:
+            return
+        machine, sizes = self.local.run_on_all_ranks(self._join_as_leader)[0]
+        ends = list(itertools.accumulate(sizes))
+        machines = tuple(tuple(range(end - size, end)) for end, size in zip(ends, sizes, strict=True))
+        self.layout = Layout(machines, leaders_only=True)
+        self.rank = machines[machine][self.local.rank]
+        self._has_joined = True
+
+    def rail(self) -> StoreChannel | None:
+        """Return a new channel among the leaders, or None in another process."""
+        if self.store is None:
+            return None
+        return StoreChannel(self.store, [ranks[0] for ranks in self.layout.machines])
+
+    def _join_as_leader(self) -> tuple[int, list[int]] | None:
+        """Return this machine's number, and the size of each machine."""
+        if not self.is_leader:
+            return None
+        store = open_store("dist_sync")
+        if store.checkpoints.elastic or store.checkpoints.workers_replaceable:
+            option = "--max-workers" if store.checkpoints.elastic else "--min-workers or --max-restarts"
+            raise NotSupportedError(
+                f"with {option}, machines may leave and join this job, but compression in every step and rank_in_job "
+                "need a fixed set of machines: only they hold the weights and the optimizer's state, so a new one "
+                f"could not catch up. Launch without {option}, or use local steps"
+            )
+        self.store = store
+        sizes = store.group.all_gather(self.local.size, "the processes of each machine", int)
+        return store.rank, [sizes[rank] for rank in range(store.num_workers)]
+
+
+def _is_used_by_script() -> bool:
+    if os.environ.get(ENVIRONMENT["num_servers"], "").strip() == "0":  # a gossip job
+        return True
+    stores = [store for name in STORES if (store := joined(name)) is not None]
+    return any(not str(key).startswith(KEY_PREFIX) for store in stores for key in store.stats()["keys"])
+
+
+class JobChannel(BaseChannel):
+    """The channel among all processes of a job, for small messages that have the same size on all of them."""
+
+    ordered = True
+
+    def __init__(self, job: Job, rail: StoreChannel | None) -> None:
+        super().__init__(job.rank, job.layout.world_size)
+        self._local = job.local
+        self._rail = rail
+
+    def all_gather_tensor(self, message: Tensor) -> Steps[list[Tensor]]:
+        """Return each process's message. The first step sends this machine's, and waits for no other machine."""
+        local, length, nothing = self._local, len(message), message[:0]
+        own = torch.cat(finish(local.exchange(0, [message] * local.size, [length] * local.size, length)))
+        total = length * self.size
+        gathered = nothing
+        if self._rail is None:
+            yield None
+        else:
+            gathered = torch.cat((yield from self._rail.exchange(0, [own] * self._rail.size, None, total)))
+        from_leader = [total] + [0] * (local.size - 1)
+        gathered = finish(local.exchange(0, [gathered] * local.size, from_leader, total))[0]
+        return list(gathered.view(self.size, length).unbind())
+
+    def exchange(
+        self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
+    ) -> Steps[list[Tensor]]:
+        everything = yield from self.all_gather_tensor(torch.stack(list(messages)).view(-1))
+        return [sent.view(self.size, -1)[self.rank] for sent in everything]
+
+    def _all_gather_tensor(self, message: Tensor) -> list[Tensor]:
+        return finish(self.all_gather_tensor(message))
+
+    def segment_elements(self) -> float:
+        return 0
+
+    def close(self) -> None:
+        """Its connections belong to the job."""

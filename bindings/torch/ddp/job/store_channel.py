@@ -1,0 +1,174 @@
+"""`StoreChannel`: exchanges messages among the workers of a store, which have no connections to each other.
+
+A message is sent as rows of a row-sparse key of integers, in which each worker has a range of rows. No two workers
+push the same row, so the round's sum is their messages, and the servers leave a worker's own rows out of its pull. One
+`pushpull` is thus an all-gather of messages of any size, in one round trip, with the store's deadlines.
+
+A *lane* is a set of such keys, and carries one exchange at a time. Its common key has each worker's header, followed by
+its message if that is the same for all receivers. Other messages are pushed to a key of their receiver.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps, too_large
+from kvstore.errors import PeerLeftError
+from kvstore.shared_types import Key
+from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
+from kvstore.values.rows import RowSparse
+from kvstore.values.seeded import SeededTable
+from torch import Tensor
+
+KEY_PREFIX = "codec_hook/"
+ROUND_BYTES = 2**22
+"""What a worker pushes to the common key in one round at most. A longer message takes several rounds."""
+
+_ROW_BYTES = 512
+_WIDTH = _ROW_BYTES // 8
+_ROW_ID_BYTES = 4
+_SEGMENT_ELEMENTS = 2**22
+"""A megabyte at two bits per element. Two segments are in flight, so one is uploaded while the other is downloaded."""
+_NOTHING = np.empty(0, np.uint8)
+
+_BUSY_LANES: WeakKeyDictionary[KVStore, list[bool]] = WeakKeyDictionary()
+"""For each lane that a store has, whether an exchange is using it. All channels of the store share the lanes."""
+
+
+class _Table:
+    """A row-sparse key in which each of `workers` has room for `capacity` bytes."""
+
+    def __init__(self, key: str, workers: int, least_bytes: int) -> None:
+        self.key = key
+        self._rows = math.ceil(least_bytes / _ROW_BYTES)
+        self.capacity = self._rows * _ROW_BYTES
+        self.shape = (workers * self._rows, _WIDTH)
+
+    def rows_of(self, sender: int, data: NDArray, turn: int) -> RowSparse:
+        """Return the rows that carry the part of `data` for this round of an exchange."""
+        part = data[turn * self.capacity : (turn + 1) * self.capacity]
+        count = math.ceil(len(part) / _ROW_BYTES)
+        padded = np.zeros(count * _ROW_BYTES, np.uint8)
+        padded[: len(part)] = part
+        return RowSparse(sender * self._rows + np.arange(count), padded.view("<i8").reshape(count, _WIDTH), self.shape)
+
+    def bytes_of(self, sender: int, pulled: RowSparse) -> NDArray:
+        """Return what a worker has pushed in a round, with its padding."""
+        start, stop = np.searchsorted(pulled.indices, [sender * self._rows, (sender + 1) * self._rows])
+        found: NDArray = pulled.values[start:stop].reshape(-1).view(np.uint8)
+        return found
+
+
+class StoreChannel(BaseChannel):
+    """The channel among all workers of a synchronous store. They use its channels in the same order.
+
+    `ranks`: see `BaseChannel`.
+    """
+
+    ordered = True
+
+    def __init__(self, store: KVStore, ranks: Sequence[int] | None = None) -> None:
+        super().__init__(store.rank, store.num_workers, ranks)
+        self._store = store
+        self._busy = _BUSY_LANES.setdefault(store, [])
+        self._peers = [rank for rank in range(self.size) if rank != self.rank]
+
+    def segment_elements(self) -> float:
+        return _SEGMENT_ELEMENTS
+
+    def close(self) -> None:
+        """The store stays open. It tells the other workers when this process fails or exits."""
+
+    def exchange(
+        self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
+    ) -> Steps[list[Tensor]]:
+        own = messages[self.rank]
+        lane = self._take_lane()
+        common, personal = self._tables(lane)
+        outgoing = self._outgoing(messages, common, personal)
+        wait = self._start_round(outgoing, 0, common, personal)
+        yield None
+        pulled = [wait()]
+
+        # A header is whether the message is the same for all receivers, and then its length for each of them.
+        header_bytes = 8 * (1 + self.size)
+        headers = [common.bytes_of(rank, pulled[0][common])[:header_bytes].view("<i8") for rank in range(self.size)]
+        rounds = 1
+        for sender, (is_common, *lengths) in enumerate(header.tolist() for header in headers):
+            if sender != self.rank and lengths[self.rank] > most:
+                raise too_large(self.ranks[sender], lengths[self.rank], most)
+            if is_common:
+                rounds = max(rounds, math.ceil((header_bytes + max(lengths)) / common.capacity))
+            else:
+                rounds = max(rounds, math.ceil(max(lengths) / personal[0].capacity))
+        for turn in range(1, rounds):
+            pulled.append(self._start_round(outgoing, turn, common, personal)())
+        self._busy[lane] = False
+
+        received = [own] * self.size
+        for sender in self._peers:
+            is_common, length = headers[sender][0], headers[sender][1 + self.rank]
+            table, start = (common, header_bytes) if is_common else (personal[self.rank], 0)
+            data = np.concatenate([table.bytes_of(sender, tables[table]) for tables in pulled])
+            received[sender] = torch.from_numpy(data[start : start + length]).to(own.device)
+        return received
+
+    def _outgoing(self, messages: Sequence[Tensor], common: _Table, personal: list[_Table]) -> dict[_Table, NDArray]:
+        """Return the bytes that this worker sends to each key of a lane."""
+        first = messages[self._peers[0]]
+        is_common = all(messages[peer] is first for peer in self._peers)
+        lengths = [len(messages[rank]) if rank != self.rank else 0 for rank in range(self.size)]
+        header = np.array([is_common, *lengths], "<i8").view(np.uint8)
+        outgoing = dict.fromkeys(personal, _NOTHING)
+        if is_common:
+            return outgoing | {common: np.concatenate([header, first.cpu().numpy()])}
+        return outgoing | {common: header} | {personal[peer]: messages[peer].cpu().numpy() for peer in self._peers}
+
+    def _start_round(
+        self, outgoing: dict[_Table, NDArray], turn: int, common: _Table, personal: list[_Table]
+    ) -> Callable[[], dict[_Table, RowSparse]]:
+        """Push to all keys of a lane. Return a function that waits for the rows of those that this worker reads."""
+        rows = {table: table.rows_of(self.rank, data, turn) for table, data in outgoing.items()}
+        self.bytes_sent += sum(len(part.indices) for part in rows.values()) * (_ROW_BYTES + _ROW_ID_BYTES)
+        read = [common, *personal[self.rank : self.rank + 1]]
+        unread: dict[Key, RowSparse] = {table.key: part for table, part in rows.items() if table not in read}
+        if unread:
+            self._store.push([*unread], [*unread.values()])
+        handle = self._store.pushpull_async([table.key for table in read], [rows[table] for table in read])
+
+        def wait() -> dict[_Table, RowSparse]:
+            try:
+                return dict(zip(read, handle.wait(), strict=True))
+            except PeerLeftError as error:
+                raise PeerLeftError(
+                    "another machine has ended its training, while this one still averages gradients: all machines "
+                    f"must make equally many backward passes, so give all processes equally many batches ({error})",
+                    **error.facts,
+                ) from error
+
+        return wait
+
+    def _take_lane(self) -> int:
+        """Return the first free lane, which is the same on all workers. If there is none, they define a new one."""
+        lane = next(number for number in itertools.count() if number == len(self._busy) or not self._busy[number])
+        if lane == len(self._busy):
+            common, personal = self._tables(lane)
+            tables = [common, *personal]
+            zeros = [SeededTable(table.shape, "zeros", like=np.empty(0, np.int64)) for table in tables]
+            self._store.init([table.key for table in tables], zeros)
+            self._busy.append(False)
+        self._busy[lane] = True
+        return lane
+
+    def _tables(self, lane: int) -> tuple[_Table, list[_Table]]:
+        """Return a lane's common key, and that of each receiver. With two workers, every message has one receiver."""
+        common = _Table(f"{KEY_PREFIX}{lane}", self.size, ROUND_BYTES)
+        receivers = range(self.size if self.size > 2 else 0)
+        return common, [_Table(f"{common.key}/to {rank}", self.size, ROUND_BYTES // self.size) for rank in receivers]

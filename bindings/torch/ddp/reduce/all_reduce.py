@@ -1,0 +1,160 @@
+"""The compressed all-reduce of one flat tensor: the order of encoding, exchanges and decoding.
+
+    encode ─ all-to-all ─ each owner decodes and averages its pieces ─ encode again ─ all-gather ─ decode
+
+With M ranks, each sends 2 (M - 1) / M times the encoded size. Pieces without an owner are all-gathered at once, and
+averaged by every rank. Either way all ranks decode the same bytes in the same order, so they get the same bits.
+Where machines have several ranks, these are the ranks of a rail, and `machine` has the stages before and after.
+
+A tensor passes through in segments, so that one is encoded while another is in transit. Each segment is a generator
+that yields after it has begun an exchange. With collectives, segments advance in a fixed order, which never depends on
+timing. With streams, all are sent before any reply is awaited, and so are those of later tensors: a training step
+then waits for the network once for each stage, however many tensors it has.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import NamedTuple, Protocol, TypeAlias
+
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps
+from kvstore.bindings.torch.ddp.reduce.machine import Machine
+from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, Piece
+from torch import Tensor
+
+Pieces: TypeAlias = Sequence[Piece]
+
+_MOST_BYTES_PER_ELEMENT, _MOST_HEADER_BYTES = 8, 4096
+
+
+class Received(NamedTuple):
+    """A rail's pieces of a segment, and the last message for them from each rank of that rail."""
+
+    pieces: Pieces
+    messages: Sequence[Tensor]
+
+
+class Coder(Protocol):
+    """Converts between pieces of one flat tensor and messages, which are 1-d tensors of bytes in host memory."""
+
+    def has_fixed_size(self, pieces: Pieces) -> bool:
+        """Whether a message of these pieces has the same size on every rank, and in both stages."""
+
+    def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
+        """Return a message for each group of this rank's pieces."""
+
+    def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
+        """Average the messages of all ranks for the pieces that this rank owns, and encode the mean."""
+
+    def write(self, rails: Sequence[Received]) -> None:
+        """Decode what `encode_mean` returned on each rank into the flat tensor."""
+
+    def write_mean(self, rails: Sequence[Received]) -> None:
+        """Average the messages of all ranks into the flat tensor."""
+
+    def finish(self) -> int | None:
+        """Call it after the last write. Return a rank whose gradient held NaN or infinity, the same on all ranks."""
+
+
+def all_reduce(
+    segments: Sequence[Pieces], coder: Coder, channel: BaseChannel | None, machine: Machine | None
+) -> Steps[None]:
+    """Replace the segments' elements by their mean over `channel`. The first step takes all the tags it needs.
+
+    With a `machine`, the channel is this rank's rail, if it is on one.
+    """
+    gathering: deque[tuple[Pieces, Future[list[list[Tensor]]]]] = deque()
+
+    def write_gathered() -> None:
+        while gathering and gathering[0][1].done():
+            pieces, arrival = gathering.popleft()
+            rails = enumerate(arrival.result())
+            _write([Received(_of_rail(pieces, rail), messages) for rail, messages in rails], coder)
+
+    def average(pieces: Pieces) -> Steps[None]:
+        if machine is None:
+            messages = yield from _exchange(pieces, coder, channel)
+            _write([Received(pieces, messages)], coder)
+            return
+        tag = machine.tag()
+        messages = yield from _exchange(_of_rail(pieces, machine.local_rank), coder, channel)
+        gathering.append((pieces, machine.all_gather(tag, messages)))
+        write_gathered()
+
+    steps = [average(pieces) for pieces in segments]
+    if channel is None or channel.ordered:
+        _run_in_fixed_order(steps)
+    else:
+        yield from _run_overlapped(steps)
+    while gathering:
+        yield gathering[0][1]
+        write_gathered()
+
+
+def _run_in_fixed_order(segments: Sequence[Steps[None]]) -> None:
+    waiting = [*reversed(segments)]
+    running = [waiting.pop()] if waiting else []
+    for steps in running * 2:  # the link is idle, so the first segment does not wait until the second is encoded
+        next(steps, None)
+    while waiting or running:
+        started = [waiting.pop()] if waiting else []
+        running = [steps for steps in (*started, *running) if next(steps, False) is None]
+
+
+def _run_overlapped(segments: Sequence[Steps[None]]) -> Steps[None]:
+    running = deque((steps, next(steps, None)) for steps in segments)
+    while running:
+        steps, arrival = running.popleft()
+        yield arrival
+        with suppress(StopIteration):
+            running.append((steps, next(steps)))
+
+
+def _exchange(pieces: Pieces, coder: Coder, channel: BaseChannel | None) -> Steps[list[Tensor]]:
+    """Return the message of each rank of the channel from which `_write` gets the mean of the pieces."""
+    if not pieces or channel is None:
+        return []
+    return (yield from (_gather if pieces[0].owner == EVERY_RANK else _two_stages)(pieces, coder, channel))
+
+
+def _write(rails: Sequence[Received], coder: Coder) -> None:
+    """Decode the rails of a segment in one call: on a device, a call's launches do not depend on its size."""
+    rails = [rail for rail in rails if rail.pieces]
+    if rails[0].pieces[0].owner == EVERY_RANK:
+        coder.write_mean(rails)
+    else:
+        coder.write(rails)
+
+
+def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
+    rank, ranks = channel.rank, channel.size
+    first, second, most = channel.tag(), channel.tag(), _most_bytes(pieces)
+    groups = by_owner(pieces, ranks)
+    messages = coder.encode(groups)
+    sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
+    messages = yield from channel.exchange(first, messages, sizes and [sizes[rank]] * ranks, most)
+    mean = coder.encode_mean(groups[rank], messages)
+    del messages
+    return (yield from channel.exchange(second, [mean] * ranks, sizes, most))
+
+
+def _gather(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
+    messages = coder.encode([pieces]) * channel.size
+    sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
+    return (yield from channel.exchange(channel.tag(), messages, sizes, _most_bytes(pieces)))
+
+
+def _of_rail(pieces: Pieces, rail: int) -> Pieces:
+    return [piece for piece in pieces if piece.rail == rail]
+
+
+def by_owner(pieces: Pieces, ranks: int) -> list[Pieces]:
+    """Return the pieces that each rank owns."""
+    return [[piece for piece in pieces if piece.owner == owner] for owner in range(ranks)]
+
+
+def _most_bytes(pieces: Pieces) -> int:
+    return _MOST_HEADER_BYTES + sum(_MOST_BYTES_PER_ELEMENT * piece.n + _MOST_HEADER_BYTES for piece in pieces)

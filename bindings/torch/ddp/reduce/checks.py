@@ -1,0 +1,104 @@
+"""What the ranks compare in their first steps: settings, which must be equal, and gradients, which should not be."""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Collection, Mapping, Sequence
+from typing import TypeAlias
+
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel
+from kvstore.bindings.torch.ddp.reduce.plan import Entry, Gradient
+from kvstore.compression.codec import Params
+from kvstore.compression.registry import params_to_strings
+from kvstore.group.fingerprints import BLOCKS, as_fingerprint, block_sums
+from kvstore.group.identical_batches import Fingerprints, identical_batches_warning, may_be_identical, push_name
+from torch import Tensor
+
+log = logging.getLogger("kvstore")
+
+Settings: TypeAlias = dict[str, dict[str, str]]
+"""What must be the same on every rank: kind -> name -> value."""
+
+_MOST_EXCHANGES = 16
+
+
+def settings_of(
+    params: Params, exempt: Collection[str], gradients: Sequence[Gradient], entries: Mapping[str, Entry]
+) -> Settings:
+    """Describe a hook with these entries in its plan, whose next tensor holds `gradients`."""
+    exempt_names = {*exempt, *(gradient.name for gradient in gradients if gradient.exempt)}
+    parameters = {}
+    for place, gradient in enumerate(gradients):
+        parameters[str(place)] = f"{gradient.name!r} ({gradient.dtype.name}, shape {gradient.shape})"
+    states = {}
+    for name, entry in sorted(entries.items()):
+        states[name] = f"at step {entry.round} (chunks {zlib.crc32(repr(entry.cuts).encode()):08x})"
+    return {
+        "compression_params": dict(sorted(params_to_strings(params).items())),
+        "exempt": dict.fromkeys(sorted(exempt_names), "yes"),
+        "parameters of the bucket": parameters,
+        "loaded states": states,
+    }
+
+
+class FingerprintExchange:
+    """All-gathers the fingerprints of a bucket until it is clear whether ranks train on the same batches.
+
+    In most jobs that takes one all-gather. All ranks see the same fingerprints, so they all stop at the same one.
+    """
+
+    def __init__(self, world_size: int, remedy: str = "") -> None:
+        """`remedy` is added to the warning."""
+        self._remedy = remedy
+        self._exchanges_left = 0
+        if world_size > 1:
+            self._exchanges_left = _MOST_EXCHANGES
+        self._fingerprints: dict[int, Fingerprints] = {}
+        self._watched: str | None = None
+        """A parameter of the bucket that is compared again in the next step. DDP may rebuild its buckets."""
+
+    @property
+    def is_done(self) -> bool:
+        return not self._exchanges_left
+
+    def wants(self, gradients: Sequence[Gradient]) -> bool:
+        """Whether the tensor with these gradients has to be compared."""
+        if self.is_done:
+            return False
+        return self._watched is None or any(gradient.name == self._watched for gradient in gradients)
+
+    def compare(self, channel: BaseChannel, flat: Tensor, gradients: Sequence[Gradient]) -> None:
+        """Compare a tensor before it is summed. Blocks, and raises as `exchange`."""
+        self._exchanges_left -= 1
+        found = _all_gather_fingerprints(channel, flat)
+        if len(found) < 2:
+            self._watched = None  # zeros or constants, so the next bucket is tried
+            return
+
+        bucket = zlib.crc32(repr(gradients).encode())
+        for rank, fingerprint in found.items():
+            self._fingerprints.setdefault(rank, {})[push_name(bucket, self._exchanges_left)] = fingerprint
+        self._watched = max(gradients, key=lambda gradient: gradient.n).name
+        warning = identical_batches_warning(self._fingerprints)
+        if warning and channel.rank == 0:
+            log.warning("%s", f"{warning}. {self._remedy}" if self._remedy else warning)
+        if warning or not may_be_identical(self._fingerprints):
+            self._exchanges_left = 0
+
+
+def _all_gather_fingerprints(channel: BaseChannel, flat: Tensor) -> dict[int, list[float]]:
+    """Return the fingerprints of the ranks that have one. They are sent as bits, so their size is always the same."""
+    own = np.zeros(BLOCKS, np.float32)
+    if len(flat):
+        sums = block_sums(flat, torch).cpu().numpy()
+        own[: len(sums)] = sums
+    found = {}
+    for rank, bits in enumerate(channel.all_gather_numbers(own.view(np.int32).tolist())):
+        fingerprint = as_fingerprint(np.array(bits, np.int32).view(np.float32))
+        if fingerprint is not None:
+            found[rank] = fingerprint
+    return found

@@ -1,0 +1,217 @@
+"""Encodes and decodes pieces on the gradients' device, all pieces of a segment in one batch.
+
+A message is the pieces' slots (see `compression.batched.slots`), then the size of each slot if sizes vary, then a mark:
+0, or one more than a rank whose tensor held NaN or infinity. These numbers are int32. A marked tensor becomes all NaN.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, chain, pairwise
+
+import torch
+from kvstore.bindings.torch.ddp.reduce.all_reduce import Pieces, Received, by_owner
+from kvstore.bindings.torch.ddp.reduce.plan import Piece
+from kvstore.bindings.torch.ddp.reduce.state import Memory, mean_key
+from kvstore.compression.batched import batch as batching
+from kvstore.compression.batched.batch import Batch, Encoded, all_finite
+from kvstore.compression.batched.coders import assuming_live_rows
+from kvstore.compression.batched.transfers import to_host
+from torch import Tensor
+
+_NUMBER_BYTES = 4
+
+
+class Batches:
+    """The batch of each layout that is in use. DDP's layout of the first step, for example, is dropped again."""
+
+    def __init__(self) -> None:
+        self._batches: dict[object, tuple[Batch, int]] = {}
+        self._round = 0
+
+    def get(self, pieces: Pieces, device: torch.device) -> Batch:
+        key = (device, *((piece.gradient, piece.n, piece.params) for piece in pieces))
+        if pieces[0].round > self._round:
+            self._batches = {other: kept for other, kept in self._batches.items() if kept[1] >= self._round - 1}
+            self._round = pieces[0].round
+        if (found := self._batches.get(key)) is None:
+            found = Batch([(piece.params, piece.context(0)) for piece in pieces], device), self._round
+        self._batches[key] = found[0], self._round
+        return found[0]
+
+
+class DeviceCoder:
+    """The `Coder` of a flat tensor on a device. Only encoded bytes cross between the device and the host."""
+
+    def __init__(self, flat: Tensor, memory: Memory, batches: Batches, rank: int, world_size: int) -> None:
+        self._flat = flat
+        self._memory = memory
+        self._batches = batches
+        self._rank = rank
+        self._world_size = world_size
+        self._mark = 0
+
+    def has_fixed_size(self, pieces: Pieces) -> bool:
+        return all(piece.params.type != "balanced" for piece in pieces)
+
+    def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
+        return self._encode(groups, torch.cat(self._views([*chain(*groups)])), self._rank)
+
+    def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
+        if not pieces:
+            self._unpack([pieces] * len(messages), messages)
+            return _numbers([self._mark])
+        return self._encode([pieces], self._mean([Received(pieces, messages)]), self._world_size)[0]
+
+    def write(self, rails: Sequence[Received]) -> None:
+        for together in _slabs(rails):
+            groups = [owned for rail in together for owned in by_owner(rail.pieces, len(rail.messages))]
+            messages = [message for rail in together for message in rail.messages]
+            self._write([*chain(*groups)], self._decode(groups, messages))
+
+    def write_mean(self, rails: Sequence[Received]) -> None:
+        for together in _slabs(rails):
+            self._write([piece for rail in together for piece in rail.pieces], self._mean(together))
+
+    def finish(self) -> int | None:
+        if not self._mark:
+            return None
+        self._flat.fill_(math.nan)
+        return self._mark - 1
+
+    def _views(self, pieces: Pieces) -> list[Tensor]:
+        return [self._flat[piece.start : piece.start + piece.n] for piece in pieces]
+
+    def _encode(self, groups: Sequence[Pieces], values: Tensor, rank: int) -> list[Tensor]:
+        """Encode this rank's gradients, or the mean, which counts as coming from one rank more."""
+        pieces = [*chain(*groups)]
+        data, sizes = self._encode_to_host(pieces, values, rank)
+        bounds = list(pairwise([0, *accumulate(map(len, groups))]))
+        slots = data.split([sum(sizes[first:end]) for first, end in bounds])
+        return [
+            torch.cat([own, _numbers([*([] if self.has_fixed_size(group) else sizes[first:end]), self._mark])])
+            for group, own, (first, end) in zip(groups, slots, bounds, strict=True)
+        ]
+
+    def _encode_to_host(self, pieces: Pieces, values: Tensor, rank: int) -> Encoded:
+        """Return the slots in host memory, mostly after a single wait for the device.
+
+        It assumes that the values are finite and that no row is all zeros. What decides that comes to the host with
+        the slots, and if either was wrong, it encodes again.
+        """
+        batch = self._batches.get(pieces, values.device)
+        contexts = [piece.context(rank) for piece in pieces]
+        keys = [piece.key if rank == self._rank else mean_key(piece) for piece in pieces]
+        residual = self._residual(pieces, keys) if batch.feedback else None
+        with assuming_live_rows() as assumptions:
+            data, sizes = batch.encode(values, contexts, residual)
+        is_finite, data, *row_codes = to_host([all_finite(values), data, *(codes for _, codes in assumptions)])
+        mistaken = [coder for (coder, _), codes in zip(assumptions, row_codes, strict=True) if not codes.all()]
+
+        if is_finite:
+            for coder in mistaken:
+                coder.expects_zero_rows = True
+        elif rank == self._rank:
+            self._mark = max(self._mark, rank + 1)
+            values.nan_to_num_(0, 0, 0)  # the residual has to stay finite
+        if mistaken or not is_finite:
+            residual = self._residual(pieces, keys) if batch.feedback else None
+            data, sizes = batch.encode(values, contexts, residual)
+            (data,) = to_host([data])
+        if residual is not None:
+            self._memory.residuals.update(zip(keys, residual.split([piece.n for piece in pieces]), strict=True))
+        return Encoded(data, sizes)
+
+    def _residual(self, pieces: Pieces, keys: Sequence[str]) -> Tensor:
+        """Return a copy of the pieces' residuals, in one tensor."""
+        zeros = self._flat.new_zeros(max(piece.n for piece in pieces), dtype=torch.float32)
+        kept = [self._memory.residual(key, zeros.device) for key in keys]
+        return torch.cat([zeros[: p.n] if part is None else part for p, part in zip(pieces, kept, strict=True)])
+
+    def _unpack(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> tuple[Tensor, list[int] | None]:
+        """Return the slots of all messages, joined, and their sizes if they vary. Take over the largest mark."""
+        counts = [0 if self.has_fixed_size(group) else len(group) for group in groups]
+        parts = [
+            message.split([len(message) - _NUMBER_BYTES * (count + 1), _NUMBER_BYTES * count, _NUMBER_BYTES])
+            for message, count in zip(messages, counts, strict=True)
+        ]
+        slots, listed, marks = zip(*parts, strict=True)
+        self._mark = max(self._mark, *torch.cat(marks).view(torch.int32).tolist())
+        data = torch.cat(slots)
+        if not any(counts):
+            return data, None
+        numbers = iter(torch.cat(listed).view(torch.int32).tolist())
+        sizes = [
+            next(numbers) if count else _uncompressed_size(piece)
+            for group, count in zip(groups, counts, strict=True)
+            for piece in group
+        ]
+        return data, sizes
+
+    def _decode(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> Tensor:
+        """Return the means that the owners of the groups have encoded."""
+        pieces, (data, sizes) = [*chain(*groups)], self._unpack(groups, messages)
+        batch = self._batches.get(pieces, self._flat.device)
+        values = self._flat.new_empty(batch.n, dtype=torch.float32)
+        batch.decode(data, [piece.context(self._world_size) for piece in pieces], values, sizes)
+        return self._converted(values)
+
+    def _mean(self, rails: Sequence[Received]) -> Tensor:
+        """Return the mean of the rails' pieces, one rail after another."""
+        pieces, ranks = [piece for rail in rails for piece in rail.pieces], len(rails[0].messages)
+        messages = [rail.messages[rank] for rank in range(ranks) for rail in rails]
+        data, sizes = self._unpack([rail.pieces for rail in rails] * ranks, messages)
+        batch = self._batches.get(pieces, self._flat.device)
+        total = self._flat.new_empty(batch.n, dtype=torch.float32)
+        senders = [[piece.context(rank) for piece in pieces] for rank in range(ranks)]
+        batch.decode_sum(data, senders, total, sizes)
+        return self._converted(total.div_(ranks))
+
+    def _converted(self, values: Tensor) -> Tensor:
+        """Return the values in the gradients' dtype. The noise of a codec must not make a float16 infinite."""
+        if self._flat.dtype == torch.float16:
+            values.clamp_(torch.finfo(torch.float16).min, torch.finfo(torch.float16).max)
+        return values.to(self._flat.dtype)
+
+    def _write(self, pieces: Pieces, values: Tensor) -> None:
+        """Put the values of the pieces in their places: one operation for each run of adjacent pieces, mostly one."""
+        parts = dict(zip((piece.start for piece in pieces), values.split([piece.n for piece in pieces]), strict=True))
+        for start in sorted(parts):
+            run, end = [], start
+            while end in parts:
+                run.append(parts.pop(end))
+                end += len(run[-1])
+            if run:
+                torch.cat(run, out=self._flat[start:end])
+
+
+def least_segment(pieces: Pieces) -> int:
+    """Return the size at which a rail's segment should end, so that it fits a slab with its last piece and padding.
+
+    What spills into a second slab takes as many launches as the first, however little it is.
+    """
+    largest, padding = max((piece.n for piece in pieces), default=0), batching.SLAB // 32
+    return max(batching.SLAB - largest - padding, batching.SLAB // 2)
+
+
+def _slabs(rails: Sequence[Received]) -> Iterator[list[Received]]:
+    """Yield the rails that are decoded together. A segment may have a slab for each rail, so this bounds the memory."""
+    together: list[Received] = []
+    load = 0
+    for rail in rails:
+        n = sum(piece.n for piece in rail.pieces)
+        if together and load + n > batching.SLAB:
+            yield together
+            together, load = [], 0
+        together.append(rail)
+        load += n
+    yield together
+
+
+def _numbers(numbers: Sequence[int]) -> Tensor:
+    return torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
+
+
+def _uncompressed_size(piece: Piece) -> int:
+    return piece.n * piece.gradient.dtype.itemsize

@@ -1,0 +1,215 @@
+"""Encodes and decodes pieces in host memory, with any codec.
+
+A message is the length of its header (4 bytes), the header (msgpack: a `_Label` for each piece), and the payloads.
+Each of these parts begins at a multiple of 4 bytes. A piece with NaN or infinity is not encoded: its label names the
+rank, and it decodes to NaN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cache, partial
+from typing import Any, TypeAlias
+
+import msgspec
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.ddp.reduce.all_reduce import Pieces, Received, by_owner
+from kvstore.bindings.torch.ddp.reduce.plan import Piece
+from kvstore.bindings.torch.ddp.reduce.state import Memory, mean_key
+from kvstore.compression.codec import Array, Codec, Opened, Params, Payload
+from kvstore.compression.conversions import saturated
+from kvstore.compression.encoder import KeyEncoder
+from kvstore.compression.kernels.threads import in_parallel
+from kvstore.compression.registry import codec_named, make_codec
+from kvstore.compression.sent_share import SentWatch
+from kvstore.errors import PayloadError
+from kvstore.values.arrays import host_view
+from torch import Tensor
+
+FIXED_SIZE = frozenset({"none", "eden", "drive", "2bit", "1bit", "fp16", "bf16", "fp8", "int8", "natural"})
+"""Codecs whose payloads always have `max_bytes`, and whose labels fit into `_LABEL_BYTES`."""
+_LABEL_BYTES = 56
+
+
+class _Label(msgspec.Struct, array_like=True):
+    """How to read one payload. `nonfinite` is the rank that had NaN or infinity in the piece, or -1."""
+
+    nbytes: int
+    compressed: bool
+    nonfinite: int
+    meta: dict[str, int | float | str]
+
+
+_Part: TypeAlias = tuple[_Label, Array]
+_HEADER = msgspec.msgpack.Decoder(list[_Label])
+
+
+class HostCoder:
+    """The `Coder` of a flat tensor in host memory."""
+
+    def __init__(self, flat: Tensor, memory: Memory, watch: SentWatch, rank: int, world_size: int) -> None:
+        self._flat = flat
+        self._memory = memory
+        self._watch = watch
+        self._rank = rank
+        self._world_size = world_size
+        self._nonfinite: set[int] = set()
+
+    def has_fixed_size(self, pieces: Pieces) -> bool:
+        return all(piece.params.type in FIXED_SIZE for piece in pieces)
+
+    def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
+        values = host_view(self._flat, "bucket")
+        tasks = [
+            partial(self._encode, piece, values[piece.start : piece.start + piece.n])
+            for pieces in groups
+            for piece in pieces
+        ]
+        parts = iter(in_parallel(tasks))
+        return [_pack(pieces, [next(parts) for _ in pieces]) for pieces in groups]
+
+    def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
+        return _pack(pieces, in_parallel([partial(self._encode_mean, *pair) for pair in _by_piece(pieces, messages)]))
+
+    def _encode_mean(self, piece: Piece, received: Sequence[_Part]) -> _Part:
+        mean = _scratch(piece)
+        nonfinite = _average(piece, received, mean)
+        label, data = self._encode(piece, _converted(mean, piece), second=True)
+        label.nonfinite = label.nonfinite if nonfinite < 0 else nonfinite
+        return label, data
+
+    def write(self, rails: Sequence[Received]) -> None:
+        tasks = []
+        for pieces, messages in rails:
+            for rank, owned in enumerate(by_owner(pieces, len(messages))):
+                for piece, part in zip(owned, _unpack(messages[rank], len(owned), rank), strict=True):
+                    tasks.append(partial(self._write, piece, [part], self._world_size))
+        in_parallel(tasks)
+
+    def write_mean(self, rails: Sequence[Received]) -> None:
+        in_parallel([partial(self._write, piece, parts, 0) for rail in rails for piece, parts in _by_piece(*rail)])
+
+    def finish(self) -> int | None:
+        return min(self._nonfinite, default=None)
+
+    def _encode(self, piece: Piece, values: Array, second: bool = False) -> _Part:
+        """Encode this rank's gradient, or the mean. The mean counts as coming from one rank more, whoever owns it."""
+        key, rank = (mean_key(piece), self._world_size) if second else (piece.key, self._rank)
+        encoder = self._memory.encoder(key, lambda: _encoder(piece, rank))
+        prepared = encoder.prepare(values, _for_encoder(piece.params, second), piece.round)
+        if not second:
+            self._watch.look([prepared])
+        (chunk,) = encoder.encode(prepared)
+        data, nonfinite = chunk.payload.data, self._rank if prepared.nonfinite else -1
+        if prepared.nonfinite:
+            codec = make_codec(piece.params)
+            usual = codec.max_bytes(piece.n, encoder.dtype) if piece.params.type in FIXED_SIZE else 0
+            data = np.zeros(min(usual, chunk.nbytes), np.uint8)
+        elif prepared.codec is None and piece.params.on_nonfinite == "refuse" and not np.isfinite(values).all():
+            nonfinite = self._rank
+        return _Label(data.nbytes, chunk.codec != "none", nonfinite, dict(chunk.payload.meta)), data
+
+    def _write(self, piece: Piece, parts: Sequence[_Part], first_rank: int) -> None:
+        target = self._flat[piece.start : piece.start + piece.n]
+        direct = target.dtype in (torch.float32, torch.float64)
+        mean = target.numpy() if direct else _scratch(piece)
+        if (nonfinite := _average(piece, parts, mean, first_rank)) >= 0:
+            self._nonfinite.add(nonfinite)
+        if not direct:
+            host_view(target, piece.key)[:] = _converted(mean, piece)
+
+
+def _encoder(piece: Piece, rank: int) -> KeyEncoder:
+    """Return an encoder that makes one chunk of the piece. The whole gradient's shape gives it the row length."""
+    encoder = KeyEncoder(piece.key, piece.n, piece.gradient.dtype, rank=rank, shape=piece.gradient.shape)
+    encoder.chunk_elements, encoder.chunk_starts = piece.n, range(1)
+    return encoder
+
+
+@cache
+def _for_encoder(params: Params, second: bool) -> Params:
+    """NaN is refused only after it has reached all ranks, and the mean has its momentum already."""
+    return msgspec.structs.replace(params, on_nonfinite="propagate", momentum=0.0 if second else params.momentum)
+
+
+def _scratch(piece: Piece) -> Array:
+    return np.empty(piece.n, np.float64 if piece.gradient.dtype == np.float64 else np.float32)
+
+
+def _converted(mean: Array, piece: Piece) -> Array:
+    """Return the mean in the gradient's dtype. The noise of a codec must not make a float16 infinite."""
+    dtype = piece.gradient.dtype
+    if dtype == np.float16:
+        return saturated(mean, dtype)
+    return mean if mean.dtype == dtype else host_view(torch.from_numpy(mean).bfloat16(), piece.key)
+
+
+def _average(piece: Piece, parts: Sequence[_Part], out: Array, first_rank: int = 0) -> int:
+    """Write the mean of the parts, which come from consecutive ranks. Return a rank that had NaN or infinity, or -1."""
+    for label, _ in parts:
+        if label.nonfinite >= 0:
+            out.fill(np.nan)
+            return label.nonfinite
+    opened: list[tuple[Codec, Opened]] = []
+    for rank, (label, data) in enumerate(parts, first_rank):
+        codec = make_codec(piece.params) if label.compressed else codec_named("none")
+        opened.append((codec, codec.open(Payload(data, label.meta), piece.context(rank))))
+    first = opened[0][0]
+    if first.linear and all(codec is first for codec, _ in opened):
+        first.write_all([payload for _, payload in opened], out)
+    else:
+        first.write(opened[0][1], out)
+        for codec, payload in opened[1:]:
+            codec.add(payload, out)
+    if len(parts) > 1:
+        out /= len(parts)
+    return -1
+
+
+def _aligned(size: int) -> int:
+    return size + -size % 4
+
+
+def _pack(pieces: Pieces, parts: Sequence[_Part]) -> Tensor:
+    if not pieces:
+        return torch.empty(0, dtype=torch.uint8)
+    header = msgspec.msgpack.encode([label for label, _ in parts])
+    fixed = all(piece.params.type in FIXED_SIZE for piece in pieces)
+    room = _LABEL_BYTES * len(pieces) if fixed else _aligned(len(header))
+    assert len(header) <= room
+    message = np.zeros(4 + room + sum(_aligned(label.nbytes) for label, _ in parts), np.uint8)
+    message[: 4 + len(header)] = np.frombuffer(len(header).to_bytes(4, "little") + header, np.uint8)
+    start = 4 + room
+    for label, data in parts:
+        message[start : start + label.nbytes] = data
+        start += _aligned(label.nbytes)
+    return torch.from_numpy(message)
+
+
+def _unpack(message: Tensor, count: int, rank: int) -> list[_Part]:
+    """Return the `count` parts of a message. Raises PayloadError."""
+    if not count:
+        return []
+    data: Any = message.numpy()
+    length = int.from_bytes(data[:4].tobytes(), "little")
+    try:
+        labels = _HEADER.decode(data[4 : 4 + length])
+    except msgspec.DecodeError as error:
+        raise PayloadError(f"the message of rank {rank} cannot be read: {error}", rank=rank) from error
+    start = data.size - sum(_aligned(label.nbytes) for label in labels)
+    if len(labels) != count or start < 4 + length:
+        text = f"the message of rank {rank} does not hold the {count} pieces expected: all ranks need the same model"
+        raise PayloadError(text, rank=rank)
+    parts = []
+    for label in labels:
+        parts.append((label, data[start : start + label.nbytes]))
+        start += _aligned(label.nbytes)
+    return parts
+
+
+def _by_piece(pieces: Pieces, messages: Sequence[Tensor]) -> Iterator[tuple[Piece, tuple[_Part, ...]]]:
+    """Yield each piece with its part of every rank's message."""
+    unpacked = [_unpack(message, len(pieces), rank) for rank, message in enumerate(messages)]
+    return zip(pieces, zip(*unpacked, strict=True), strict=True)

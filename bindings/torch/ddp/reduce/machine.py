@@ -1,0 +1,127 @@
+"""The stages of the hierarchical all-reduce that stay within a machine.
+
+    reduce-scatter, uncompressed ─ compressed all-reduce on each rail ─ all-gather of the rails' messages ─ decode
+
+The reduce-scatter may use NCCL, so it is issued by backward's thread, where DDP would issue its own all-reduce. The
+all-gather carries encoded bytes, over gloo in the background. Every rank decodes them, and so gets the same bits.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import torch
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, Steps, finish, lost_connection
+from kvstore.bindings.torch.ddp.reduce.layout import Layout
+from kvstore.bindings.torch.ddp.reduce.plan import Piece, segments
+from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
+from kvstore.bindings.torch.sparse.gradients import coalesced
+from kvstore.compression.batched import batch
+from kvstore.torch_internals import for_each
+from torch import Tensor
+
+_Gathered = list[list[Tensor]]
+_MOST_BYTES = 2**31 - 1
+
+
+class Machine:
+    """A rank's connections in a layout that is not flat.
+
+    Args:
+        sums, messages: channels among the ranks of its machine, for the reduce-scatter and for the all-gather.
+        rail: the channel to the other machines; None if the rank is on no rail.
+    """
+
+    def __init__(self, layout: Layout, sums: Channel, messages: Channel, rail: BaseChannel | None) -> None:
+        self.layout = layout
+        self.local_rank = sums.rank
+        self.rail = rail
+        self._sums = sums
+        self._messages = messages
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-gather")
+        self._early: dict[int, tuple[Sequence[Tensor], Future[_Gathered]]] = {}
+        self._tags = itertools.count()
+        self._next_tag = 0
+
+    def reduce_scatter(self, flat: Tensor, pieces: Sequence[Piece]) -> None:
+        """Replace the pieces of this rank's rail by the machine's weighted sum, on the current stream.
+
+        The sum is in rank order, so its bits do not depend on the bucket, as those of a ring would.
+        """
+        if self.layout.leaders_only and self._sums.size == 1:  # nothing has to leave the device
+            flat.mul_(self.layout.weight)
+            return
+        ranks = range(self._sums.size)
+        for slab in segments(pieces, 1, batch.SLAB):
+            shares = [[flat[p.start : p.start + p.n] for p in slab if p.rail == rank] for rank in ranks]
+            sizes = [sum(part.nbytes for part in share) for share in shares]
+            own, sent = shares[self.local_rank], torch.cat([*itertools.chain(*shares)]).view(torch.uint8)
+            received = self._sums.all_to_all(sent, sizes, [sizes[self.local_rank]] * len(ranks))()
+            if own:
+                first, *others = received.to(flat.device).view(flat.dtype).view(len(ranks), -1).unbind()
+                total = first.to(torch.promote_types(flat.dtype, torch.float32))
+                for other in others:
+                    total += other
+                means = total.mul_(self.layout.weight).to(flat.dtype)
+                for_each("copy_", own, means.split([len(part) for part in own]))
+
+    def sum_rows(self, name: str, gradient: Tensor) -> Tensor:
+        """Return the machine's weighted sum of a sparse gradient. Call it in the thread of `reduce_scatter`."""
+        return finish(mean_of_rows(name, gradient, self._sums)) * (self._sums.size * self.layout.weight)
+
+    def any(self, own: bool) -> bool:
+        """Return whether any rank of the machine passes True. Call it in the thread of `reduce_scatter`."""
+        return [1] in self._sums.all_gather_numbers([own])
+
+    def mean_of_rows(self, name: str, total: Tensor) -> Steps[Tensor]:
+        """Return the mean over all ranks, given the result of `sum_rows`. The first rail carries it."""
+        tag, parts = self.tag(), []
+        if self.rail is not None and self.local_rank == 0:
+            mean = yield from mean_of_rows(name, total, self.rail)
+            parts = [part.cpu().reshape(-1).view(torch.uint8) for part in (mean.indices(), mean.values())]
+        yield (arrival := self.all_gather(tag, parts))
+        (ids, rows), *_ = arrival.result()
+        return coalesced(ids.clone().view(torch.int64), rows.clone().view(total.dtype), total)  # clones are aligned
+
+    def tag(self) -> int:
+        """Return the name of a later `all_gather`. All ranks of the machine ask for tags in the same order."""
+        return next(self._tags)
+
+    def all_gather(self, tag: int, messages: Sequence[Tensor]) -> Future[_Gathered]:
+        """Return a future of the messages of each rank of the machine. A rank has at most one for each machine.
+
+        Rails deliver in any order, but collectives need one. So a thread runs them in the order of their tags.
+        """
+        arrival: Future[_Gathered] = Future()
+        self._early[tag] = messages, arrival
+        while self._next_tag in self._early:
+            self._thread.submit(self._resolve, *self._early.pop(self._next_tag))
+            self._next_tag += 1
+        return arrival
+
+    def close(self, abort: bool = False) -> None:
+        """Release the connections, so that ranks that still wait for this one fail too."""
+        if abort:
+            self._sums.close()
+        self._messages.close()
+        if self.rail is not None:
+            self.rail.close()
+        while self._early:
+            _, (_, arrival) = self._early.popitem()
+            arrival.set_exception(lost_connection(self._messages.name, "This rank has closed its connections."))
+
+    def _resolve(self, messages: Sequence[Tensor], arrival: Future[_Gathered]) -> None:
+        try:
+            arrival.set_result(self._gather(messages))
+        except Exception as error:
+            arrival.set_exception(error)
+
+    def _gather(self, messages: Sequence[Tensor]) -> _Gathered:
+        channel, count = self._messages, len(self.layout.machines)
+        headers = channel.all_gather_numbers([len(messages), *map(len, messages), *[0] * (count - len(messages))])
+        sizes = [header[1 : 1 + header[0]] for header in headers]
+        own = torch.cat([*messages, torch.empty(0, dtype=torch.uint8)])
+        received = finish(channel.exchange(0, [own] * channel.size, [*map(sum, sizes)], _MOST_BYTES))
+        return [[*data.split(lengths)] if lengths else [] for data, lengths in zip(received, sizes, strict=True)]

@@ -1,0 +1,356 @@
+"""Runs the compressed all-reduce of flat tensors in a background thread, and owns its state."""
+
+from __future__ import annotations
+
+import time
+import traceback
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from kvstore.bindings.torch.communication.store import Compression, propagating
+from kvstore.bindings.torch.ddp.reduce.all_reduce import Coder, all_reduce
+from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Steps
+from kvstore.bindings.torch.ddp.reduce.checks import FingerprintExchange, Settings, settings_of
+from kvstore.bindings.torch.ddp.reduce.device import Batches, DeviceCoder, least_segment
+from kvstore.bindings.torch.ddp.reduce.host import HostCoder
+from kvstore.bindings.torch.ddp.reduce.layout import Layout
+from kvstore.bindings.torch.ddp.reduce.machine import Machine
+from kvstore.bindings.torch.ddp.reduce.plan import Gradient, Piece, Plan, segments
+from kvstore.bindings.torch.ddp.reduce.state import UNSENT, Memory, Saved
+from kvstore.bindings.torch.model.parameters import refused
+from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
+from kvstore.compression.batched.slots import supports
+from kvstore.compression.codec import Params
+from kvstore.compression.kernels.choose import encodes_on_device
+from kvstore.compression.policy import CompressionPolicy, warm_up
+from kvstore.compression.registry import make_codec
+from kvstore.errors import KVStoreError, NonFiniteError
+from kvstore.torch_internals import indices_and_values
+from torch import Tensor
+
+T = TypeVar("T")
+
+
+class _Job(NamedTuple):
+    """The all-reduce of one tensor on `device`, which may begin after the event `ready`."""
+
+    steps: Steps[Any]
+    device: torch.device
+    ready: Any
+    future: Future[Any]
+
+
+def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
+    """Raises ParameterError or UnknownNameError as `KVStore.set_gradient_compression`, also if servers are needed."""
+    policy = CompressionPolicy.parse(propagating(compression_params))
+    if policy.default is None:
+        raise refused("compression_params", None, "a codec such as {'type': 'auto'}")
+    if make_codec(policy.default).accumulates:
+        raise refused("compression_params", policy.default.type, "another codec, or comm_hook: servers keep its sums")
+    return policy
+
+
+class Reducer:
+    """Averages flat tensors over all ranks. Every rank submits the same gradients in the same order.
+
+    Tensors begin in that order. Where the channel allows it, one that waits for other ranks lets later ones run.
+    After an error other than NonFiniteError the ranks are out of step, so every later tensor fails with it too.
+    """
+
+    def __init__(
+        self,
+        policy: CompressionPolicy,
+        rank: int,
+        world_size: int,
+        machine: Machine | None = None,
+        exempt: Collection[str] = (),
+        remedy: str = "",
+    ) -> None:
+        """Without a `machine` the layout is flat. `remedy` is added to the warning about identical batches.
+
+        Raises ParameterError if the codec does not suit this many ranks.
+        """
+        assert policy.default is not None
+        policy.check_workers(world_size)
+        self._policy = policy
+        self._params: Params = policy.default
+        self._exempt = exempt
+        self._rank = rank
+        self._machine = machine
+        self._layout = Layout.flat(world_size)
+        if machine is not None:
+            self._layout = machine.layout
+        self._sender, self._rail = self._layout.place(rank)
+        self._plan = Plan(self._params, len(self._layout.machines), rails=self._layout.rails)
+        self._memory = Memory()
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-reduce")
+        self._connect: Callable[[], BaseChannel] | None = None
+        self._channel: BaseChannel | None = None
+        self._streams: dict[torch.device, Any] = {}
+        self._batches = Batches()
+        self._fingerprints = FingerprintExchange(world_size, remedy)
+        self._segment = 0
+        self._share_bytes = 0
+        self._wait_seconds = 0.0
+        self._warm = False
+        self._settings_checked = False
+        self._all_on_devices = False
+        self._failure: KVStoreError | None = None
+        if machine is not None:
+            weakref.finalize(self, machine.close)
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes that this rank has sent to other machines, headers included. On one machine: to other ranks."""
+        channel = self._channel
+        if self._machine is not None:
+            channel = self._machine.rail
+        if channel is None:
+            return 0
+        return channel.bytes_sent
+
+    def stats(self) -> dict[str, Any]:
+        """Return `sent_bytes`, `raw_bytes` and `wait_seconds` under 'total', as `CodecHook.stats` does."""
+        machines = len(self._layout.machines)
+        raw_bytes = 2 * (machines - 1) * self._share_bytes // machines
+        return {"total": {"raw_bytes": raw_bytes, "sent_bytes": self.bytes_sent, "wait_seconds": self._wait_seconds}}
+
+    def wait(self, job: Future[None]) -> None:
+        """Wait for a result of `submit`, and count the time in `stats`. Raises its error."""
+        start = time.perf_counter()
+        job.result()
+        self._wait_seconds += time.perf_counter() - start
+
+    def connect_by(self, connect: Callable[[], BaseChannel]) -> None:
+        """Set the function by which the background thread gets its channel among all ranks."""
+        self._connect = connect
+
+    def submit(self, flat: Tensor, gradients: Sequence[Gradient]) -> Future[None]:
+        """Begin to replace `flat` by its mean, after what the current stream has queued.
+
+        In a flat layout it returns at once. Otherwise it issues the reduce-scatter within the machine, and waits for
+        other machines only in the first steps, while the ranks compare settings and gradients.
+
+        When the future is done the device has finished too, so any stream may read the result. Its errors:
+            PeerLostError, OperationTimeoutError: another rank has ended, or does not take part.
+            MismatchError: the ranks have different settings, models or states.
+            NonFiniteError: NaN or infinity on some rank, with 'on_nonfinite': 'refuse'.
+            CheckpointError: the loaded state is another model's.
+        """
+        return self._start_after(lambda: self._begin(flat, gradients), flat.device)
+
+    def submit_rows(self, name: str, gradient: Tensor) -> Future[Tensor]:
+        """As `submit`, for a sparse gradient. It is sent uncompressed, and the future has the mean as a new tensor."""
+        return self._start_after(lambda: self._begin_rows(name, gradient), gradient.device)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the state, which `torch.load` can read with its defaults. Call it between steps."""
+        return Saved.of(self._params.type, self._rank, self._layout, self._plan.entries, self._memory).as_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a state, on every rank. Raises CheckpointError, and changes nothing, if it does not fit."""
+        entries, self._memory = Saved.parse(state, self._params.type).restore(self._rank, self._layout)
+        self._plan = Plan(self._params, self._plan.machines, entries, self._layout.rails)
+        self._settings_checked = False
+
+    def _begin(self, flat: Tensor, gradients: Sequence[Gradient]) -> Steps[None]:
+        """Do the caller's part of `submit`, and return that of the background thread."""
+        uncut = any(map(self._plan.is_uncut, gradients))
+        settings = None
+        if not self._settings_checked:
+            settings = settings_of(self._params, self._exempt, gradients, self._plan.entries)
+        pieces = self._plan.next_round(gradients)
+        self._settings_checked = True
+        own = [piece for piece in pieces if piece.rail == self._rail]
+        self._share_bytes += sum(piece.n for piece in own) * flat.element_size()
+        if self._machine is None:
+            if settings or not self._fingerprints.is_done:  # earlier comparisons may still change what it `wants`
+                self._start(self._compare(flat, gradients, settings), flat.device)
+        elif settings or self._fingerprints.wants(gradients):
+            # A mismatch would garble the reduce-scatter, or abort the process.
+            self._start(self._compare(flat, gradients, settings), flat.device).result()
+        if uncut:
+            self._inherit(gradients, pieces, own)
+        if self._machine is not None:
+            self._machine.reduce_scatter(flat, pieces)
+        return self._average(flat, gradients, pieces)
+
+    def _begin_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:
+        if self._machine is not None:
+            gradient = self._machine.sum_rows(name, gradient)
+        if self._rail == 0:
+            self._share_bytes += sum(part.nbytes for part in indices_and_values(gradient))
+        return self._average_rows(name, gradient)
+
+    def _inherit(self, gradients: Sequence[Gradient], pieces: Sequence[Piece], own: Sequence[Piece]) -> None:
+        """Take over the residuals and momentum of a state from another layout, summed as gradients are."""
+        for part in UNSENT:
+            flat = self._memory.take_whole(part, gradients)
+            if self._machine is not None and self._machine.any(flat is not None):
+                if flat is None:  # the sum needs every rank of the machine
+                    flat = torch.zeros(sum(piece.n for piece in pieces))
+                self._machine.reduce_scatter(flat, pieces)
+            if flat is not None:
+                self._memory.put(part, flat, own)
+
+    def _start_after(self, begin: Callable[[], Steps[T]], device: torch.device) -> Future[T]:
+        """Start the steps that `begin` returns. If it fails, they fail with its error, in their turn."""
+        if self._failure is not None:
+            return self._start(_raising(self._failure), device)
+        try:
+            steps = begin()
+        except Exception as error:
+            steps = _raising(error)
+        return self._start(steps, device)
+
+    def _start(self, steps: Steps[T], device: torch.device) -> Future[T]:
+        job = _Job(steps, device, _queued_work(device), Future())
+        self._thread.submit(self._advance, job)
+        return job.future
+
+    def _advance(self, job: _Job) -> None:
+        """Run a job until it ends, or until it waits for messages: their arrival schedules it again."""
+        try:
+            if self._failure is not None:
+                raise self._failure.fresh()
+            with self._on_stream(job.device, job.ready) as stream:
+                arrival, result = _run_until_waiting(job.steps)
+                if arrival is None and stream is not None:
+                    stream.synchronize()
+        except Exception as error:
+            job.steps.close()
+            if self._failure is None and not isinstance(error, NonFiniteError):
+                self._fail(error)
+            job.future.set_exception(error)
+            return
+        if arrival is None:
+            job.future.set_result(result)
+        else:
+            arrival.add_done_callback(lambda _: self._resume(job))
+
+    def _resume(self, job: _Job) -> None:
+        try:
+            self._thread.submit(self._advance, job)
+        except RuntimeError as error:  # the interpreter is exiting
+            job.future.set_exception(error)
+
+    def _fail(self, error: Exception) -> None:
+        if isinstance(error, KVStoreError):
+            self._failure = error.fresh()
+        else:
+            self._failure = KVStoreError(f"an earlier all-reduce failed: {error!r}")
+        traceback.clear_frames(error.__traceback__)  # gloo closes its connections only when nothing refers to them
+        if self._channel is not None:
+            self._channel.close()
+        if self._machine is not None:
+            self._machine.close(abort=True)
+
+    def _compare(self, flat: Tensor, gradients: Sequence[Gradient], settings: Settings | None) -> Steps[None]:
+        channel, rail = self._open(), self._rail_channel()
+        if settings:
+            channel.check_settings("the gradient hook", settings)
+            segment = 0
+            if rail is not None:
+                segment = int(min(rail.segment_elements(), 2**30))
+            on_devices, sizes = zip(*channel.all_gather_numbers([encodes_on_device(flat), segment]), strict=True)
+            # The two coders frame their messages differently, so all ranks use the host's if one has to.
+            self._all_on_devices, self._segment = all(on_devices), max(sizes)
+        if self._fingerprints.wants(gradients):
+            self._fingerprints.compare(channel, flat, gradients)
+        yield None
+
+    def _average_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:
+        if self._machine is not None:
+            return (yield from self._machine.mean_of_rows(name, gradient))
+        return (yield from mean_of_rows(name, gradient, self._open()))
+
+    def _average(self, flat: Tensor, gradients: Sequence[Gradient], pieces: Sequence[Piece]) -> Steps[None]:
+        coder: Coder
+        machines = self._plan.machines
+        if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
+            values, least = flat, least_segment(pieces)
+            coder = DeviceCoder(flat, self._memory, self._batches, self._sender, machines)
+        else:
+            values, least = flat.cpu(), self._segment
+            self._warm_up()
+            coder = HostCoder(values, self._memory, self._policy.watch, self._sender, machines)
+        cut = segments(pieces, machines, least * self._layout.rails)
+        yield from all_reduce(cut, coder, self._rail_channel(), self._machine)
+        if values is not flat:
+            flat.copy_(values)
+        nonfinite = coder.finish()
+        if nonfinite is not None and self._params.on_nonfinite == "refuse":
+            ranks = self._layout.machines[nonfinite]
+            raise NonFiniteError(
+                f"the gradient of rank {' or '.join(map(str, ranks))} holds NaN or infinity, among the parameters "
+                f"{gradients[0].name!r} to {gradients[-1].name!r}; set on_nonfinite='propagate' to allow it",
+                rank=ranks[0],
+            )
+
+    def _open(self) -> BaseChannel:
+        if self._channel is None:
+            assert self._connect is not None
+            self._channel = self._connect()
+            weakref.finalize(self, self._channel.close)
+        return self._channel
+
+    def _rail_channel(self) -> BaseChannel | None:
+        if self._machine is None:
+            return self._open()
+        return self._machine.rail
+
+    def _warm_up(self) -> None:
+        if not self._warm:
+            warm_up(self._policy, announce=self._rank == 0)
+            self._warm = True
+
+    @contextmanager
+    def _on_stream(self, device: torch.device, ready: Any) -> Iterator[Any]:
+        """Work on a stream of this thread, beside backward's, after the event `ready`. Yield it, if there is one."""
+        module = _stream_module(device)
+        if module is None:
+            yield None
+            return
+        module.set_device(device)
+        if device not in self._streams:
+            self._streams[device] = module.Stream(device)
+        stream = self._streams[device]
+        stream.wait_event(ready)
+        with module.stream(stream):
+            yield stream
+
+
+def _raising(error: Exception) -> Steps[Any]:
+    yield None
+    raise error
+
+
+def _run_until_waiting(steps: Steps[T]) -> tuple[Future[Any] | None, T | None]:
+    """Return the future that the steps have to wait for, or else their result."""
+    try:
+        while True:
+            arrival = next(steps)
+            if arrival is not None and not arrival.done():
+                return arrival, None
+    except StopIteration as end:
+        return None, end.value
+
+
+def _queued_work(device: torch.device) -> Any:
+    """Return an event after what the device's current stream has queued, or None if it has no streams."""
+    module = _stream_module(device)
+    if module is None:
+        return None
+    return module.current_stream(device).record_event()
+
+
+def _stream_module(device: torch.device) -> Any:
+    """Return the module with the streams of a device, such as `torch.cuda`, or None if it has none."""
+    module = getattr(torch, device.type, None)
+    if device.type == "cpu" or not hasattr(module, "Stream") or not hasattr(module, "current_stream"):
+        return None
+    return module

@@ -1,0 +1,209 @@
+"""What the all-reduce keeps between steps, and the format in which `state_dict` returns it.
+
+The format holds only what `torch.load` accepts by default:
+
+    version      2
+    codec        the codec's name
+    rank, world_size
+    machines     the ranks of each machine; empty if the layout is flat
+    parameters   name -> {shape, round, cuts: [[elements, owner, rail], ...]}; equal on all ranks
+    memory       piece -> {name: tensor}: residuals, momentum and the codec's own state; differs between ranks
+
+A state of another layout is repartitioned. Until a parameter's next round it has no cuts, and 'name/whole' holds its
+residual and momentum as this rank's terms of the mean over ranks. Version 1 has flat layouts, and no rails.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Annotated, Any
+
+import msgspec
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.ddp.reduce.layout import Layout
+from kvstore.bindings.torch.ddp.reduce.plan import EVERY_RANK, Cut, Entry, Gradient, Piece
+from kvstore.compression.codec import Array
+from kvstore.compression.encoder import KeyEncoder
+from kvstore.errors import CheckpointError
+from torch import Tensor
+
+VERSION = 2
+UNSENT = ("residual", "momentum")
+"""The parts of the memory that another layout takes over. They are linear in the gradients."""
+_MEAN, _WHOLE = "/mean", "/whole"
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+def mean_key(piece: Piece) -> str:
+    """The name under which the owner keeps what it needs to encode a piece's mean."""
+    return piece.key + _MEAN
+
+
+class Memory:
+    """This rank's residuals, momentum and codec state by piece: in an encoder, on a device, or just loaded."""
+
+    def __init__(self, loaded: dict[str, dict[str, Array]] | None = None) -> None:
+        self._loaded = loaded or {}
+        self._encoders: dict[str, KeyEncoder] = {}
+        self.residuals: dict[str, Tensor] = {}
+
+    def encoder(self, key: str, make: Callable[[], KeyEncoder]) -> KeyEncoder:
+        """Return the encoder of a piece in host memory."""
+        if key not in self._encoders:
+            self._encoders[key] = make()
+            self._encoders[key].load_state(self._loaded.pop(key, {}))
+        return self._encoders[key]
+
+    def residual(self, key: str, device: torch.device) -> Tensor | None:
+        """Return the residual of a piece on a device, if it has one. The next belongs into `residuals`."""
+        if "residual" in (loaded := self._loaded.pop(key, {})):
+            self.residuals[key] = torch.from_numpy(loaded["residual"]).to(device)
+        return self.residuals.get(key)
+
+    def take_whole(self, part: str, gradients: Sequence[Gradient]) -> Tensor | None:
+        """Remove what another layout has left of this part of `UNSENT`, and return it as a flat tensor, if any."""
+        found = [self._loaded.get(gradient.name + _WHOLE, {}).pop(part, None) for gradient in gradients]
+        if all(array is None for array in found):
+            return None
+        pairs = zip(gradients, found, strict=True)
+        return torch.cat([torch.zeros(each.n) if array is None else torch.from_numpy(array) for each, array in pairs])
+
+    def put(self, part: str, flat: Tensor, pieces: Sequence[Piece]) -> None:
+        """Take over this part of `UNSENT` from a flat tensor, for pieces that have not been encoded yet."""
+        for piece in pieces:
+            if (values := flat[piece.start : piece.start + piece.n]).any():
+                self._loaded.setdefault(piece.key, {})[part] = values.clone().numpy()
+
+    def saved(self) -> dict[str, dict[str, Tensor]]:
+        """Return copies in host memory."""
+        arrays = self._loaded | {key: encoder.state() for key, encoder in self._encoders.items()}
+        arrays |= {key: {"residual": residual.cpu().numpy()} for key, residual in self.residuals.items()}
+        return {
+            key: {name: torch.from_numpy(np.array(array)) for name, array in parts.items()}
+            for key, parts in arrays.items()
+            if parts
+        }
+
+
+class _Parameter(msgspec.Struct):
+    shape: list[_Count]
+    round: _Count
+    cuts: list[Cut]
+
+
+class Saved(msgspec.Struct):
+    """A checked state. `world_size` is 0 if it was saved before the first step."""
+
+    codec: str
+    rank: _Count = 0
+    world_size: _Count = 0
+    machines: list[list[_Count]] = []
+    parameters: dict[str, _Parameter] = {}
+    memory: dict[str, dict[str, Any]] = {}
+
+    @classmethod
+    def of(cls, codec: str, rank: int, layout: Layout, entries: Mapping[str, Entry], memory: Memory) -> Saved:
+        parameters = {name: _Parameter([*entry.shape], entry.round, [*entry.cuts]) for name, entry in entries.items()}
+        machines = [] if layout.is_flat else [[*ranks] for ranks in layout.machines]
+        return cls(codec, rank, layout.world_size, machines, parameters, memory.saved())
+
+    @property
+    def layout(self) -> Layout:
+        return Layout.of(self.machines or [range(self.world_size)])
+
+    @classmethod
+    def parse(cls, state: object, codec: str) -> Saved:
+        """Check and copy what `as_dict` returned, for a hook with this codec. Raises CheckpointError."""
+        version = state.get("version") if isinstance(state, Mapping) else None
+        if version not in (1, VERSION):
+            raise CheckpointError(
+                f"the hook's state has version {version!r}, but this release reads 1 and {VERSION}: pass what "
+                f"`state_dict` returned, and upgrade if it came from a later release"
+            )
+        try:
+            saved = msgspec.convert(state, cls)
+        except msgspec.ValidationError as error:
+            raise CheckpointError(f"the hook's state is damaged: {error}") from error
+        if saved.codec != codec and saved.parameters:
+            text = f"the hook's state belongs to the codec {saved.codec!r}, not {codec!r}: start without it to switch"
+            raise CheckpointError(text)
+        saved._check_pieces()
+        saved.memory = saved._copy_memory()
+        return saved
+
+    def as_dict(self) -> dict[str, Any]:
+        parameters = {
+            name: {"shape": [*found.shape], "round": found.round, "cuts": [[*cut] for cut in found.cuts]}
+            for name, found in self.parameters.items()
+        }
+        fields = msgspec.structs.asdict(self)
+        fields["codec"] = str(self.codec)  # `torch.load` refuses an enum with `weights_only`
+        return {"version": VERSION, **fields, "parameters": parameters, "memory": self._copy_memory()}
+
+    def check_owner(self, rank: int, world_size: int) -> None:
+        """Raise CheckpointError if the memory is another rank's."""
+        if self.memory and (rank, world_size) != (self.rank, self.world_size):
+            raise CheckpointError(
+                f"the hook's state holds the residuals of rank {self.rank} of {self.world_size}, but this is rank "
+                f"{rank} of {world_size}: with the codec {self.codec!r} each rank has to save and load its own state. "
+                f"To drop the residuals, set state['memory'] = {{}}", rank=rank,
+            )  # fmt: skip
+
+    def restore(self, rank: int, layout: Layout) -> tuple[dict[str, Entry], Memory]:
+        """Return the plan's entries and the memory for this rank. Raises as `check_owner`."""
+        self.check_owner(rank, layout.world_size)
+        cuts = [cut for found in self.parameters.values() for cut in found.cuts]
+        same = layout.machines == self.layout.machines and all(cut.rail < layout.rails for cut in cuts)
+        entries = {
+            name: Entry(tuple(found.shape), found.round, [*found.cuts] if same else [])
+            for name, found in self.parameters.items()
+        }
+        arrays = {key: {name: part.numpy() for name, part in parts.items()} for key, parts in self.memory.items()}
+        return entries, Memory(arrays if same or not arrays else self._whole(arrays))
+
+    def _whole(self, arrays: dict[str, dict[str, Array]]) -> dict[str, dict[str, Array]]:
+        """Join each parameter's pieces, scaled so that the mean over ranks is what the result has not received yet."""
+        whole = {key: parts for key, parts in arrays.items() if key.endswith(_WHOLE)}
+        factors = {"": 1 / self.layout.weight, _MEAN: self.world_size}
+        for name, found in self.parameters.items():
+            n, start = math.prod(found.shape), 0
+            for place, cut in enumerate(found.cuts):
+                for (suffix, factor), part in itertools.product(factors.items(), UNSENT):
+                    if (values := arrays.get(f"{name}/{place}{suffix}", {}).get(part)) is not None:
+                        if part not in (parts := whole.setdefault(name + _WHOLE, {})):
+                            parts[part] = np.zeros(n, np.float32)
+                        parts[part][start : start + cut.n] += factor * values.reshape(-1)
+                start += cut.n
+        return whole
+
+    def _copy_memory(self) -> dict[str, dict[str, Tensor]]:
+        return {
+            key: {name: part.detach().to("cpu", copy=True) for name, part in parts.items()}
+            for key, parts in self.memory.items()
+        }
+
+    def _check_pieces(self) -> None:
+        if self.machines and (
+            not all(self.machines) or sorted(itertools.chain(*self.machines)) != [*range(self.world_size)]
+        ):
+            raise CheckpointError(f"the hook's state is damaged: {self.machines} are not its {self.world_size} ranks")
+        owners, rails = (len(self.machines), self.layout.rails) if self.machines else (self.world_size, 1)
+        lengths: dict[str, int] = {}
+        for name, found in self.parameters.items():
+            valid = all(n > 0 and EVERY_RANK <= owner < owners and 0 <= rail < rails for n, owner, rail in found.cuts)
+            if not found.cuts:
+                lengths[name + _WHOLE] = math.prod(found.shape)
+            elif not valid or sum(cut.n for cut in found.cuts) != math.prod(found.shape):
+                raise CheckpointError(f"the hook's state is damaged: the chunks of {name!r} are invalid", key=name)
+            lengths |= {f"{name}/{place}": cut.n for place, cut in enumerate(found.cuts)}
+        for key, parts in self.memory.items():
+            n = lengths.get(key.removesuffix(_MEAN))
+            if n is None or not all(isinstance(part, Tensor) for part in parts.values()):
+                raise CheckpointError(f"the hook's state is damaged: {key!r} is not a chunk with tensors", key=key)
+            arrays = {name: part.detach().cpu().numpy() for name, part in parts.items()}
+            KeyEncoder(key, n, np.dtype(np.float32)).load_state(arrays)

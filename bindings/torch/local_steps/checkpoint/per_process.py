@@ -1,0 +1,177 @@
+"""State of `LocalSteps` that differs between the processes of a replica.
+
+Only the leader is a worker, so only the leader's registered state reaches the checkpoints of the store. It collects
+the state of its followers when a checkpoint is written, and distributes it when one is loaded.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+import torch
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors, is_shareable, persistent_buffers
+from kvstore.bindings.torch.checkpoint.serialize import (
+    PER_PROCESS_OF,
+    deserialize_into,
+    holds_shards,
+    serialize,
+    stored_name,
+    warn_of_other_replica,
+)
+from kvstore.bindings.torch.edits.modified import ModifiedFrozen
+from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
+from kvstore.errors import CheckpointError
+from kvstore.values.dtypes import NDArray
+
+if TYPE_CHECKING:
+    from kvstore.bindings.torch.local_steps.link import WorkerLink
+    from kvstore.bindings.torch.local_steps.replica.group import Replica
+    from kvstore.bindings.torch.local_steps.replica.requests import Requests
+
+log = logging.getLogger("kvstore")
+
+_SOURCE = "the checkpoint of its replica"
+_MODIFIED_EXCLUDED: WeakKeyDictionary[Parameters, ModifiedFrozen] = WeakKeyDictionary()
+"""Since the first `ExcludedState` of these parameters, which is created with their binding."""
+
+
+class ExcludedState:
+    """The trained or modified parameters and the buffers of one rank. Another rank's never take their place."""
+
+    def __init__(self, parameters: Parameters) -> None:
+        self._parameters = parameters
+        if parameters not in _MODIFIED_EXCLUDED:
+            frozen = {name: tensor for name, tensor in parameters.excluded.items() if not tensor.requires_grad}
+            _MODIFIED_EXCLUDED[parameters] = ModifiedFrozen(frozen, parameters.tensors.values)
+            _MODIFIED_EXCLUDED[parameters].record(frozen)
+        self._modified = _MODIFIED_EXCLUDED[parameters]
+
+    def state_dict(self) -> dict[str, Any]:
+        untrained = {*persistent_buffers(self._parameters.source), *self._modified.find()}
+        tensors = {name: t for name, t in self._parameters.excluded.items() if t.requires_grad or name in untrained}
+        return NamedTensors(lambda: tensors).state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        tensors = {name: self._parameters.excluded[name] for name, _ in state["tensors"]}
+        NamedTensors(lambda: tensors).load_state_dict(state)
+        self._modified.add(tensors)
+
+
+class PerProcess:
+    """Represents an object that differs within the replica in the leader's checkpoints.
+
+    That may be a data loader, or an optimizer of shards. Every process creates it, and the leader calls its methods
+    within a `WorkerLink.call`.
+    """
+
+    def __init__(self, stateful: Any, name: str, replica: Replica, requests: Requests, sharded: bool) -> None:
+        """`name` is equal in all processes. `sharded`: the model is, so the state fits only as many processes."""
+        self.stands_for = stored_name(stateful)
+        self.own = stateful
+        self._replica = replica
+        self._requests = requests
+        self._sharded = sharded
+        self._collect, self._distribute = f"collect {name}", f"distribute {name}"
+        self._states: list[NDArray] = []
+        """The serialized state of each process by position, in the leader and during a request."""
+        requests.add(self._collect, self._send_own)
+        requests.add(self._distribute, self._receive_own)
+
+    def state_dict(self) -> dict[str, Any]:
+        try:
+            self._check_served()
+            self._requests.run(self._collect)
+        except CheckpointError as error:
+            log.warning("the checkpoint will lack the state of %s: %s", type(self.own).__name__, error)
+        states, self._states = self._states, []
+        processes = [torch.from_numpy(state) for state in states]
+        return {"processes": processes, "sharded": self._sharded, PER_PROCESS_OF: self.stands_for}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        saved = state["processes"]
+        if not saved:
+            return
+        if state.get("sharded", False) != self._sharded or (self._sharded and len(saved) != self._replica.size):
+            warn_of_other_replica(self.stands_for)
+            return
+        self._check_served()
+        self._states = [tensor.numpy() for tensor in saved]
+        try:
+            self._requests.run(self._distribute, min(len(saved), self._replica.size))
+        finally:
+            self._states = []
+
+    def close(self) -> None:
+        """Let go of the object, which the requests hold."""
+        self._requests.remove(self._collect)
+        self._requests.remove(self._distribute)
+
+    def _check_served(self) -> None:
+        if not self._requests.are_served:
+            raise CheckpointError("the replica's other processes take no part: call local.kvstore.save or load in all")
+
+    def _send_own(self) -> None:
+        own: list[NDArray] = []
+        self._replica.run_on_all_ranks(lambda: own.append(serialize(self.own)))  # all fail before any sends
+        others = self._replica.gather_bytes(own[0], _SOURCE)
+        if self._replica.position == 0:
+            self._states = [own[0], *others.values()]
+
+    def _receive_own(self, count: int) -> None:
+        own = None
+        for position in range(count):
+            data = self._replica.leader_bytes(None if self._replica.position else self._states[position])
+            if position == self._replica.position:
+                own = data
+        if own is not None:  # after all transfers, since it may fail
+            deserialize_into(self.own, own, _SOURCE)
+
+
+def shared_buffers(parameters: Parameters) -> dict[str, torch.Tensor]:
+    """Return the model's persistent buffers that are not excluded."""
+    return {name: b for name, b in persistent_buffers(parameters.source).items() if name not in parameters.excluded}
+
+
+def is_equal_in_replica(stateful: Any, parameters: Parameters) -> bool:
+    """Whether the leader's state serves its followers. With excluded parameters, each has its own optimizer state."""
+    if holds_shards(stateful):
+        return False
+    return is_shareable(stateful) and not any(tensor.requires_grad for tensor in parameters.excluded.values())
+
+
+def needs_all_processes(stateful: Any, parameters: Parameters) -> bool:
+    """Whether the leader has to register a `PerProcess` in place of `stateful`."""
+    if stateful is parameters.source or not hasattr(stateful, "state_dict"):  # the worker refuses the latter
+        return False
+    if isinstance(stateful, torch.nn.Module) and holds_shards(stateful):
+        # Of the trained model, or of a wrapper around it, the worker registers only the buffers.
+        return parameters.names.keys().isdisjoint(map(id, stateful.parameters()))
+    return not is_equal_in_replica(stateful, parameters)
+
+
+def distribute(objects: Iterable[Any], replica: Replica, parameters: Parameters) -> None:
+    """Give all processes the state that the leader has loaded into objects that are equal in the replica."""
+    excluded = set(map(id, parameters.excluded.values()))
+    for stateful in objects:
+        if isinstance(stateful, torch.nn.Module):
+            tensors = (*stateful.parameters(), *stateful.buffers())
+            replica.broadcast(tensor for tensor in tensors if id(tensor) not in excluded and not is_sharded(tensor))
+        else:
+            data = replica.leader_bytes(None if replica.position else serialize(stateful))
+            if replica.position:
+                deserialize_into(stateful, data, _SOURCE)
+
+
+def follow_handovers(link: WorkerLink, objects: list[Any], replica: Replica, parameters: Parameters) -> None:
+    """`distribute` the modules among these objects whenever the leader gets them from another worker."""
+
+    def distribute_modules() -> None:
+        distribute([stateful for stateful in objects if isinstance(stateful, torch.nn.Module)], replica, parameters)
+
+    link.requests.add("distribute modules", distribute_modules)
+    if link.worker is not None:
+        link.worker.after_handover = partial(link.requests.run, "distribute modules")

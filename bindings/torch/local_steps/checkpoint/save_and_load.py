@@ -1,0 +1,465 @@
+"""Writes and restores the checkpoints of `LocalSteps.save_checkpoint` and `checkpoint_dict`, at any step.
+
+`local_steps_files.py` describes the files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.checkpoint.gather import gather_states, gather_through_store
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, holds_shards, serialize
+from kvstore.bindings.torch.local_steps.checkpoint.files import (
+    METADATA,
+    OUTER,
+    VERSION,
+    Metadata,
+    Retention,
+    Saved,
+    file_of,
+    metadata_of,
+    remove_previous,
+    replicas_in,
+    saved_by,
+)
+from kvstore.bindings.torch.local_steps.checkpoint.files import PATTERN as PATTERN
+from kvstore.bindings.torch.local_steps.checkpoint.per_process import (
+    ExcludedState,
+    PerProcess,
+    is_equal_in_replica,
+    shared_buffers,
+)
+from kvstore.bindings.torch.model.parameters import Parameters
+from kvstore.checkpoint.format import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
+from kvstore.checkpoint.layouts import OuterFile, staged
+from kvstore.checkpoint.versions import discard, supersede
+from kvstore.errors import CheckpointError
+from kvstore.shared_types import BROADCAST
+from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
+
+if TYPE_CHECKING:
+    from kvstore.bindings.torch.local_steps.link import WorkerLink
+    from kvstore.bindings.torch.local_steps.replica.layout import Layout
+    from kvstore.bindings.torch.local_steps.worker.worker import Worker
+
+log = logging.getLogger("kvstore")
+
+# Entries of `Checkpoint.registered`. Stateful objects are stored as "holder 0", "holder 1" and so on.
+PROGRESS = "local steps"
+BUFFERS = "buffers"
+EXCLUDED = "excluded"
+
+
+class _Participant:
+    """One process's part in saving or loading one checkpoint."""
+
+    def __init__(
+        self,
+        layout: Layout,
+        link: WorkerLink,
+        parameters: Parameters,
+        objects: Sequence[Any],
+        retentions: dict[Path, Retention],
+        device: torch.device,
+    ) -> None:
+        """`retentions` is by directory, and lasts from one checkpoint to the next. Only workers use it."""
+        self._layout, self._replica, self._worker, self._parameters = layout, layout.replica, link.worker, parameters
+        self._link, self._retentions, self._device = link, retentions, device
+        # Files that were written without `exclude` have the excluded buffers in this entry.
+        self._objects = {BUFFERS: NamedTensors(partial(shared_buffers, parameters), parameters.excluded)}
+        self._objects |= {f"holder {number}": stateful for number, stateful in enumerate(objects)}
+        self._own = Checkpoint()
+        """The content of this process's file."""
+
+    def _file(self, directory: Path, replica: int | str | None = None) -> Path:
+        """Return this process's file, or the one at its position in another replica, or in `OUTER`."""
+        return file_of(directory, self._layout.index if replica is None else replica, self._replica.position)
+
+    def _is_in_leader(self, stateful: Any) -> bool:
+        """Whether the leader's file has every process's state of this object."""
+        return self._layout.gathers_shards and holds_shards(stateful)
+
+    def _of_all_processes(self, name: str) -> contextlib.closing[PerProcess]:
+        """All processes call it, for an object that `_is_in_leader`."""
+        return contextlib.closing(PerProcess(self._objects[name], name, self._replica, self._link.requests, True))
+
+
+class CheckpointWriter(_Participant):
+    def save(self, directory: Path, strict: bool) -> None:
+        """Wait for no other replica. Raises CheckpointError in all processes of this one if one cannot write."""
+        self._replica.barrier("save_checkpoint")
+        worker, directory = self._worker, directory.absolute()
+        try:
+            retention = self._remove_unneeded(directory)
+            self._write(directory)
+        except Exception:
+            if worker is not None and strict:
+                worker.announce_failed_checkpoint()
+            raise
+        if worker is None:
+            return
+        retention.note_saved(self._own.save, worker.kvstore.round)
+        when_known = partial(_settle, self._own.save, retention, directory, self._layout.index)
+        if strict:
+            worker.announce_checkpoint(directory, when_known)
+        else:
+            when_known(True)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the files of all processes on rank 0, and at least this process's on the others."""
+        self._replica.barrier("checkpoint_dict")
+        with tempfile.TemporaryDirectory() as folder:
+            # The store's deadlines, which progress extends, cover the time in which replica 0 reads the servers' state.
+            write = partial(self._write, Path(folder))
+            self._layout.run_on_all_replicas(write, "checkpoint_dict", "checkpoint_dict failed")
+            files = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)}
+        return {"version": VERSION, "files": self._gather(files)}
+
+    def _gather(self, files: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        layout = self._layout
+        if layout.nested or layout.group_spans_job:
+            for others in gather_states(files, self._device):
+                files = files | others
+        if layout.store is not None and not layout.group_spans_job:
+            for others in gather_through_store(files, layout.store):
+                files = files | others
+        if layout.nested:  # followers wait for their leader here, not in the script's next collective
+            self._replica.barrier("checkpoint_dict")
+        return files
+
+    def _remove_unneeded(self, directory: Path) -> Retention:
+        """Make room before a save. A follower on another machine than its leader removes its files only here."""
+        index = self._layout.index
+        if directory not in self._retentions:
+            found = saved_by(directory, index, self._replica.position)
+            self._retentions[directory] = Retention([saved.save for saved in found])
+        retention = self._retentions[directory]
+        kept = self._replica.leader_value(retention.kept())
+        self._replica.run_on_all_ranks(partial(remove_previous, directory, index, kept))
+        return retention
+
+    def _write(self, directory: Path) -> None:
+        """No file gets its name before all processes of the replica have written theirs."""
+        self._replica.run_on_all_ranks(partial(_make_directory, directory))
+        own = self._file(directory)
+        new_own, new_outer = staged(own), staged(own.with_suffix(f".{OUTER}"))
+
+        def commit() -> None:
+            if self._worker is not None and self._layout.index == 0:
+                supersede(new_outer, self._file(directory, OUTER))
+            supersede(new_own, own)
+
+        discard([new_own, new_outer])  # of a process that was killed
+        try:
+            self._stage(new_own, new_outer)
+            self._replica.run_on_all_ranks(commit)
+        finally:
+            discard([new_own, new_outer])
+
+    def _stage(self, own: Path, outer: Path) -> None:
+        own_id = self._link.run(lambda worker: self._save_worker_state(worker, outer))
+        checkpoint_id = self._replica.run_on_all_ranks(lambda: own_id)[self._layout.worker_position]
+        self._own.save = self._replica.leader_value(new_save())
+        for name, stateful in self._objects.items():
+            if self._is_in_leader(stateful):
+                with self._of_all_processes(name) as states, self._link.call() as worker:
+                    if worker is not None:
+                        self._own.registered[name] = serialize(states)
+        self._replica.run_on_all_ranks(partial(self._write_own_file, own, outer, checkpoint_id))
+
+    def _save_worker_state(self, worker: Worker, outer: Path) -> str:
+        """Write the outer file in replica 0, add the worker's state to `_own`, and return the checkpoint's id."""
+        progress = worker.progress()
+        self._own = worker.kvstore.checkpoints.save_servers(outer)
+        self._own.registered[PROGRESS] = serialize(progress)
+        return worker.checkpoint_id(progress)
+
+    def _write_own_file(self, own: Path, outer: Path, checkpoint_id: str) -> None:
+        layout, worker = self._layout, self._worker
+        for name, stateful in self._objects.items():
+            if self._is_in_leader(stateful):
+                continue
+            if worker is not None or name == BUFFERS or not is_equal_in_replica(stateful, self._parameters):
+                self._own.registered[name] = serialize(stateful)
+        if self._parameters.excluded:
+            self._own.registered[EXCLUDED] = serialize(ExcludedState(self._parameters))
+        metadata = Metadata(VERSION, layout.count, self._replica.size, layout.job_per_shard, checkpoint_id)
+        if worker is not None:
+            metadata.outer_summary = OuterFile.summary_of(outer) if layout.index == 0 else {}
+            metadata.user_state = dict(worker.kvstore.checkpoints.user_state)
+            metadata.trained_names = worker.trained_names
+        self._own.extra[METADATA] = msgspec.to_builtins(metadata)
+        write_checkpoint(own, self._own)
+
+
+class CheckpointReader(_Participant):
+    """Call `read`, which changes nothing, and then `restore`. Both raise CheckpointError in all processes."""
+
+    _directory: Path
+    _own_file: Path
+    _outer_file: Path
+    """The versions that `_choose_files` has chosen."""
+    _chosen_save: str | None
+    _metadata: Metadata
+    """That of replica 0's worker. Without an outer summary, it has read a file that another replica had written."""
+    _fallback_reason = ""
+    """Why all replicas continue from the state of replica 0, if they do."""
+
+    def unpack(self, state: Mapping[str, Any], directory: Path) -> None:
+        """Write the files of a `checkpoint_dict` that this process needs."""
+
+        def write_files() -> None:
+            if not isinstance(state, Mapping) or state.get("version") != VERSION or "files" not in state:
+                raise CheckpointError(f"this is not version {VERSION} of what LocalSteps.checkpoint_dict returns")
+            owners = (0, OUTER) if self._layout.index == 0 else (0, self._layout.index)
+            patterns = [self._file(directory, owner).name for owner in owners]
+            if self._layout.index == 0 and patterns[0] not in state["files"]:  # another replica has saved it
+                patterns = [self._file(directory, "*").name]
+            for name, data in state["files"].items():
+                if Path(name).name == name and any(fnmatchcase(name, pattern) for pattern in patterns):
+                    data.cpu().numpy().tofile(directory / name)
+
+        self._layout.run_on_all_replicas(write_files, "checkpoint", "the checkpoint was not loaded")
+
+    def read(self, directory: Path, strict: bool) -> list[str]:
+        """Return the names of the parameters that were trained when the checkpoint was saved."""
+        self._directory = directory
+        self._choose_files(strict)
+        self._run_on_all_replicas(self._read_metadata)
+        metadata = self._replica.run_on_all_ranks(self._broadcast_metadata)[self._layout.worker_position]
+        self._metadata = msgspec.convert(metadata, Metadata)
+        saved, now = self._metadata.replicas, self._layout.count
+        if saved != now:
+            self._fallback_reason = f"the checkpoint has {saved} replicas, and this job has {now}"
+        if not self._metadata.outer_summary:
+            self._fallback_reason = f"{directory} was saved by another replica, so the outer momentum is reset"
+        try:
+            self._read_own_file()
+        except CheckpointError as error:
+            if strict or self._fallback_reason:
+                raise
+            self._fallback_reason = str(error)
+            self._read_own_file()
+        return self._metadata.trained_names
+
+    def restore(self) -> None:
+        if self._fallback_reason:
+            if self._layout.rank == 0:
+                text = "all replicas continue from the weights and optimizer state of replica 0: %s"
+                log.warning(text, self._fallback_reason)
+            self._replica.run_on_all_ranks(self._adopt_first_replica)
+        for name in self._objects:
+            self._restore_object(name)
+        self._run_on_all_replicas(self._restore_excluded)
+        # All wait for the slowest download, and not in a collective.
+        self._run_on_all_replicas(lambda: self._link.run(self._restore_worker))
+        if self._chosen_save is not None:
+            retention = self._retentions[self._directory.absolute()] = Retention([self._chosen_save])
+            retention.note_outcome(self._chosen_save, is_complete=not self._fallback_reason)
+
+    def _choose_files(self, strict: bool) -> None:
+        """Choose the latest checkpoint of replica 0 that all replicas have, or else its latest.
+
+        A process that has no file of it takes today's name, so that reading the file says what is wrong. Unless
+        `strict`, replica 0 may take the files that its machine has saved as another replica.
+        """
+        directory, index, worker = self._directory, self._layout.index, self._worker
+        if index == 0 and not strict:
+            index = self._replica.leader_value(min(replicas_in(directory, self._replica.position), default=0))
+        found = saved_by(directory, index, self._replica.position)
+        if worker is not None and index == 0:
+            found = [saved for saved in found if saved.outer is not None]
+        whole = self._whole_in_replica(found)
+
+        def agree() -> str | None:
+            if worker is None:
+                return None
+            by_replica = worker.kvstore.group.all_gather(list(whole), "the saved checkpoints", list[str])
+            candidates = by_replica.get(0, [])
+            common = [name for name in candidates if all(name in names for names in by_replica.values())]
+            if common and common[0] != candidates[0] and self._layout.rank == 0:
+                log.warning("the latest checkpoint in %s lacks a replica's part: loading the one before it", directory)
+            return whole.get((common or candidates or [""])[0])
+
+        self._chosen_save = self._replica.run_on_all_ranks(agree)[0]
+        self._own_file, self._outer_file = self._file(directory, index), self._file(directory, OUTER)
+        if chosen := next((saved for saved in found if saved.save == self._chosen_save), None):
+            self._own_file, self._outer_file = chosen.path, chosen.outer or self._outer_file
+
+    def _whole_in_replica(self, found: Sequence[Saved]) -> dict[str, str]:
+        """Return the saves of which no process lacks its file, the latest first, by a name that all replicas share."""
+        ids = {saved.save: saved.metadata.checkpoint_id for saved in found}
+        sizes = {saved.save: saved.metadata.replica_size for saved in found}
+        ids_by_process = self._replica.run_on_all_ranks(lambda: ids)
+        whole: dict[str, str] = {}
+        for save, size in self._replica.leader_value(sizes).items():
+            # In a replica of another size, the followers get their leader's state.
+            needed = ids_by_process if size == self._replica.size else ids_by_process[:1]
+            if all(save in of_process for of_process in needed):
+                of_workers = needed[: self._layout.shards]
+                whole.setdefault(", ".join(of_process[save] for of_process in of_workers), save)
+        return whole
+
+    def _run_on_all_replicas(self, action: Callable[[], None]) -> None:
+        self._layout.run_on_all_replicas(action, "checkpoint", f"{self._directory} was not loaded")
+
+    def _read_metadata(self) -> None:
+        if self._worker is None or self._layout.index:
+            return
+        self._metadata = metadata_of(read_header(self._own_file), self._own_file)
+        self._metadata.trained_names = self._metadata.trained_names or self._worker.trained_names  # gradkv 0.6 lacks it
+        saved, now = self._metadata.replica_size if self._metadata.sharded else 1, self._layout.shards
+        if saved != now:
+            reason = (
+                f"{self._directory} has the model in {saved} shards, and this job has {now}: shard and launch it as "
+                "before. Under gradkv launch, the shards of a machine count as one"
+            )
+            raise CheckpointError(reason, path=str(self._directory))
+
+    def _broadcast_metadata(self) -> Any:
+        if self._worker is None:
+            return None
+        data = None if self._layout.index else np.frombuffer(msgspec.json.encode(self._metadata), np.uint8).copy()
+        return msgspec.json.decode(self._broadcast(self._worker.kvstore, data).tobytes())
+
+    def _broadcast(self, store: KVStore, data: NDArray | None) -> NDArray:
+        """Return replica 0's bytes."""
+        received = store.group.broadcast_bytes(data, "a checkpoint")
+        if received is None:
+            reason = f"{self._directory} was not loaded: that needs replica 0, and only workers that began the job"
+            raise CheckpointError(reason, path=str(self._directory))
+        return received
+
+    def _read_own_file(self) -> None:
+        """Leave `_own` empty in a process that is to get another's state."""
+        self._own = Checkpoint()
+        self._run_on_all_replicas(self._read_as_worker)
+        saved_size = self._replica.leader_value(self._own.extra.get(METADATA, {}).get("size"))
+        self._run_on_all_replicas(partial(self._read_as_follower, saved_size))
+
+    def _read_as_worker(self) -> None:
+        if self._worker is None:
+            return
+        if self._layout.index == 0:
+            self._own = self._read_file(self._own_file)
+            self._validate(self._worker)
+            if self._metadata.outer_summary:
+                OuterFile.verify(self._outer_file, self._metadata.outer_summary)
+        elif not self._fallback_reason:
+            self._own = self._read_other_replica()
+            self._validate(self._worker)
+
+    def _read_as_follower(self, saved_size: int | None) -> None:
+        if self._worker is None and not self._fallback_reason and saved_size == self._replica.size:
+            self._own = self._read_other_replica()
+
+    def _read_other_replica(self) -> Checkpoint:
+        try:
+            return self._read_file(self._own_file)
+        except CheckpointError as error:
+            remedy = "Every process has to call save_checkpoint. With strict=False, all continue from replica 0's state"
+            raise CheckpointError(f"{error}. {remedy}", path=str(self._own_file)) from error
+
+    def _read_file(self, file: Path) -> Checkpoint:
+        checkpoint = read_checkpoint(file)
+        if metadata_of(checkpoint, file).checkpoint_id != self._metadata.checkpoint_id:
+            raise CheckpointError(f"{file} belongs to another checkpoint than the file of replica 0", path=str(file))
+        return checkpoint
+
+    def _validate(self, worker: Worker) -> None:
+        file = self._own_file
+        if name := worker.find_mismatch(self._metadata.trained_names):
+            remedy = "Wrap and freeze the model as when saving"
+            if name in self._parameters.excluded:
+                remedy = "It is excluded now. Pass the same `exclude` as when saving; exclude=() shares all parameters"
+            text = f"{file} belongs to another model: only one of them trains {name!r}. {remedy}"
+            raise CheckpointError(text, path=str(file), key=name)
+        saved, given = (
+            len(names.keys() - {PROGRESS, BUFFERS, EXCLUDED}) for names in (self._own.registered, self._objects)
+        )
+        if saved != given:
+            raise CheckpointError(
+                f"{file} has the state of {saved} objects, such as an optimizer, but {given} were given: pass the same "
+                "objects as when saving", path=str(file),
+            )  # fmt: skip
+
+    def _adopt_first_replica(self) -> None:
+        """Put replica 0's state into `_own`. A worker that can read that replica's file downloads nothing."""
+        if self._worker is None:
+            return
+        self._own.arrays = {}
+        for saved in saved_by(self._directory, 0, self._replica.position) if self._layout.index else ():
+            if saved.metadata.outer_summary == self._metadata.outer_summary:
+                with contextlib.suppress(CheckpointError):
+                    self._own.registered = self._read_file(saved.path).registered
+                    self._own.registered.pop(EXCLUDED, None)
+        for name in (PROGRESS, *self._objects):
+            self._own.registered[name] = self._broadcast(self._worker.kvstore, self._own.registered.get(name))
+
+    def _restore_object(self, name: str) -> None:
+        """Load this process's state, or the leader's if it has none."""
+        state = self._own.registered.pop(name, None)
+        source = f"{name!r} in {self._own_file}"
+        if self._is_in_leader(self._objects[name]):
+            self._run_on_all_replicas(partial(self._restore_shards, name, state, source))
+            return
+        if self._layout.has_followers and not all(self._replica.run_on_all_ranks(partial(bool, state is not None))):
+            leader_state = self._replica.leader_bytes(state)
+            state = leader_state if state is None else state
+        assert state is not None, "`_validate` has counted the worker's entries"
+        self._run_on_all_replicas(partial(deserialize_into, self._objects[name], state, source))
+
+    def _restore_shards(self, name: str, state: NDArray | None, source: str) -> None:
+        with self._of_all_processes(name) as states, self._link.call() as worker:
+            if worker is not None:
+                assert state is not None, "`_validate` has counted the worker's entries"
+                deserialize_into(states, state, source)
+
+    def _restore_excluded(self) -> None:
+        file = self._own_file
+        if EXCLUDED in self._own.registered:
+            state = self._own.registered.pop(EXCLUDED)
+            deserialize_into(ExcludedState(self._parameters), state, f"the excluded parameters in {file}")
+        elif self._parameters.excluded:
+            log.warning(
+                "rank %d keeps the current values of its excluded parameters, such as %r: they were not loaded from %s",
+                self._layout.rank, next(iter(self._parameters.excluded)), file,
+            )  # fmt: skip
+
+    def _restore_worker(self, worker: Worker) -> None:
+        """Load the servers' state, and then the worker's weights and step count."""
+        progress = deserialize(self._own.registered.pop(PROGRESS), str(self._directory))
+        if not self._metadata.outer_summary:
+            worker.restart_from(progress, self._metadata.user_state)
+            return
+        store, retired = worker.kvstore, worker.release_keys()
+        needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
+        store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
+        worker.restore_user_state(self._metadata.user_state)
+        worker.restore(progress)
+
+
+def _make_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise CheckpointError(f"the directory {directory} cannot be created: {error}", path=str(directory)) from error
+
+
+def _settle(save: str, retention: Retention, directory: Path, replica: int, is_complete: bool) -> None:
+    """Remove what has become unnecessary, now that it is known whether all replicas have saved this checkpoint."""
+    retention.note_outcome(save, is_complete)
+    remove_previous(directory, replica, retention.kept())

@@ -1,0 +1,221 @@
+"""Acts on the script's edits of the model, in a process that is a worker.
+
+It does only what a script could do itself: it calls `set_weights` for weights that were loaded, and equalizes frozen
+parameters that all workers have edited. The worker and its rounds know nothing of it.
+
+`ProcessEdits` finds the edits. In a sharded model each process examines its own shards, and a parameter counts as
+edited if any of them is.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+from kvstore.bindings.torch.local_steps.edits.process_edits import ProcessEdits
+from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
+from kvstore.bindings.torch.local_steps.worker.round_facts import Fact
+from kvstore.bindings.torch.local_steps.worker.worker import Worker
+from kvstore.bindings.torch.model.parameters import Change, Parameters
+from kvstore.errors import ConfigError
+from kvstore.store import KVStore
+from kvstore.wording import setting
+
+_ABSTAINS = -1
+"""In place of the checksum in `Fact.FROZEN_EDIT`."""
+
+
+def watches_frozen(store: KVStore) -> bool:
+    """Whether this worker reports edits of frozen parameters.
+
+    To a worker that has joined later, a parameter that changes all the time, such as an EMA teacher's, looks like a new
+    edit. So it reports none, and follows the others.
+    """
+    return store.num_workers > 1 and not store.replaces
+
+
+def serve_leader(edits: ProcessEdits, gathered: GatheredParameters) -> None:
+    """Let the leader's `EditObserver` reach this process's shards. Every process of the replica calls it."""
+    gathered.requests.add("edits", lambda method, *arguments: getattr(edits, method)(*arguments))
+    gathered.requests.add("forget loaded", gathered.forget_loaded)
+
+
+class EditObserver:
+    """`LocalSteps` calls it around the methods of the worker, within a `WorkerLink.call`."""
+
+    def __init__(
+        self, worker: Worker, parameters: Parameters, edits: ProcessEdits, gathered: GatheredParameters | None
+    ) -> None:
+        """`gathered` is None unless the worker acts for a sharded model."""
+        self._worker = worker
+        self._parameters = parameters
+        self._edits = edits
+        self._gathered = gathered
+        self._frozen = _FrozenObserver(worker, parameters, edits, self._in_every_shard)
+        # The script may call the store's own `save` and `load`, which bypass `LocalSteps`.
+        worker.register_state_dict_pre_hook(self.detect)
+        worker.kvstore.checkpoints.after_load(self.after_load)
+
+    def detect(self) -> None:
+        """Report weights that were loaded or reinitialized since the last optimizer step."""
+        self._in_every_shard(self._edits.detect)
+        self.report_loaded_shards()
+
+    def accept(self) -> None:
+        """Take all changes since `detect` as known, because the library has made them."""
+        self._in_every_shard(self._edits.accept)
+
+    def report_loaded_shards(self) -> None:
+        """Pass on the edits that processes have found in their shards. Those of a whole model are passed on at once."""
+        gathered = self._gathered
+        if gathered is None or not gathered.requests.are_served:
+            return
+        gathered.scatter(self._worker.take_written())
+        with gathered.loaded() as names:
+            if names:
+                self._worker.set_weights(names)
+                self._worker.take_written()  # the shards have these values already, or have been trained since
+
+    def before_round(self) -> None:
+        self.detect()
+        self._frozen.before_round()
+
+    def before_idle_round(self) -> None:
+        """The script does not run between these rounds, so it misses the edits that other workers make."""
+        self.accept()  # the worker may have caught up
+        self._frozen.abstain()
+
+    def after_round(self, has_written: bool) -> None:
+        """Raises ConfigError if frozen parameters were edited on some workers only."""
+        if has_written:
+            self.accept()
+        if self._worker.schedule.is_at_round:
+            self._in_every_shard(self._edits.end_window)
+        self._frozen.after_round()
+
+    def after_equalize(self) -> None:
+        self._frozen.accept(list(self._parameters.frozen))
+        self.detect()  # this worker may have received weights that rank 0 had loaded
+
+    def after_rebind(self, change: Change) -> None:
+        self._forget_loaded_shards([*change.defined, *change.removed])
+        self._in_every_shard(self._edits.after_rebind, list(change.defined), list(change.replaced))
+        self.report_loaded_shards()
+        self._frozen.accept(list(change.frozen))
+
+    def expect_load(self) -> None:
+        """The script is about to restore weights on purpose, so a resumed job must not undo that."""
+        self._in_every_shard(self._edits.trust_next_edit)
+        self._forget_loaded_shards(list(self._parameters.tensors))
+        if self._gathered is not None:
+            self._gathered.next_step_reads = True
+
+    def after_load(self, *_: object) -> None:
+        """The worker knows the current weights already."""
+        self.expect_load()
+        self.accept()
+        self._frozen.accept_restored()
+
+    def _in_every_shard(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
+        """Call a method of `ProcessEdits` in each process that holds a part of the model, and return the results."""
+        gathered = self._gathered
+        if gathered is None:
+            return [method(*arguments)]
+        if not gathered.requests.are_served:  # in `LocalSteps.state_dict`, which is no collective
+            return []
+        gathered.scatter(self._worker.take_written())
+        return gathered.requests.run("edits", method.__name__, *arguments)
+
+    def _forget_loaded_shards(self, names: list[str]) -> None:
+        if self._gathered is not None and self._gathered.requests.are_served:
+            self._gathered.requests.run("forget loaded", names)
+
+
+class _FrozenObserver:
+    """Equalizing is a collective, so a worker that has edited frozen parameters first learns whether all have."""
+
+    def __init__(
+        self, worker: Worker, parameters: Parameters, edits: ProcessEdits, in_every_shard: Callable[..., list[Any]]
+    ) -> None:
+        self._worker = worker
+        self._frozen = parameters.frozen
+        self._edits = edits
+        self._in_every_shard = in_every_shard
+        self._abstains = worker.kvstore.replaces
+        """See `watches_frozen`."""
+        self._was_restored = False
+        """Whether another worker has set frozen parameters since the last round began."""
+        self._edited: list[str] = []
+        """The edit that the rounds carry."""
+        self._forget_edit()
+
+    def before_round(self) -> None:
+        is_stale = self._worker.check_stale()
+        # Reading the frozen weights is most of a round's cost under LoRA, so only a step that sends the facts does it.
+        sends_facts, _ = self._worker.schedule.due(fragment=0, is_pending=False)
+        if self._edited or not sends_facts:
+            return
+        edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
+        edited -= self._worker.take_settled_frozen()
+        was_restored, self._was_restored = self._was_restored, False
+        if not self._abstains and (is_stale or was_restored):  # it cannot tell a new edit from a teacher's changes
+            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)
+            return
+        self._edited = [name for name in self._frozen if name in edited]
+        if self._edited:
+            self._worker.facts.set(Fact.FROZEN_EDIT, 1 + zlib.crc32(repr(self._edited).encode()))
+
+    def abstain(self) -> None:
+        if not self._edited:
+            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)
+
+    def after_round(self) -> None:
+        store = self._worker.kvstore
+        if self.accept_restored():
+            self._was_restored = True
+        received = self._worker.facts.received(Fact.FROZEN_EDIT)
+        if not received.get(store.rank):
+            return  # no completed round has carried an edit of this worker
+        if not received.keys() >= set(store.workers):
+            return  # a late worker would miss the collective, so the next round decides
+        edits = {rank: edit for rank, edit in received.items() if edit != _ABSTAINS}
+        edited = self._edited
+        self._forget_edit()
+        if len(set(edits.values())) == 1 and all(edits.values()):
+            self._equalize(edited)
+        elif store.rank in edits and not (self._abstains or self._worker.is_stale):
+            other = next(rank for rank in edits if edits[rank] != edits[store.rank])
+            raise ConfigError(
+                f"worker {store.rank} changed the frozen parameter {edited[0]!r}, but worker {other} did not "
+                "change the same ones: make the change on every worker, or exclude those that each has for itself, "
+                f"as with {setting('exclude', [edited[0]])}",
+                key=edited[0],
+                rank=store.rank,
+            )
+
+    def accept(self, names: list[str]) -> None:
+        """Note that all workers have the same values of these tensors."""
+        self._in_every_shard(self._edits.accept_frozen, names)
+        if self._edited and set(names) >= set(self._edited):
+            self._forget_edit()
+
+    def accept_restored(self) -> bool:
+        """Take the values that a checkpoint or another worker has set as known. Return whether there are any."""
+        names = self._worker.take_restored_frozen()
+        if names:
+            self._in_every_shard(self._edits.accept_frozen, names)
+        return bool(names)
+
+    def _equalize(self, edited: list[str]) -> None:
+        edited_by_rank = self._worker.kvstore.group_at_round().all_gather(edited, "the names of edited parameters")
+        first: list[str] = next(filter(None, edited_by_rank.values()), [])  # a worker that abstains has none
+        names = [name for name in first if name in self._frozen]
+        self._worker.equalize_frozen(names)
+        self.accept(names)
+
+    def _forget_edit(self) -> None:
+        self._edited = []
+        self._worker.facts.clear(Fact.FROZEN_EDIT)
+        if self._abstains:
+            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)

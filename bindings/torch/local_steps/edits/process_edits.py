@@ -1,0 +1,135 @@
+"""Detects the script's edits of the tensors that one process holds: the whole model, or its shards.
+
+Nothing here communicates, because it runs in the optimizers' hooks. `EditObserver` acts on the findings.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from kvstore.bindings.torch.edits import Edits, FrozenEdits
+from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
+from kvstore.bindings.torch.model.parameters import Parameters
+from kvstore.wording import remedy, setting
+from torch.optim import Optimizer
+
+log = logging.getLogger("kvstore")
+
+UNOBSERVED_FROM = 3
+"""From this many calls of `LocalSteps.step` since a given optimizer's step, another optimizer may be training."""
+WARN_FROM = 30
+"""The same count for a warning. A GradScaler skips fewer steps while it searches for its scale."""
+
+
+class ProcessEdits:
+    """PyTorch calls `before_step` and `after_step`. A worker has one, and so has every process that holds shards."""
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        optimizers: InnerOptimizers,
+        report: Callable[[list[str]], None],
+        enabled: bool,
+        resumed: bool,
+        watches_frozen: bool,
+    ) -> None:
+        """Args:
+            report: gets the names of trained parameters that were loaded, before an optimizer changes them.
+            enabled: `detect_edits`. If it is False, no weight is read.
+            resumed: as for `Edits`.
+        """  # fmt: skip
+        self._parameters = parameters
+        self._optimizers = optimizers
+        self._report = report
+        self._edits = Edits(parameters, resumed=resumed, enabled=enabled)
+        self._frozen_edits = FrozenEdits(parameters.frozen, enabled and watches_frozen, parameters)
+        self._steps_since_optimizer = 0
+        self._warned_of_untracked = False
+        self._warns_of_unobserved = enabled
+        optimizers.observe(self)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Ignore the optimizers of other models: they may be stepping in another thread."""
+        if self._parameters.names_in(optimizer) or self._optimizers.copies.masters_of(optimizer):
+            self._steps_since_optimizer = 0
+            self._edits.before_step(optimizer)
+            self._report_updates()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        self._edits.after_step(optimizer)
+
+    def count_local_step(self) -> None:
+        self._steps_since_optimizer += 1
+        self._warn_of_unobserved_optimizer()
+        self._warn_of_untracked_parameters()
+
+    def detect(self) -> None:
+        """Report weights that were loaded or reinitialized since the last optimizer step."""
+        if self._optimizers.are_given and self._steps_since_optimizer >= UNOBSERVED_FROM:
+            return  # another optimizer's progress would look like an edit, and rank 0's would replace the mean
+        if self._optimizers.copies.awaits_train_mode:
+            return  # so would the weights that Schedule-Free has swapped in for an evaluation
+        self._edits.detect(self._edits.optimized())
+        self._report_updates()
+
+    def accept(self) -> None:
+        """Take all changes since `detect` as known, because the library has made them."""
+        self._edits.accept(self._parameters.tensors)
+
+    def end_window(self) -> None:
+        self._edits.end_window()
+
+    def trust_next_edit(self) -> None:
+        self._edits.trust_next_edit()
+
+    def after_rebind(self, defined: list[str], replaced: list[str]) -> None:
+        self._edits.accept(defined)
+        self._edits.detect(replaced)
+        self._report_updates()
+
+    def edited_frozen(self) -> list[str]:
+        """Return the frozen parameters that have changed since the last call."""
+        return list(self._frozen_edits.changed(self._parameters.frozen))
+
+    def accept_frozen(self, names: list[str]) -> None:
+        self._frozen_edits.accept({name: self._parameters.frozen[name] for name in names})
+
+    def _report_updates(self) -> None:
+        updated = self._edits.take()
+        if updated:
+            self._report(updated)
+
+    def _warn_of_unobserved_optimizer(self) -> None:
+        if self._steps_since_optimizer < WARN_FROM or not self._warns_of_unobserved or not self._optimizers.are_given:
+            return
+        self._warns_of_unobserved = False
+        advice = remedy(
+            script="Call local.add_optimizer(optimizer) for a new optimizer. For a loop that has none, pass",
+            command="If the command loads none during its training, pass",
+        )
+        log.warning(
+            "no optimizer that LocalSteps was given has updated the model in the last %d steps, so loaded weights may "
+            "go unnoticed. %s %s",
+            self._steps_since_optimizer,
+            advice,
+            setting("detect_edits", False),
+        )
+
+    def _warn_of_untracked_parameters(self) -> None:
+        untracked = [tensor for tensor in self._edits.untracked if id(tensor) not in self._parameters.names]
+        if not untracked or self._warned_of_untracked:
+            return
+        self._warned_of_untracked = True
+        advice = remedy(
+            script="If the ranks share them, call local.rebind(model) on every rank. If each rank has its own, create "
+            "LocalSteps with the whole model and name them in `exclude`, so that checkpoints have them",
+            command="Turn off the tool's setting that adds parameters during training, or outside of the model",
+        )
+        log.warning(
+            "the optimizer trains %d parameters that LocalSteps was not given, one of shape %s, so they differ "
+            "between workers. %s",
+            len(untracked),
+            tuple(untracked[0].shape),
+            advice,
+        )

@@ -1,0 +1,11 @@
+"""The inner optimizers and their learning-rate schedulers, in every process.
+
+| file | job |
+|---|---|
+| `optimizers` | the inner optimizers |
+| `inner_scaling` | applies the factors of `auto_scale` within their steps |
+| `optimizer_settings` | gives all workers the learning rate and other settings of a checkpoint |
+| `round_check` | stops a job whose optimizer undoes its rounds |
+| `schedules`, `scheduler_chain` | keep the learning-rate schedulers at the job's step; set them to a position |
+| `schedule_reports` | their positions on each worker, which the rounds carry |
+"""

@@ -1,0 +1,206 @@
+"""Applies `auto_scale` to the inner optimizers, in every process.
+
+The factors hold only within `optimizer.step`. Other hooks, schedulers and checkpoints see the script's own values.
+Decoupled weight decay is multiplied by the learning rate, so it keeps its proportion to the step.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.internals import make_innermost
+from kvstore.local_steps.auto_scale.rule import Scaling
+from torch.optim import Optimizer
+
+_TORCHAO_ADAMS = {f"{rule}{precision}" for rule in ("Adam", "AdamW") for precision in ("8bit", "4bit", "Fp8")}
+_NEGLIGIBLE = 1e-6
+_HOOKED: weakref.WeakKeyDictionary[Optimizer, _ScaledAdam] = weakref.WeakKeyDictionary()
+"""An optimizer may pass to a new `LocalSteps` although the old one was never closed. It must not be scaled twice."""
+
+
+def is_adam(optimizer: Optimizer) -> bool:
+    """Whether it is Adam or AdamW of PyTorch, bitsandbytes or torchao. Many other optimizers have `betas` too."""
+    for parent in type(optimizer).__mro__:
+        package = parent.__module__.partition(".")[0]
+        if package == "bitsandbytes":
+            return getattr(optimizer, "optimizer_name", None) == "adam"
+        if package == "torchao" and parent.__name__ in _TORCHAO_ADAMS:
+            return True
+    return isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
+
+
+class InnerScaling:
+    """`scaling` returns the current factors. `before_hooking` adds the hooks that set the script's learning rate."""
+
+    def __init__(self, scaling: Callable[[], Scaling], before_hooking: Callable[[Optimizer], None]) -> None:
+        self._scaling = scaling
+        self._before_hooking = before_hooking
+        self._optimizers: weakref.WeakKeyDictionary[Optimizer, _ScaledAdam | None] = weakref.WeakKeyDictionary()
+        self.close = weakref.finalize(self, _remove_hooks, self._optimizers)
+
+    def add(self, optimizers: Iterable[Optimizer]) -> None:
+        for optimizer in optimizers:
+            if optimizer in self._optimizers:
+                continue
+            self._optimizers[optimizer] = None
+            if is_adam(optimizer):
+                self._before_hooking(optimizer)
+                if optimizer in _HOOKED:
+                    _HOOKED[optimizer].close()
+                self._optimizers[optimizer] = _HOOKED[optimizer] = _ScaledAdam(optimizer, weakref.proxy(self))
+        self.order_hooks()
+
+    def order_hooks(self) -> None:
+        """Call it when hooks may have been added. One that saw scaled values could save them, or build on them."""
+        for optimizer, scaled in self._optimizers.items():
+            if scaled is not None:
+                scaled.order_hooks(optimizer)
+
+    @property
+    def obstacle(self) -> str | None:
+        """Why the rule cannot be applied, or None."""
+        if not self._optimizers:
+            return "LocalSteps was not given the inner optimizer. Pass it as optimizer="
+        for optimizer, scaled in self._optimizers.items():
+            if scaled is None:
+                name = type(optimizer).__name__
+                if name in ("Adam", "AdamW"):
+                    name = f"the {name} of {type(optimizer).__module__}"
+                return f"it covers Adam and AdamW, but the inner optimizer is {name}"
+        return None
+
+    @property
+    def current(self) -> Scaling:
+        return Scaling() if self.obstacle else self._scaling()
+
+    def restore(self) -> None:
+        """Put the script's values back after an optimizer step that has raised, for which PyTorch has no hook."""
+        for scaled in filter(None, self._optimizers.values()):
+            scaled.restore()
+
+
+def _remove_hooks(optimizers: weakref.WeakKeyDictionary[Optimizer, _ScaledAdam | None]) -> None:
+    for scaled in filter(None, optimizers.values()):
+        scaled.close()
+
+
+@dataclass
+class _BiasCorrection:
+    """Adam divides its first moment by 1 - beta1 ** step: the sum of the gradients' weights, if beta1 is constant.
+
+    After a change of `power`, that sum is larger by `excess`, which decays as the moment does. The learning rate makes
+    up for it, since the moment itself may be quantized.
+    """
+
+    power: int
+    step: int = 0
+    excess: float = 0.0
+
+    def change_power(self, power: int, beta1: float, step: int) -> None:
+        self.excess += beta1 ** (power * step) - beta1 ** (self.power * step)
+        self.power, self.step = power, step
+
+    def factor(self, beta1: float) -> float:
+        """Return the factor for the learning rate of the next step."""
+        if abs(self.excess) < _NEGLIGIBLE:
+            return 1.0
+        assumed = 1 - beta1 ** (self.power * (self.step + 1))
+        return assumed / (assumed + self.excess * beta1**self.power)
+
+    def count_step(self, beta1: float) -> None:
+        if abs(self.excess) >= _NEGLIGIBLE:
+            self.step += 1
+            self.excess *= beta1**self.power
+
+
+class _ScaledAdam:
+    """The hooks of one optimizer."""
+
+    def __init__(self, optimizer: Optimizer, owner: InnerScaling) -> None:
+        self._owner = owner
+        self._corrections: dict[int, _BiasCorrection] = {}
+        self._replaced: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
+        """During a step: each parameter group, the script's values, and the scaled ones."""
+        self._handles = [
+            optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)),
+            optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)),
+            optimizer.register_state_dict_post_hook(self._unscale_state_dict),
+            optimizer.register_load_state_dict_post_hook(lambda _: self._corrections.clear()),
+        ]
+
+    def restore(self) -> None:
+        for group, original, scaled in self._replaced:
+            _put_back(group, original, scaled)
+        self._replaced = []
+
+    def close(self) -> None:
+        self.restore()
+        for handle in self._handles:
+            handle.remove()
+        self._handles = []
+
+    def order_hooks(self, optimizer: Optimizer) -> None:
+        if self._handles:
+            make_innermost(optimizer, *self._handles[:2])
+
+    def _before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """A closure runs first, with the script's values: under Lightning it is the whole training step."""
+        self.restore()
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")  # `args` begins with the optimizer
+        if not callable(closure):
+            self._scale(optimizer)
+            return args, kwargs
+
+        def closure_then_scale() -> Any:
+            self.restore()
+            loss = closure()
+            self._scale(optimizer)
+            return loss
+
+        if len(args) > 1:
+            return (args[0], closure_then_scale, *args[2:]), kwargs
+        return args, kwargs | {"closure": closure_then_scale}
+
+    def _after_step(self, *_: object) -> None:
+        for index, (_group, original, _scaled) in enumerate(self._replaced):
+            self._corrections[index].count_step(original["betas"][0])
+        self.restore()
+
+    def _scale(self, optimizer: Optimizer) -> None:
+        self.restore()  # the hooks run twice if a subclass calls its parent's step
+        scaling = self._owner.current
+        for index, group in enumerate(optimizer.param_groups):
+            beta1, *other_betas = group["betas"]
+            correction = self._corrections.setdefault(index, _BiasCorrection(scaling.beta1_power))
+            if correction.power != scaling.beta1_power:
+                correction.change_power(scaling.beta1_power, float(beta1), _steps_of(optimizer, group))
+            scaled = {
+                "lr": group["lr"] * (scaling.lr_factor * correction.factor(beta1)),
+                "betas": (beta1**scaling.beta1_power, *other_betas),
+            }
+            self._replaced.append((group, {name: group[name] for name in scaled}, scaled))
+            group.update(scaled)
+
+    def _unscale_state_dict(self, optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+        """A hook that was added since the last `order_hooks` may read the state within the step."""
+        for saved, (_, original, scaled) in zip(state_dict["param_groups"], self._replaced, strict=False):
+            _put_back(saved, original, scaled)
+
+
+def _put_back(group: dict[str, Any], original: dict[str, Any], scaled: dict[str, Any]) -> None:
+    for name, value in original.items():
+        if group[name] is scaled[name]:  # else a scheduler has set it since a step that failed
+            group[name] = value
+
+
+def _steps_of(optimizer: Optimizer, group: dict[str, Any]) -> int:
+    for parameter in group["params"]:
+        if "step" in optimizer.state.get(parameter, {}):
+            return int(optimizer.state[parameter]["step"])
+    return 0

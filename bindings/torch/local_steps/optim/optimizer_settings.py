@@ -1,0 +1,181 @@
+"""The inner optimizers' settings: what the rounds compare, and what a resumed job makes equal.
+
+As in PyTorch, a checkpoint's settings replace the script's. A machine that has loaded no optimizer state would train
+with the script's, so it takes those of a machine that has.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of
+from kvstore.bindings.torch.edits.hooks import unwrap
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
+from kvstore.bindings.torch.local_steps.replica.group import Replica
+from kvstore.errors import ParameterError
+from kvstore.local_steps.checks.optimizer_settings import GROUPS
+from kvstore.shared_types import SETTINGS_TOPIC
+from kvstore.store import KVStore
+from torch import Tensor
+from torch.optim import Optimizer
+
+log = logging.getLogger("kvstore")
+
+_TOPIC = "the checkpoint's optimizer settings"
+_ADOPTED = ("weight_decay", "eps", "max_lr", "min_lr")
+_MOMENTA = ("betas", "momentum")
+
+
+class _Loaded(msgspec.Struct):
+    """The settings of an optimizer that has loaded a checkpoint. 'lr' is the rate before any schedule."""
+
+    kind: str
+    groups: list[dict[str, float | tuple[float, ...]]]
+
+
+@dataclass
+class _Watched:
+    groups: list[dict[str, Any]]
+    """The list that the optimizer had when it was added. `load_state_dict` replaces it."""
+    betas: list[Any]
+    """The script's, by group."""
+    had_state: bool
+    has_adopted: bool = False
+
+
+class OptimizerSettings:
+    """Every process of a replica has one, and they make the same calls.
+
+    Attributes:
+        are_due: whether `agree` has something to do. All workers that began the job have the same value.
+        lack_checkpoint: the framework has not loaded the job's checkpoint here, even if the optimizers have state.
+    """
+
+    def __init__(self, replica: Replica, link: WorkerLink, schedules: Schedules) -> None:
+        self._replica, self._link, self._schedules = replica, link, schedules
+        self._optimizers: WeakKeyDictionary[Optimizer, _Watched] = WeakKeyDictionary()
+        self.lack_checkpoint = False
+        store = None if link.worker is None else link.worker.kvstore
+        self.are_due: bool = replica.leader_value(store is not None and (store.replaces or store.checkpoints.resuming))
+
+    def add(self, stateful_objects: Iterable[Any]) -> None:
+        """Watch the optimizers among these. Call it before they load a checkpoint."""
+        for stateful in stateful_objects:
+            with suppress(ParameterError):  # it is no optimizer
+                if isinstance(stateful, Optimizer) and (optimizer := unwrap(stateful)) not in self._optimizers:
+                    betas = [group.get("betas") for group in optimizer.param_groups]
+                    self._optimizers[optimizer] = _Watched(optimizer.param_groups, betas, bool(optimizer.state))
+
+    def compared(self) -> list[float]:
+        """Return the present values for `JobChecks`."""
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        values: list[float] = []
+        for group in groups[:GROUPS]:
+            beta1, beta2, *_ = *_as_tuple(group.get("betas", group.get("momentum"))), None, None
+            values += map(_number, (group.get("lr"), beta1, beta2, group.get("weight_decay")))
+        return values
+
+    def agree(self) -> None:
+        """Give all workers the checkpoint's settings. It is a collective if `are_due`, so call it before a step."""
+        if not self.are_due:
+            return
+        self.are_due = False
+        own: list[_Loaded | None] = []
+        for optimizer, watched in self._optimizers.items():
+            has_loaded = watched.had_state or optimizer.param_groups is not watched.groups
+            if has_loaded:
+                self._repair(optimizer, watched.betas)
+            loaded = _Loaded(kind_of(optimizer), list(map(_read, optimizer.param_groups)))
+            own.append(loaded if has_loaded and not self.lack_checkpoint else None)
+        self.lack_checkpoint = False
+        adopted = self._link.run(lambda worker: msgspec.to_builtins(_to_adopt(worker.kvstore, own)))
+        adopted = msgspec.convert(self._replica.leader_value(adopted), list[_Loaded | None])
+        for optimizer, of_job in zip(self._optimizers, adopted, strict=False):
+            if of_job and of_job.kind == kind_of(optimizer) and len(of_job.groups) == len(optimizer.param_groups):
+                self._adopt(optimizer, of_job)
+                self._optimizers[optimizer].has_adopted = True
+        self.update_schedules()
+
+    def update_schedules(self) -> None:
+        """Give the schedulers the base rates that were adopted. Call it after one has been registered."""
+        for optimizer, watched in self._optimizers.items():
+            if watched.has_adopted and all("initial_lr" in group for group in optimizer.param_groups):
+                self._schedules.recompute(optimizer, [float(group["initial_lr"]) for group in optimizer.param_groups])
+
+    def _repair(self, optimizer: Optimizer, script_betas: list[Any]) -> None:
+        """gradkv 0.6.0 saved the values of `auto_scale`, which raises beta1 to a power and multiplies the rate."""
+        was_scaled = False
+        for group, betas in zip(optimizer.param_groups, script_betas, strict=False):
+            if betas and "max_momentum" not in group and _is_power(_number(group["betas"][0]), _number(betas[0])):
+                group["betas"], was_scaled = (betas[0], *group["betas"][1:]), True
+        if was_scaled:
+            self._schedules.recompute(optimizer)
+
+    def _adopt(self, optimizer: Optimizer, loaded: _Loaded) -> None:
+        changes = {}
+        for group, settings in zip(optimizer.param_groups, loaded.groups, strict=True):
+            own = _read(group)
+            for name in sorted(own.keys() & settings.keys()):
+                if own[name] != settings[name]:
+                    changes[name] = f"{name}={settings[name]} in place of {own[name]}"
+                    _write(group, name, settings[name])
+        if changes and self._replica.position == 0:
+            log.warning("this machine takes the settings of the job's checkpoint: %s", ", ".join(changes.values()))
+
+
+def _to_adopt(store: KVStore, own: list[_Loaded | None]) -> list[_Loaded | None]:
+    """Return the job's settings for each optimizer of this worker that has loaded nothing."""
+    by_rank = store.group.all_gather(own, _TOPIC, list[_Loaded | None])
+    job: list[_Loaded | None] = next((loaded for loaded in by_rank.values() if any(loaded)), [])
+    # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
+    if agreed := store.group.all_gather(job, SETTINGS_TOPIC + _TOPIC, list[_Loaded | None]):
+        job = agreed[agreed.root]
+    return [None if mine else loaded for mine, loaded in zip(own, job, strict=False)]
+
+
+def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:
+    names = _ADOPTED if "max_momentum" in group else _ADOPTED + _MOMENTA  # otherwise a scheduler cycles them
+    values = {"lr": group.get("initial_lr", group.get("lr"))} | {name: group.get(name) for name in names}
+    settings: dict[str, float | tuple[float, ...]] = {}
+    for name, value in values.items():
+        if all(isinstance(one, float | int | Tensor) for one in _as_tuple(value)):
+            numbers = tuple(map(float, _as_tuple(value)))
+            if all(map(math.isfinite, numbers)):
+                settings[name] = numbers if isinstance(value, tuple | list) else numbers[0]
+    return settings
+
+
+def _write(group: dict[str, Any], name: str, value: Any) -> None:
+    if name == "lr" and "initial_lr" in group:
+        name = "initial_lr"
+    if isinstance(group[name], Tensor):  # a compiled step refers to this tensor
+        group[name].fill_(value)
+    else:
+        group[name] = value
+
+
+def _as_tuple(value: Any) -> tuple[Any, ...]:
+    return tuple(value) if isinstance(value, tuple | list) else (value,)
+
+
+def _number(value: Any) -> float:
+    """NaN for what cannot be read without waiting for a device."""
+    if isinstance(value, float | int) or (isinstance(value, Tensor) and value.is_cpu and value.numel() == 1):
+        return float(value)
+    return math.nan
+
+
+def _is_power(value: float, base: float) -> bool:
+    if not 0 < value < base < 1:
+        return False
+    exponent = math.log(value) / math.log(base)
+    return round(exponent) > 1 and math.isclose(exponent, round(exponent), rel_tol=1e-9)

@@ -1,0 +1,95 @@
+"""Stops a job whose optimizer undoes its rounds. It checks the first round that can tell, and then costs nothing."""
+
+from __future__ import annotations
+
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.replica.group import Replica
+from kvstore.bindings.torch.model.parameters import Parameters
+from kvstore.bindings.torch.weight_copies.copies import WeightCopies
+from kvstore.bindings.torch.weight_copies.undone import FEWEST_STEPS, SHORTEST_ROUND, Evidence, Sample, sample, weigh
+from kvstore.errors import ConfigError
+from kvstore.wording import remedy, setting
+
+
+def _undone(step: int) -> str:
+    advice = remedy(
+        script="Pass it to LocalSteps as optimizer=..., and name the copies with weight_copies='an entry of its state' "
+        "or with weight_copies={parameter: copy}",
+        command=f"Choose another optimizer, or name the copies in its state with {setting('weight_copies', 'ENTRY')}",
+    )
+    return (
+        f"the step after the round at step {step} has undone that round, so the replicas would train separate models. "
+        f"The optimizer seems to have its own copy of the weights, such as float32 master weights. {advice}. If there "
+        f"are none, pass {setting('weight_copies', ())}"
+    )
+
+
+class RoundCheck:
+    """Every process calls `before_step` and `after_step` in `LocalSteps.step`, and all reach the same decision."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        link: WorkerLink,
+        parameters: Parameters,
+        copies: WeightCopies,
+        sync_every: int,
+        fragments: int | None,
+    ) -> None:
+        self._replica = replica
+        self._link = link
+        self._parameters = parameters
+        self._copies = copies
+        self._tries = 0 if copies.named.denies_copies or sync_every < SHORTEST_ROUND else 2 * (fragments or 1) + 2
+        """With a delay, the steps that begin rounds write nothing."""
+        self._steps = 0
+        self._early: list[Sample] = []
+        self._previous: Sample | None = None
+        """The weights one step before the next round."""
+        self._around_round: list[Sample] = []
+        """The weights one step before the last round, just before it, and after it."""
+        self._left_out = 0
+
+    def before_step(self) -> None:
+        """Raises ConfigError if the optimizer's step has undone the round before it."""
+        if not self._tries:
+            return
+        self._steps += 1
+        if self._around_round:
+            self._decide()
+        if len(self._early) < 2:
+            self._early.append(self._sample())
+        if self._tries and self._previous is not None and self._link.syncs_next:
+            self._around_round = [self._previous, self._sample()]
+            self._left_out = self._link.status.times_left_out
+
+    def after_step(self) -> None:
+        if not self._tries:
+            return
+        status = self._link.status
+        if self._around_round:
+            was_faulty = status.times_left_out > self._left_out
+            self._around_round.append({} if was_faulty else self._sample())
+        is_due = len(status.workers) > 1 and self._steps + 1 >= FEWEST_STEPS and self._link.syncs_next
+        self._previous = self._sample() if is_due else None
+
+    def after_load(self) -> None:
+        """The weights may have gone back on purpose."""
+        self._steps, self._early, self._previous, self._around_round = 0, [], None, []
+
+    def _decide(self) -> None:
+        samples, self._around_round = self._around_round, []
+        if len(samples) < 3:  # the round has failed
+            return
+        own = weigh(self._early[0], self._early[1], samples[0], samples[1], samples[2], self._sample())
+        by_process = self._replica.run_on_all_ranks(lambda: list(own))
+        evidence = Evidence(*(sum(values) for values in zip(*by_process, strict=True)))
+        self._tries = 0 if evidence.is_enough else self._tries - 1
+        if not self._tries:
+            self.after_load()  # frees the samples
+        if evidence.is_undone:
+            raise ConfigError(_undone(self._link.steps), parameter="weight_copies")
+
+    def _sample(self) -> Sample:
+        safe = self._copies.accounted_for()
+        return sample({name: tensor for name, tensor in self._parameters.tensors.items() if name not in safe})

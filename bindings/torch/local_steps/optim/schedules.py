@@ -1,0 +1,282 @@
+"""Keeps the learning-rate schedulers of a process at the job's step.
+
+| scheduler | is set | to |
+|---|---|---|
+| given to `share_data` | before each optimizer step | the job's progress |
+| registered, and stepped in every training step | after the step count has jumped | the step count |
+| registered, and stepped otherwise, as per epoch | in the round that follows a jump | where the other workers have it |
+
+The step count jumps when a worker joins, resumes without its own state or was late, and under `balance`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.edits.hooks import StepHooks, unwrap
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.optim.schedule_reports import Report
+from kvstore.bindings.torch.local_steps.optim.scheduler_chain import SchedulerChain
+from kvstore.bindings.torch.local_steps.replica.layout import Layout
+from kvstore.errors import ParameterError
+from kvstore.values.progress import SCHEDULERS
+from torch.optim import Optimizer
+
+log = logging.getLogger("kvstore")
+
+
+@dataclass
+class _Entry:
+    scheduler: Any
+    chain: SchedulerChain
+    position: Callable[[], int] | None = None
+    """Set by `Schedules.drive`. The other fields are then unused."""
+    stride: int = 1
+    """How far one call of the script advances the scheduler."""
+    steps_later: bool | None = None
+    """Whether the script may step it after `local.step()`, up to the next optimizer step. None before the first."""
+    first_step: int = 0
+    """The step count at which its position was 0."""
+    is_per_step: bool = False
+    """Whether the script has stepped it in each of the last two training steps, or in the only one so far."""
+    was_stepped: bool | None = None
+    """Whether the script stepped it in the last training step. None before the first."""
+    last_position: int = 0
+    is_stale: bool = False
+    """Whether the worker has skipped steps for which it was not corrected."""
+    followed_step: int = 0
+    """That of the last report that it was corrected by."""
+    has_warned: bool = False
+
+    def observe(self) -> None:
+        """Call it once in each training step, after the script has had its turn to step the scheduler."""
+        is_stepped = self.scheduler.last_epoch == self.last_position + self.stride
+        self.is_per_step = is_stepped and self.was_stepped is not False
+        self.was_stepped = is_stepped
+        self.last_position = self.scheduler.last_epoch
+
+    def move_to(self, position: int) -> None:
+        self.chain.move_to({self.scheduler: position})
+        self.last_position = self.scheduler.last_epoch
+
+    def report(self, step: int) -> Report:
+        return Report(step, self.scheduler.last_epoch, self.is_stale, self.is_per_step, self.first_step)
+
+    def follow(self, of_job: Report, own: Report | None, last_jump: int) -> None:
+        """Take the job's report of a round, in which this worker reported `own`, if anything."""
+        if of_job.step == self.followed_step:
+            return
+        self.followed_step = of_job.step
+        self.is_per_step = self.was_stepped = of_job.is_per_step
+        self.first_step = of_job.first_step
+        if of_job.is_per_step:
+            return  # the step count gives the position
+        since_report = 0  # with a delay, the script has gone on since
+        if own is not None:
+            since_report = self.scheduler.last_epoch - own.position
+        self.move_to(of_job.position + since_report)
+        self.is_stale = last_jump > of_job.step
+
+
+class Schedules:
+    """Every process of a replica has one, and they make the same calls."""
+
+    def __init__(self, layout: Layout, link: WorkerLink) -> None:
+        self._layout = layout
+        self._link = link
+        self._entries: dict[Any, _Entry] = {}
+        self._hooks = StepHooks(self)
+        self._step_jumps = 0
+        """How many of the worker's `step_jumps` are known here."""
+        self._last_jump: int | None = None
+        """The step count after the last jump."""
+        self._has_new_step = False
+        """Whether `local.step()` was called since the last optimizer step."""
+        recorded = layout.replica.leader_value(self._user_state().get(SCHEDULERS, "[]"))
+        self._recorded = msgspec.json.decode(recorded, type=list[Report])
+        """The reports in the checkpoint that the job has resumed from."""
+
+    @contextmanager
+    def registering(self, stateful_objects: Iterable[Any]) -> Iterator[None]:
+        """Enclose the registration of these objects, in which they may load a checkpoint."""
+        entries = [self._entry(scheduler) for scheduler in filter(is_schedule, stateful_objects)]
+        before = [entry.scheduler.last_epoch for entry in entries]
+        yield
+        is_new_to_job = self._link.status.step_jumps > self._step_jumps
+        for entry, position in zip(entries, before, strict=True):
+            entry.last_position = entry.scheduler.last_epoch
+            loaded_nothing = entry.last_position == position and self._link.steps > 0
+            recorded = self._recorded_report(entry)
+            if recorded is not None and (is_new_to_job or loaded_nothing):
+                # The first step of a resumed job counts, so its learning rate must not wait for an observation.
+                entry.is_stale = True
+                entry.follow(recorded, None, self._link.steps)
+                self._catch_up(entry)
+            elif not is_new_to_job:
+                entry.first_step = self._link.steps - entry.last_position // entry.stride
+
+    def describe(self, scheduler: Any, stride: int, steps_later: bool) -> None:
+        """Say how a framework steps a scheduler, before that is registered. See `_Entry`."""
+        entry = self._entry(scheduler)
+        entry.stride, entry.steps_later = stride, steps_later
+
+    def drive(self, scheduler: Any, position: Callable[[], int]) -> None:
+        """Set a scheduler to `position()` now and before each step of its optimizer, whatever the script does.
+
+        Raises ParameterError: that is no optimizer of torch.optim.
+        """
+        self._hooks.add(scheduler.optimizer)
+        entry = self._entry(scheduler)
+        entry.position = position
+        entry.chain.move_to({scheduler: position()})
+
+    def hook(self, optimizer: Optimizer) -> None:
+        """Hook an optimizer now, so that its later hooks see the learning rate of schedulers that are yet to come."""
+        self._hooks.add(optimizer)
+
+    def before_local_step(self, is_round: bool) -> None:
+        for entry in self._registered_only():
+            if entry.steps_later is None:
+                entry.steps_later = entry.scheduler.last_epoch == entry.last_position
+            if not entry.steps_later:
+                entry.observe()
+        if is_round and self._entries:
+            self._send_reports()
+
+    def after_local_step(self, steps_before: int, is_round: bool) -> None:
+        link = self._link
+        has_jumped = link.status.step_jumps > self._step_jumps or link.steps != steps_before + 1
+        self._step_jumps = link.status.step_jumps
+        self._has_new_step = True
+        if has_jumped:
+            self._last_jump = link.steps
+            for entry in self._registered_only():
+                entry.is_stale = True
+        # The condition is the same in all processes of the replica, whatever they do with their schedulers.
+        if is_round and self._last_jump is not None and self._registered_only():
+            self._follow_reports(self._last_jump)
+        for entry in self._registered_only():
+            if not entry.steps_later:
+                self._catch_up(entry)
+
+    def after_load(self) -> None:
+        """The step count and the schedulers are those of a checkpoint now."""
+        for entry in self._entries.values():
+            entry.last_position = entry.scheduler.last_epoch
+            entry.first_step = self._link.steps - entry.last_position // entry.stride
+
+    def positions(self) -> list[int]:
+        """Return how often the script has stepped each scheduler."""
+        return [entry.scheduler.last_epoch // entry.stride for entry in self._entries.values()]
+
+    def adopt(self, positions: Sequence[int]) -> None:
+        """Take another replica's `positions`, after loading its checkpoint."""
+        for entry, position in zip(self._entries.values(), positions, strict=False):
+            if entry.position is None:
+                entry.chain.move_to({entry.scheduler: position * entry.stride})
+        self.after_load()
+
+    def recompute(self, optimizer: Optimizer, base_rates: Sequence[float] | None = None) -> None:
+        """See `SchedulerChain.recompute`."""
+        for chain in {entry.chain for entry in self._entries.values()}:
+            with suppress(ParameterError):  # that of a script's own class
+                if unwrap(chain.optimizer) is optimizer:
+                    chain.recompute(base_rates)
+
+    def before_update(self) -> None:
+        """The next training step is about to change the weights, so the script has stepped all schedulers."""
+        if self._has_new_step:
+            self._has_new_step = False
+            for entry in self._registered_only():
+                if entry.steps_later:
+                    entry.observe()
+                    self._catch_up(entry)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """The optimizers' pre-hook."""
+        self.before_update()
+        positions, chain = {}, None
+        for entry in self._entries.values():
+            if entry.position is not None and unwrap(entry.chain.optimizer) is optimizer:
+                positions[entry.scheduler], chain = entry.position(), entry.chain
+        if chain is not None:
+            chain.move_to(positions)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """The optimizers' post-hook."""
+
+    def close(self) -> None:
+        self._hooks.close()
+
+    def _entry(self, scheduler: Any) -> _Entry:
+        if scheduler not in self._entries:
+            chains = (entry.chain for entry in self._entries.values())
+            chain = next((chain for chain in chains if chain.optimizer is scheduler.optimizer), None)
+            if chain is None:
+                chain = SchedulerChain(scheduler.optimizer)
+            chain.add(scheduler)
+            self._entries[scheduler] = _Entry(scheduler, chain)
+            with suppress(ParameterError):  # a script's own class has no hooks, so the binding calls `before_update`
+                self._hooks.add(scheduler.optimizer)
+        return self._entries[scheduler]
+
+    def _registered_only(self) -> list[_Entry]:
+        return [entry for entry in self._entries.values() if entry.position is None]
+
+    def _catch_up(self, entry: _Entry) -> None:
+        """Call it once the script has had its turn to step the scheduler for the last training step."""
+        if entry.is_stale and entry.is_per_step:
+            entry.move_to((self._link.steps - entry.first_step) * entry.stride)
+            entry.is_stale = False
+
+    def _send_reports(self) -> None:
+        worker = self._link.worker
+        if worker is None:
+            return
+        reports = [entry.report(self._link.steps + 1) for entry in self._entries.values()]
+        worker.schedule_reports.send(reports)
+        self._user_state()[SCHEDULERS] = json.dumps(reports)
+
+    def _follow_reports(self, last_jump: int) -> None:
+        """Correct the stale schedulers by the last round's reports. A collective of the replica."""
+        received = None
+        if self._link.worker is not None:
+            received = [self._link.worker.schedule_reports.received(index) for index in range(len(self._entries))]
+        received = self._layout.replica.leader_value(received)
+        pairs = msgspec.convert(received, list[tuple[Report | None, Report | None]])
+        for entry, (of_job, own) in zip(self._entries.values(), pairs, strict=False):
+            if not entry.is_stale or entry.position is not None:
+                continue
+            if of_job is not None:
+                entry.follow(of_job, own, last_jump)
+            if not entry.is_per_step and (of_job is None or of_job.is_stale):
+                self._warn(entry)
+
+    def _warn(self, entry: _Entry) -> None:
+        if entry.has_warned or entry.scheduler.last_epoch >= self._link.steps:
+            return
+        entry.has_warned = True
+        log.warning(
+            "worker %d continues at the job's step %d, but its %s is at step %d of its own and may be behind: it does "
+            "not step with each local.step(), and no worker that has taken all steps has reported its position",
+            self._layout.rank, self._link.steps, type(entry.scheduler).__name__, entry.scheduler.last_epoch,
+        )  # fmt: skip
+
+    def _recorded_report(self, entry: _Entry) -> Report | None:
+        index = list(self._entries).index(entry.scheduler)
+        if index >= len(self._recorded):
+            return None
+        return self._recorded[index]
+
+    def _user_state(self) -> dict[str, Any]:
+        if self._layout.store is None:
+            return {}
+        return self._layout.store.checkpoints.user_state

@@ -1,0 +1,97 @@
+"""Leaves to each rank what DDP leaves to it: tensors that DDP ignores, and those outside of the part that it wraps."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Any
+
+import torch.distributed as dist
+from kvstore.bindings.torch.internals import has_delayed_all_reduce
+from kvstore.bindings.torch.local_steps.replica.wrappers import Wrappers, ranks_of
+from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, named_tensors
+from kvstore.errors import ConfigError
+from kvstore.wording import setting
+from torch import Tensor, nn
+
+log = logging.getLogger("kvstore")
+
+
+def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters, Wrappers, list[Any]]:
+    """Return the model's tensors, its `Wrappers`, and the current ones. `exclude=()` shares tensors outside of DDP."""
+    is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
+    items: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
+    parameters = Parameters(model, items)
+    wrappers = Wrappers(ddp, parameters)
+    ddps = wrappers.of(parameters)
+    outside = _outside_of(ddps, parameters.source) if items or exclude is None else []
+    if names := _shared_names(parameters, outside):
+        _warn(
+            names, "so each rank keeps its own, as under DDP. Name them in `exclude` to silence this warning, or pass "
+            f"{setting('exclude', ())} to share them between the ranks",
+        )  # fmt: skip
+    ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
+    if names or ignored:
+        parameters = Parameters(parameters.source, [*items, *outside, *ignored])
+    return parameters, wrappers, ddps
+
+
+def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
+    """Raise ConfigError if a DDP, once it is narrowed to its replica, would still mix an excluded parameter."""
+    for ddp in (ddp for ddp in ddps if len(ranks_of(ddp)) > 1):
+        excluded = set(map(id, parameters.excluded.values())) - set(map(id, _ignored_by([ddp])))
+        if names := [name for name, p in ddp.module.named_parameters() if p.requires_grad and id(p) in excluded]:
+            raise ConfigError(
+                f"{names[0]!r} is excluded, but DDP would still average its gradient among the {len(ranks_of(ddp))} "
+                "processes of this replica. Wrap only the shared layers in DDP, or before wrapping call "
+                f"DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, [{names[0]!r}, ...])"
+            )
+
+
+def check_late_wrapper(parameters: Parameters, ddps: list[Any]) -> None:
+    """Call it when DDP has wrapped the model after `LocalSteps` was created."""
+    check_left_alone(parameters, ddps)
+    if names := _shared_names(parameters, [*_outside_of(ddps, parameters.source), *_ignored_by(ddps)]):
+        _warn(names, "but LocalSteps shares them between the ranks. If each rank has its own, name them in `exclude`")
+
+
+def _warn(names: list[str], consequence: str) -> None:
+    if dist.get_rank() == 0:
+        log.warning("DDP does not cover %r (%d tensors in all), %s", names[0], len(names), consequence)
+
+
+def _shared_names(parameters: Parameters, parts: Iterable[nn.Module | Tensor]) -> list[str]:
+    """Return the names of the tensors in these parts of the model that are not excluded."""
+    wanted = {id(tensor) for part in parts for _, tensor in named_tensors(part)}
+    return [name for name, tensor in (parameters.tensors | parameters.frozen).items() if id(tensor) in wanted]
+
+
+def _ignored_by(ddps: Iterable[Any]) -> list[Tensor]:
+    """Return the parameters and buffers that these wrappers are set to ignore."""
+    return [
+        tensor
+        for ddp in ddps
+        for name, tensor in named_tensors(ddp.module)
+        # DDP lists the parameters with a delayed all-reduce too.
+        if name in ddp.parameters_to_ignore and not has_delayed_all_reduce(ddp, tensor)
+    ]
+
+
+def _outside_of(ddps: Iterable[Any], source: Source) -> list[nn.Module | Tensor]:
+    """Return the largest submodules, and the single tensors, of `source` that none of the wrappers contains."""
+    covered = {id(tensor) for ddp in ddps for _, tensor in named_tensors(ddp.module)}
+
+    def search(module: nn.Module) -> list[nn.Module | Tensor]:
+        tensors = {id(tensor) for _, tensor in named_tensors(module)}
+        if tensors <= covered:
+            return []
+        if tensors.isdisjoint(covered):
+            return [module]
+        own = [t for t in (*module.parameters(recurse=False), *module.buffers(recurse=False)) if id(t) not in covered]
+        return [*own, *(part for child in module.children() for part in search(child))]
+
+    if not covered:
+        return []
+    if isinstance(source, nn.Module):
+        return search(source)
+    return [tensor for _, tensor in named_tensors(source) if id(tensor) not in covered]

@@ -1,0 +1,360 @@
+"""Decides which processes form replicas, and which of them are workers of a store.
+
+| the model | replicas | workers |
+|---|---|---|
+| is not wrapped | each process | all processes |
+| DDP on subgroups | the subgroups | the first process of each |
+| DDP on all processes | machines, or `replica_size` processes; DDP is narrowed | the first process of each |
+| FSDP2 | the meshes | all processes, in one job for each position in the mesh |
+
+A job that exists already dictates its workers. Either each is a whole process group, as under `kvstore-server launch
+-- torchrun`, or each process is one. A whole process group is one replica under DDP and FSDP2 alike, and its first
+process is the worker. If each process is a worker, those that share a DDP send the same pseudo-gradient.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+from weakref import WeakSet
+
+import torch.distributed as dist
+from kvstore import joined, store_name
+from kvstore.bindings.torch.communication.launched import worker_name
+from kvstore.bindings.torch.communication.store import Store, open_store
+from kvstore.bindings.torch.internals import narrow
+from kvstore.bindings.torch.local_steps.replica import wrappers
+from kvstore.bindings.torch.local_steps.replica.group import Replica
+from kvstore.bindings.torch.model.parameters import Parameters, refused
+from kvstore.bindings.torch.model.sharding import check_averaging
+from kvstore.checkpoint.layouts import find_checkpoint
+from kvstore.config import ENVIRONMENT, Config, read_config
+from kvstore.distributed.store import DistStore
+from kvstore.errors import CheckpointError, ConfigError
+from kvstore.group.group import SingleProcessGroup, ranks_by_host
+from kvstore.launchers.adapters import find_adapter
+from kvstore.launchers.place import start_timeout
+from kvstore.launchers.process_group import (
+    ProcessGroup,
+    Rendezvous,
+    group_timeout,
+    introduce,
+    new_subgroups,
+    node_name,
+    rank_and_size,
+)
+from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, separate_job
+from kvstore.local_steps.resume.run_order import has_trained
+from kvstore.store import KVStore
+
+log = logging.getLogger("kvstore")
+
+USE_LAUNCH = "start each machine's `torchrun --standalone` with `gradkv launch` or `gradkv join`"
+"""The remedy for all that a job per shard cannot do."""
+
+_SEPARATE_STORES: list[KVStore] = []
+"""Keeps the stores of separate jobs open, so that the process stays in them."""
+_USED_CHECKPOINTS: set[str] = set()
+"""The checkpoint paths of the separate jobs that have trained. The next job would resume from them."""
+
+
+def split(nodes: Sequence[str], replica_size: int | None) -> list[list[int]]:
+    """Divide ranks into replicas, given the machine of each. Raises ParameterError."""
+    ranks = list(range(len(nodes)))
+    if replica_size is None and len(set(nodes)) > 1:
+        return ranks_by_host(dict(enumerate(nodes)))
+    size = replica_size or 1
+    if len(nodes) % size or (size == len(nodes) > 1):
+        raise refused("replica_size", size, f"a divisor of the {len(nodes)} processes that leaves two replicas or more")
+    return [ranks[first : first + size] for first in ranks[::size]]
+
+
+def has_job() -> bool:
+    """Whether a launcher or a process group lets this process find the others."""
+    return bool(os.environ.get(ENVIRONMENT["root_uri"]) or rank_and_size() or find_adapter(os.environ))
+
+
+def saved_by_more(path: str | Path, workers: int) -> bool:
+    """Whether a checkpoint of the store has files of more than so many workers."""
+    with contextlib.suppress(CheckpointError, OSError):
+        return max(find_checkpoint(path).ranks(), default=0) >= workers
+    return False
+
+
+class Layout:
+    """This process's place in the job. Every process creates it, and calls `narrow_new_wrappers` in every step.
+
+    store: None unless this process is a worker.
+    index, count: the number of its replica, and how many there are.
+    rank, processes: its number among the processes of all replicas, and how many there are.
+    nested: whether its process group is one worker of the job.
+    gathers_shards: whether the model is sharded over the replica, and the leader exchanges all of it.
+    job_per_shard: whether the model is sharded over the replica, and each process exchanges its shard.
+    """
+
+    def __init__(self, parameters: Parameters, ddps: list[Any], kvstore: Store, replica_size: int | None) -> None:
+        """Join or start the job, and narrow those of the model's `ddps` that span all processes.
+
+        Raises:
+            ConfigError: the model communicates between replicas in a way that cannot be narrowed.
+            ParameterError: `replica_size` does not fit. Else as `kvstore.create`.
+        """
+        self.store: KVStore | None = None
+        self.replica = Replica()
+        self.nested = self.gathers_shards = self.job_per_shard = False
+        self._replica_size = replica_size
+        self._replicas: list[list[int]] = []
+        """The groups to which a DDP over all processes is narrowed; empty if it is left alone."""
+        self._narrow_group: Any = None
+        self._seen_wrappers: WeakSet[Any] = WeakSet()
+        self._narrowed_wrappers: WeakSet[Any] = WeakSet()
+        shards = wrappers.sharding_ranks(parameters)
+        check_averaging(parameters.source)
+        if not ddps and (replica_size or 1) not in (1, len(shards)):
+            raise refused(
+                "replica_size",
+                replica_size,
+                "None, since no DDP wraps the model: wrap it first, and pass the wrapper as `ddp`",
+            )
+        self.rank, self.processes = rank_and_size() or (0, 1)
+        self.index, self.count = 0, 1
+        if self.processes == 1:
+            self._join_as_worker(kvstore)
+        elif _job_exists(kvstore, self.processes):
+            if wrappers.is_split(parameters) and _is_one_worker(self.processes):
+                wrappers.check_sharded_over_all(parameters)
+                self.gathers_shards = True
+                self._join_nested(kvstore, dist.group.WORLD)
+            else:
+                self._join_existing(kvstore, ddps, shards)
+        else:
+            self._start(str(kvstore), ddps, shards)
+        self._narrow(ddps)
+        self.group_spans_job = bool(self._replicas)
+        """Whether all processes of the job are known to be those of the default process group."""
+
+    @property
+    def near_ranks(self) -> list[int]:
+        """The ranks that may communicate with this one in every step; empty unless `group_spans_job`."""
+        return next((ranks for ranks in self._replicas if dist.get_rank() in ranks), [])
+
+    @property
+    def is_follower(self) -> bool:
+        """Whether this process gets its weights from the leader of its replica."""
+        return self.store is None
+
+    @property
+    def has_followers(self) -> bool:
+        return self.replica.size > 1 and not self.job_per_shard
+
+    @property
+    def shards(self) -> int:
+        """The number of parts in which workers hold the model."""
+        return self.replica.size if self.job_per_shard else 1
+
+    @property
+    def worker_position(self) -> int:
+        """The position in the replica of the worker that acts for this process: itself, or the leader."""
+        return 0 if self.is_follower else self.replica.position
+
+    def run_on_all_replicas(self, action: Callable[[], None], topic: str, context: str) -> None:
+        """Call `action` in every process. If it fails in one, the others raise CheckpointError, with `context`."""
+        workers = SingleProcessGroup() if self.store is None else self.store.group
+        # An error spreads from a follower to its leader, to the other leaders, and to their followers.
+        within_replica = partial(self.replica.run_on_all_ranks, action)
+        self.replica.run_on_all_ranks(partial(workers.run_on_all_ranks, within_replica, topic, context))
+
+    def narrow_new_wrappers(self, parameters: Parameters, ddp_wrappers: wrappers.Wrappers) -> bool:
+        """Narrow each DDP that has wrapped the model since the last call, and return whether there is one.
+
+        Raises as the constructor.
+        """
+        for ddp in self._narrowed_wrappers:
+            wrappers.check_hooks(ddp)
+        if not self._replicas:
+            return False
+        ddps = ddp_wrappers.of(parameters, self._seen_wrappers)
+        self._narrow(ddps)
+        return bool(ddps)
+
+    def close(self) -> None:
+        """Leave a separate job, which no later binding can use."""
+        BESIDE_SEPARATE_JOBS.clear()
+        if self.store in _SEPARATE_STORES:
+            _SEPARATE_STORES.remove(self.store)
+            if has_trained(self.store):
+                _USED_CHECKPOINTS.update(self._checkpoint_paths)
+            self.store.close()
+
+    def _join_as_worker(self, kvstore: Store) -> None:
+        self.store = self.store or open_store(kvstore)
+        self.rank = self.index = self.store.rank
+        self.processes = self.count = self.store.num_workers
+
+    def _join_existing(self, kvstore: Store, ddps: list[Any], shards: list[int]) -> None:
+        rank, size = self.rank, self.processes
+        if len(shards) > 1:
+            raise ConfigError(
+                f"each of these {size} processes would be a worker of the job, but they hold shards of one model. "
+                "Launch all processes with torchrun, pass no store, and do not call kvstore.create before; or "
+                f"{USE_LAUNCH}"
+            )
+        rendezvous = Rendezvous("LocalSteps", [node_name(), worker_name()])
+        if rank == 0:  # it is a worker in any case, and the job should not wait for it
+            self.store = open_store(kvstore)
+        spanning = [ddp for ddp in ddps if len(wrappers.ranks_of(ddp)) == size]
+        if spanning and not _all_arrived(rendezvous, size):
+            log.warning("not all processes of this DDP model created LocalSteps, so the script must update the others")
+            self._seen_wrappers.update(ddps)
+            self._join_as_worker(kvstore)
+            return
+        names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
+        if len(names) > 1 or None in names:
+            self._join_as_worker(kvstore)
+            if self.count == size:
+                self._replicas = split(
+                    [node for node, _ in rendezvous.values(range(size), _join_timeout())], self._replica_size
+                )
+            return
+        self._join_nested(kvstore, spanning[0].process_group)
+
+    def _join_nested(self, kvstore: Store, device_group: Any) -> None:
+        """Make the process group one replica, with its first process as the worker."""
+        rank, size = self.rank, self.processes
+        if self._replica_size not in (None, size):
+            raise refused("replica_size", self._replica_size, f"None: these {size} processes are one worker of the job")
+        self.nested, self.replica = True, Replica([range(size)], device_group)
+        self.replica.run_on_all_ranks(partial(self._open_in_leader, kvstore))
+        place = None if self.store is None else (self.store.rank, self.store.num_workers)
+        self.index, self.count = self.replica.leader_value(place)
+        self.rank, self.processes = self.index * size + rank, self.count * size
+
+    def _open_in_leader(self, kvstore: Store) -> None:
+        if self.replica.position == 0 and self.store is None:
+            self.store = open_store(kvstore)
+
+    def _start(self, name: str, ddps: list[Any], shards: list[int]) -> None:
+        rank, size, config = self.rank, self.processes, read_config(os.environ, ())
+        wrappers.check_has_replicas(shards)
+        widest = max(ddps, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
+        own = shards or ([rank] if widest is None else wrappers.ranks_of(widest))
+        path = config.resume or config.snapshot_dir
+        # A checkpoint in which every process of a subgroup is a worker needs such a job to continue.
+        per_process = bool(rank == 0 and path and 1 < len(own) < size and saved_by_more(path, size - 1))
+        rendezvous = Rendezvous("LocalSteps", [node_name(), own, per_process])
+        nodes, groups, per_process_by_rank = zip(*rendezvous.values(range(size), start_timeout(config)), strict=True)
+        if len(own) == size:
+            replicas = split(nodes, self._replica_size)
+        else:
+            replicas = [list(ranks) for ranks in sorted(set(map(tuple, groups)))]
+            if self._replica_size not in (None, len(own)):
+                raise refused("replica_size", self._replica_size, f"None: the model's group has {len(own)} processes")
+        self.job_per_shard = len(shards) > 1
+        if self.job_per_shard:
+            _check_sharded(replicas, config)
+        elif len(replicas) == size or per_process_by_rank[0] or sum(map(len, replicas)) != size:
+            self._replicas = split(nodes, self._replica_size)
+            self._join_as_worker(name)
+            return
+        self._replicas = replicas
+        self._narrow(ddps)
+        self.replica = Replica(replicas, None if widest is None else widest.process_group)
+        self.index, self.count = next(i for i, ranks in enumerate(replicas) if rank in ranks), len(replicas)
+        self.replica.run_on_all_ranks(partial(self._start_separate_job, name, config))
+        next_port = config.root_port and config.root_port + self.shards
+        BESIDE_SEPARATE_JOBS.update(snapshot_dir="", resume="", dashboard="off", root_port=next_port)
+
+    def _start_separate_job(self, name: str, config: Config) -> None:
+        position, introduction = self.replica.position, introduce()
+        if position and not self.job_per_shard:
+            return
+        self._checkpoint_paths = {config.snapshot_dir, config.resume} - {""}
+        if used := self._checkpoint_paths & _USED_CHECKPOINTS:
+            raise ConfigError(
+                f"a second training run would resume from the first one's checkpoint in {min(used)}: start each run "
+                f"with a KVSTORE_CHECKPOINT_DIR of its own, or {USE_LAUNCH}"
+            )
+        settings = {"root_port": config.root_port and config.root_port + position}
+        adapter = ProcessGroup(introduction, [ranks[position] for ranks in self._replicas], start_timeout(config))
+        with separate_job(adapter, settings | ({"dashboard": "off"} if position else {})) as job:
+            self.store = DistStore(store_name(name), job)
+        _SEPARATE_STORES.append(self.store)
+
+    def _narrow(self, ddps: list[Any]) -> None:
+        new = [ddp for ddp in ddps if ddp not in self._seen_wrappers]
+        size = sum(map(len, self._replicas))
+        spanning = [ddp for ddp in new if len(wrappers.ranks_of(ddp)) == size]
+        for ddp in spanning:
+            wrappers.check_narrowable(ddp)
+        for ddp in spanning:
+            if self._narrow_group is None:
+                backend = None if ddp.process_group == dist.group.WORLD else dist.get_backend(ddp.process_group)
+                self._narrow_group = new_subgroups(self._replicas, group_timeout(ddp.process_group), backend)
+                self._log_narrowing(size)
+            narrow(ddp, self._narrow_group)
+            self._narrowed_wrappers.add(ddp)
+        self._seen_wrappers.update(new)
+        shared_by = max((len(wrappers.ranks_of(ddp)) for ddp in new), default=1)
+        if not isinstance(self.store, DistStore) or shared_by <= self.replica.size:
+            return
+        self.store.expect_identical_pushes()
+        if self.store.rank == 0:
+            log.warning(
+                "%d processes share a DDP model, and each is a worker of this job and sends the same pseudo-gradient. "
+                "To send it once, start a new job with torchrun, create LocalSteps after DDP, and pass it no store",
+                shared_by,
+            )
+
+    def _log_narrowing(self, size: int) -> None:
+        if dist.get_rank() == 0:
+            sizes = " or ".join(map(str, sorted(set(map(len, self._replicas)))))
+            now = "each process trains on its own" if sizes == "1" else f"it all-reduces within replicas of {sizes}"
+            log.warning("LocalSteps took over from DDP, which spanned all %d processes: between rounds, %s", size, now)
+
+
+def _job_exists(kvstore: Store, processes: int) -> bool:
+    """Whether the job's workers are given, and not for this process group to choose."""
+    if not isinstance(kvstore, str) or not store_name(kvstore).endswith("_sync"):
+        return True
+    if os.environ.get(ENVIRONMENT["root_uri"]) or joined(kvstore):
+        return True
+    launcher = find_adapter(os.environ)
+    return launcher is not None and launcher.place.workers > processes
+
+
+def _is_one_worker(size: int) -> bool:
+    """Whether the launcher has started all processes of the process group as one worker. All of them call it."""
+    names = set(Rendezvous("LocalSteps", worker_name()).values(range(size), _join_timeout()))
+    return len(names) == 1 and None not in names
+
+
+def _join_timeout() -> float:
+    return start_timeout(read_config(os.environ, ()))
+
+
+def _all_arrived(rendezvous: Rendezvous, size: int) -> bool:
+    """Whether every process creates LocalSteps. A script may do so in one process per machine, and broadcast itself."""
+    arrived = not rendezvous.missing([str(rank) for rank in range(size)], _join_timeout())
+    if arrived and rendezvous.store.compare_set("came", "", "all") != b"all":
+        raise ConfigError(
+            "this process created LocalSteps after the others had stopped waiting for it: raise KVSTORE_JOIN_TIMEOUT"
+        )
+    return arrived or rendezvous.store.compare_set("came", "", "some") == b"all"
+
+
+def _check_sharded(replicas: list[list[int]], config: Config) -> None:
+    if len(set(map(len, replicas))) > 1:
+        sizes = [len(ranks) for ranks in replicas]
+        raise ConfigError(
+            f"the model is sharded over {sizes} processes: shard it the same way on every machine, or {USE_LAUNCH}"
+        )
+    if config.snapshot_dir or config.resume:
+        raise ConfigError(
+            "under torchrun alone, periodic checkpoints do not cover a sharded model: unset KVSTORE_CHECKPOINT_DIR and "
+            f"KVSTORE_RESUME, and call local.save_checkpoint and local.load_checkpoint, or {USE_LAUNCH}"
+        )

@@ -1,0 +1,80 @@
+"""Converts between DTensors and whole tensors, with one collective for each bucket. All processes call it together."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.local_steps.replica.group import Replica
+from kvstore.bindings.torch.model.parameters import as_stored, is_sharded
+from kvstore.values.buckets import buckets, copy_all
+from torch import Tensor
+
+
+def all_gather(items: Iterable[tuple[str, Tensor, Tensor]]) -> Iterator[tuple[str, Tensor]]:
+    """Take triples of a name, a tensor, and this process's part of it on any device. Yield the whole tensors."""
+    by_sharding = (((name, tensor, part), _row_sharding(tensor), _whole_bytes(tensor)) for name, tensor, part in items)
+    for bucket in buckets(by_sharding):
+        names, tensors, parts = zip(*bucket, strict=True)
+        wholes = [_gather_one(tensors[0], parts[0])] if len(bucket) == 1 else _gather_rows(tensors, parts)
+        yield from zip(names, wholes, strict=True)
+
+
+def scatter(pairs: Iterable[tuple[Any, Tensor | None]], replica: Replica) -> None:
+    """Set each DTensor to the leader's whole tensor. Followers pass None for that."""
+    from torch.distributed.tensor import DTensor, Replicate
+
+    for bucket in buckets(((tensor, whole), tensor.dtype, _whole_bytes(tensor)) for tensor, whole in pairs):
+        tensors, wholes = zip(*bucket, strict=True)
+        on_device = [torch.empty(one.shape, dtype=one.dtype, device=one.device_mesh.device_type) for one in tensors]
+        copy_all((target, whole.detach()) for target, whole in zip(on_device, wholes, strict=True) if whole is not None)
+        replica.broadcast(on_device)
+        shards = []
+        for tensor, whole in zip(tensors, on_device, strict=True):
+            mesh = tensor.device_mesh
+            replicated = DTensor.from_local(whole, mesh, [Replicate()] * mesh.ndim, run_check=False)
+            shards.append((as_stored(tensor), as_stored(replicated.redistribute(placements=tensor.placements))))
+        copy_all(shards)
+
+
+def _whole_bytes(tensor: Tensor) -> int:
+    return int(tensor.numel() * tensor.element_size())
+
+
+def _row_sharding(tensor: Any) -> Hashable:
+    """Return its kind for `buckets`; None unless one dimension of the mesh divides its rows, as FSDP2's default is."""
+    if not is_sharded(tensor) or not tensor.numel():
+        return None
+    from torch.distributed.tensor import Shard
+
+    dividing = [placement for placement in tensor.placements if not placement.is_replicate()]
+    if len(dividing) != 1 or type(dividing[0]) is not Shard or dividing[0].dim != 0:
+        return None
+    return tensor.device_mesh, tensor.placements, tensor.dtype
+
+
+def _gather_one(tensor: Any, part: Tensor) -> Tensor:
+    if not is_sharded(tensor):
+        return part
+    from torch.distributed.tensor import DTensor
+
+    mesh = tensor.device_mesh
+    on_device = part.to(mesh.device_type)
+    shards = DTensor.from_local(on_device, mesh, tensor.placements, shape=tensor.shape, stride=tensor.stride())
+    return shards.full_tensor()
+
+
+def _gather_rows(tensors: Sequence[Any], parts: Sequence[Tensor]) -> list[Tensor]:
+    """Each part is padded to the size of the first process's. Only the last parts of a tensor are smaller."""
+    from torch.distributed.tensor import DTensor
+
+    mesh, placements = tensors[0].device_mesh, tensors[0].placements
+    count = next(mesh.size(dim) for dim, placement in enumerate(placements) if placement.is_shard())
+    sizes = [math.ceil(tensor.shape[0] / count) * math.prod(tensor.shape[1:]) for tensor in tensors]
+    own = torch.zeros(sum(sizes), dtype=tensors[0].dtype, device=mesh.device_type)
+    copy_all((slot[: part.numel()].view(part.shape), part) for slot, part in zip(own.split(sizes), parts, strict=True))
+    by_process = DTensor.from_local(own, mesh, placements, run_check=False).full_tensor().view(count, -1)
+    padded = zip(by_process.split(sizes, dim=1), tensors, strict=True)
+    return [slots.reshape(-1)[: tensor.numel()].view(tensor.shape) for slots, tensor in padded]

@@ -1,0 +1,101 @@
+"""Gives the job's untrained state, such as an EMA teacher, to a worker that has joined or was faulty.
+
+A worker whose state is *stale* puts a request into the facts of its next round. When that round has completed, the
+lowest rank that made none leaves its state on the servers, and the requesters fetch it. This is no collective: the
+other workers take no part, and a request that is not served is repeated with the next round.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable, Mapping
+from typing import Any, cast
+
+from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize
+from kvstore.bindings.torch.local_steps.worker.round_facts import Fact, RoundFacts
+from kvstore.distributed.group import StoreGroup
+from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
+from torch import from_numpy, nn
+
+log = logging.getLogger("kvstore")
+
+_NO_REQUEST = 1
+"""In `Fact.PRESENT`. A larger value is a request."""
+
+
+class Handover:
+    """`is_stale`: whether this worker's untrained state is not the job's. The owner sets it, and a fetch clears it."""
+
+    def __init__(
+        self, store: KVStore, facts: RoundFacts, frozen: FrozenState, modules: Callable[[], Mapping[int, Any]]
+    ) -> None:
+        """`modules` returns the registered modules that no optimizer trains, by their number."""
+        self.is_stale = False
+        self._store = store
+        self._facts = facts
+        self._frozen = frozen
+        self._modules = modules
+        self._own_requests: set[int] = set()
+        self._last_requests: dict[int, int] = {}
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the script has anything that may need a handover."""
+        tensors = self._frozen.modified.frozen.values()
+        return any(isinstance(tensor, nn.Parameter) for tensor in tensors) or bool(self._modules())
+
+    def before_round(self) -> None:
+        request = _NO_REQUEST
+        if self.is_stale and self.has_state:
+            # Unique, since a joiner's first table may have a request of the worker that had its rank before.
+            request += 1 + secrets.randbits(62)
+            self._own_requests.add(request)
+        self._facts.set(Fact.PRESENT, request)
+
+    def after_round(self) -> bool:
+        """Serve the requests of the last completed round, once. Return whether this worker has received state."""
+        store, received = self._store, self._facts.received(Fact.PRESENT)
+        requests = {rank: value for rank, value in received.items() if value != _NO_REQUEST}
+        is_new, self._last_requests = requests != self._last_requests, requests
+        if not (requests and is_new):
+            return False
+        is_requester = self.is_stale and requests.get(store.rank) in self._own_requests
+        sender = min(received.keys() - requests.keys(), default=None)
+        if sender is None:
+            if is_requester and store.rank == min(requests) and requests.keys() >= set(store.workers):
+                self.is_stale = False  # no worker has better state, so this one's is the job's from now on
+            return False
+
+        group = cast(StoreGroup, store.group_at_round())
+        parcel = f"the untrained state for request {requests[min(requests)]}"
+        if store.rank == sender and not self.is_stale:
+            group.post(parcel, self._serialize)
+        elif store.rank == sender:  # it has become faulty in this very round
+            group.post(parcel, lambda: serialize(None))
+        elif is_requester:
+            data = group.fetch(parcel, lambda: sender in store.workers)
+            return self._load(deserialize(data, parcel), sender)
+        return False
+
+    def _serialize(self) -> NDArray:
+        modules = {number: from_numpy(serialize(module)) for number, module in self._modules().items()}
+        return serialize({"frozen": self._frozen.state_dict(), "modules": modules})
+
+    def _load(self, state: Mapping[str, Any] | None, sender: int) -> bool:
+        if state is None:
+            text = "worker %d did not get the frozen parameters from worker %d, and asks again with the next round"
+            log.warning(text, self._store.rank, sender)
+            return False
+        if frozen := state["frozen"]:
+            tensors = [(name, value) for name, value in frozen["tensors"] if not value.isnan().any()]
+            self._frozen.load_state_dict(frozen | {"tensors": tensors})
+        for number, module in self._modules().items():
+            if number in state["modules"]:
+                source = f"the {type(module).__name__} of worker {sender}"
+                deserialize_into(module, state["modules"][number].numpy(), source)
+        self.is_stale = False
+        self._own_requests.clear()
+        return bool(state["frozen"] or state["modules"])

@@ -1,0 +1,63 @@
+"""Resets what a fault has corrupted besides the weights, in a process whose replica was left out of a round."""
+
+from __future__ import annotations
+
+import logging
+
+import torch
+from kvstore.bindings.torch.checkpoint.paged import has_paged, reset_paged
+from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
+from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements
+
+log = logging.getLogger("kvstore")
+
+RECOVERY = "The state of its inner optimizer is reset"
+RECOVER_SHARDS = "recover"
+"""The request by which the leader of a sharded model has `recover` called in every process."""
+
+
+def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
+    """Give the optimizers fresh state and repair the buffers.
+
+    Finite state goes too: after a huge gradient, momentum would repeat the fault, and Adam would stall.
+    """
+    if isinstance(parameters, GatheredParameters):
+        parameters.requests.run(RECOVER_SHARDS)
+        return
+    for optimizer, parameter in optimizers.with_state(parameters):
+        _reset_state(optimizer, parameter)
+    if isinstance(parameters.source, torch.nn.Module):
+        for module in parameters.source.modules():
+            _repair_buffers(module)
+    if names := [name for name, tensor in parameters.excluded.items() if not _is_finite(tensor)]:
+        log.error("the excluded parameter %r is NaN or infinite, and no other worker has a copy: restore it", names[0])
+
+
+def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> None:
+    if isinstance(optimizer, torch.optim.Adagrad):  # creates its state in the constructor, the others in `step`
+        optimizer.state[parameter]["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
+    elif has_paged(optimizer.state[parameter]):
+        reset_paged(optimizer.state[parameter])
+    else:
+        del optimizer.state[parameter]
+
+
+def _repair_buffers(module: torch.nn.Module) -> None:
+    """Only running statistics have known initial values. Those of a layer in eval mode may be pretrained."""
+    if hasattr(module, "reset_running_stats"):
+        if module.training or not all(map(_is_finite, module.buffers(recurse=False))):
+            module.reset_running_stats()
+        return
+    for name, buffer in module.named_buffers(recurse=False):
+        if _has_nan(buffer):  # infinity is regular in masks and observers
+            as_stored(buffer).nan_to_num_(0.0, torch.inf, -torch.inf)
+            log.warning("NaN in the buffer %r of a %s is replaced by 0", name, type(module).__name__)
+
+
+def _is_finite(tensor: torch.Tensor) -> bool:
+    return not has_elements(tensor) or bool(as_stored(tensor).isfinite().all())
+
+
+def _has_nan(tensor: torch.Tensor) -> bool:
+    return has_elements(tensor) and tensor.is_floating_point() and bool(as_stored(tensor).isnan().any())

@@ -1,0 +1,9 @@
+"""`auto_scale`: scales a job to its machines. `outer/scaled_merge` is separate, and also works without it.
+
+| file | job |
+|---|---|
+| `rule` | the factors for the learning rate, Adam's beta1 and the outer momentum |
+| `machine_count` | the piggyback that counts the machines by speed |
+| `diversity` | measures how much the workers' updates differ |
+| `division` | the rule that divides the gradient accumulation, for `divide_accumulation` |
+"""

@@ -1,0 +1,101 @@
+"""One worker's part in `auto_scale`: it follows N from round to round, and reports marked changes. Pure."""
+
+from __future__ import annotations
+
+from kvstore.local_steps.auto_scale.rule import Scaling, count_machines, scaling_for
+from kvstore.local_steps.time_split import LapTimer, TimeSplit
+from kvstore.piggyback import Piggyback
+from kvstore.values.dtypes import NDArray
+from kvstore.wording import setting
+
+MARKED_RATIO = 1.3
+MARKED_MOMENTUM = 0.15
+STEADY_ROUNDS = 2
+"""A change of N by that ratio, or of the momentum by that much, is reported once it has lasted so many rounds."""
+
+
+class AutoScale(Piggyback):
+    """The table has the steps that each rank took in the last round, so joins, leaves and stragglers all show in it.
+
+    Attributes:
+        machines: N, as of the last round.
+        outer_obstacle, inner_obstacle: why the outer or the inner optimizer cannot follow the rule, or None. Its parts
+            only work together, so either turns it off.
+    """
+
+    def __init__(self, rank: int, slots: int, present: int, time: TimeSplit) -> None:
+        super().__init__("machines", (slots, 1))
+        self.outer_obstacle: str | None = None
+        self.inner_obstacle: str | None = None
+        self._rank = rank
+        self.machines = float(present)
+        self._laps = LapTimer(time)
+        self._reported: Scaling | str | None = None
+        self._changed_rounds = 0
+
+    @property
+    def obstacle(self) -> str | None:
+        return self.outer_obstacle or self.inner_obstacle
+
+    def scaling(self, sync_every: int, diversity: float | None = None, parts: float = 1.0) -> Scaling:
+        if self.obstacle:
+            return Scaling()
+        return scaling_for(self.machines, sync_every, diversity, parts)
+
+    def before_round(self) -> NDArray:
+        self.own[self._rank] = self._laps.take().own_steps
+        return self.own
+
+    def after_round(self) -> None:
+        super().after_round()
+        if self.result.any():
+            self.machines = count_machines(self.result[:, 0].tolist())
+
+    def after_reset(self) -> None:
+        self._laps.take()
+
+    def take_report(self, sync_every: int, is_round: bool, accumulation: tuple[int, int] | None = None) -> str | None:
+        """Return what the job applies, the first time and after a marked change. Call it in each step.
+
+        `accumulation`: the batches of a step and the script's, in a job that follows the gradient diversity.
+        """
+        current = self.obstacle or self.scaling(sync_every if accumulation is None else 1)  # then only the bounds
+        if isinstance(current, Scaling) and isinstance(self._reported, Scaling):
+            if not _differ_markedly(current, self._reported):
+                self._changed_rounds = 0
+            elif is_round:
+                self._changed_rounds += 1
+            if self._changed_rounds < STEADY_ROUNDS:
+                return None
+        elif current == self._reported:
+            return None
+        self._reported, self._changed_rounds = current, 0
+        return _describe(current, accumulation)
+
+
+def _differ_markedly(one: Scaling, other: Scaling) -> bool:
+    fewer, more = sorted((one.machines, other.machines))
+    if fewer == 1 < more:
+        return True
+    return more >= MARKED_RATIO * fewer or abs(one.outer_momentum - other.outer_momentum) >= MARKED_MOMENTUM
+
+
+def _describe(scaling: Scaling | str, accumulation: tuple[int, int] | None) -> str:
+    if isinstance(scaling, str):
+        return f"auto_scale is off, so added machines gain less: {scaling}"
+    if scaling.machines == 1:
+        return "auto_scale for 1 machine: the optimizer's settings apply unchanged"
+    heading = f"auto_scale for {scaling.machines:.3g} machines, counted by speed"
+    if accumulation is not None and accumulation[1] > 1:
+        return (
+            f"{heading}: they divide the accumulation of {accumulation[1]} batches, and each takes an optimizer step "
+            f"after {accumulation[0]}. That number, the learning rate and the momentum follow how much their updates "
+            f"differ. Keep the settings that suit one machine, or set {setting('divide_accumulation', False)}"
+        )
+    bound = "" if accumulation is None else "up to "
+    return (
+        f"{heading}: learning rate {bound}x {scaling.lr_factor:.2f}, Adam's beta1 to the power {bound}"
+        f"{scaling.beta1_power}, "
+        f"outer momentum {bound}{scaling.outer_momentum:.2f}. Keep the learning rate that suits one machine, or set "
+        f"{setting('auto_scale', False)}"
+    )

@@ -1,0 +1,70 @@
+"""The rule of `auto_scale`, which scales a job to its machines. Pure.
+
+N machines take 1/N of the steps each, so a round has to go up to N times as far as one machine would. The scaled merge
+gives up to sqrt(N). The inner learning rate and the outer momentum each add a factor of N^(1/4). Adam's beta1 is raised
+to the power N, so that it averages over as many of the job's samples as on one machine.
+
+That holds for orthogonal updates. Under `sync_every="auto"`, the gradient `diversity` says how many machines count as
+independent, and they take the place of N. A job that takes more steps by a `division` into parts needs only N / parts
+for its factors, and has noisier steps.
+
+N is the sum of the machines' speeds, with the fastest as 1. For N = 1 nothing changes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import NamedTuple
+
+from kvstore.local_steps.auto_scale.division import AGREEING, disagreement
+
+SHORT_ROUND = 6
+"""In longer rounds the outer momentum decays per step as it does in these. A longer memory would overshoot."""
+RATE_EXPONENT = -0.5
+"""The inner learning rate follows this power of the parts: the square-root rule for Adam on a smaller batch."""
+MOMENTUM_EXPONENT = 0.3
+"""The outer momentum lengthens a steady step by this power of the parts. Restoring its whole length overshoots."""
+
+
+class Scaling(NamedTuple):
+    """What `auto_scale` applies. The defaults change nothing.
+
+    Attributes:
+        machines: N, the sum of the machines' speeds.
+        lr_factor: multiplies the inner learning rate.
+        beta1_power: the power to which Adam's beta1 is raised.
+        outer_momentum: the Nesterov momentum of the outer optimizer, which the servers apply.
+    """
+
+    machines: float = 1.0
+    lr_factor: float = 1.0
+    beta1_power: int = 1
+    outer_momentum: float = 0.0
+
+
+def scaling_for(machines: float, sync_every: int, diversity: float | None = None, parts: float = 1.0) -> Scaling:
+    """Return the factors for so many machines, and rounds of so many steps."""
+    independent = machines if diversity is None else _independent_machines(machines, diversity)
+    factor = max(min(independent, machines / parts), 1.0) ** 0.25
+    momentum = 1 - 1 / (factor * parts**MOMENTUM_EXPONENT)  # lengthens a steady step by that divisor
+    faded_momentum = momentum ** max(sync_every / parts / SHORT_ROUND, 1)
+    # A compiled optimizer recompiles for each new beta, so the power takes only a few values.
+    power = round(machines)
+    if diversity is not None:
+        power = min(power, 1 << round(math.log2(max(independent, parts))))
+    return Scaling(machines, factor * parts**RATE_EXPONENT, power, faded_momentum)
+
+
+def _independent_machines(machines: float, diversity: float) -> float:
+    """The cube keeps the factors small where updates mostly agree. Longer steps make such a job unstable."""
+    if machines == 1:
+        return 1.0
+    return 1 + (machines - 1) * min(disagreement(diversity, machines) / AGREEING, 1.0) ** 3
+
+
+def count_machines(steps: Collection[int]) -> float:
+    """Return N, given the steps that each worker has taken in one round."""
+    if not any(steps):
+        return float(len(steps))
+    return sum(steps) / max(steps)

@@ -1,0 +1,201 @@
+"""The outer optimizer: the step that the servers take with the mean pseudo-gradient, and its default settings.
+
+The default is the scaled merge, at rate 1. It has momentum only under `auto_scale`.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, Literal, TypeAlias
+
+import numpy as np
+from msgspec import Meta
+
+from kvstore.compression.kernels.choose import kernels_for
+from kvstore.compression.kernels.reference import outer as reference
+from kvstore.compression.policy import CompressionPolicy
+from kvstore.compression.registry import feedback_enabled, make_codec
+from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
+from kvstore.local_steps.outer.scaled_merge import scaled_merge
+from kvstore.local_steps.outer.spectral_merge import flatten_spectra
+from kvstore.optimizer.rules import Decay, MomentumParams, MomentumRule, Rates
+from kvstore.optimizer.spec import Array, OptimizerSpec, State, make_spec
+from kvstore.shared_types import Key
+from kvstore.validation import convert_value, wrong_parameter
+from kvstore.values.work import ChunkPushes
+
+Merge: TypeAlias = Literal["scaled", "spectral", "mean"]
+
+
+class DilocoParams(MomentumParams, frozen=True, kw_only=True):
+    """The rate and momentum that the paper found best; `momentum` 0 keeps no state.
+
+    With `momentum_warmup`, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
+    With `merge="spectral"`, the mean of a dense key goes through `flatten_spectra` first, and with "scaled" through
+    `scaled_merge`. None is "mean".
+    With `auto_scale`, the momentum of a round is that of `scaling_for`, if all of its workers have scaled their steps.
+    """
+
+    learning_rate: Annotated[float, Meta(ge=0)] = 0.7
+    momentum: Decay = 0.9
+    momentum_warmup: Annotated[int, Meta(ge=1)] | None = None
+    merge: Merge | None = None
+    auto_scale: bool | None = None
+
+
+class Diloco(MomentumRule[DilocoParams]):
+    """The outer step of local training (Douillard 2023, arXiv 2311.08105, algorithm 1), as `LocalSteps` uses it.
+
+    m <- momentum * m + g;  w <- w - lr * (g + momentum * m), where wd * w is added to g first. The gradient is the mean
+    over the workers that contributed, not their sum. This is Nesterov's momentum as PyTorch has it: unlike that of
+    `nag` it does not contain the learning rate, so a schedule acts at once.
+    """
+
+    Params = DilocoParams
+    mean = True
+    pull_feedback = False
+    _pushes: tuple[ChunkPushes, ...] = ()
+    """Empty in a store of one process."""
+
+    @property
+    def resumes_without_state(self) -> bool:
+        return bool(self.params.auto_scale)
+
+    def for_round(self, pushes: Iterable[ChunkPushes]) -> Diloco:
+        rule = copy.copy(self)
+        rule._pushes = tuple(pushes)
+        return rule
+
+    def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
+        if self.params.auto_scale:
+            return {"momentum": np.zeros(n, dtype)}
+        return super().create_state(n, dtype)
+
+    def update(
+        self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State, step: int
+    ) -> Array:
+        if self.params.merge == "spectral":
+            flatten_spectra(grad, shape, offset)
+        elif self.params.merge == "scaled":
+            for pushes in self._pushes:
+                mean = grad[pushes.span.start - offset : pushes.span.stop - offset]
+                machines = _machines_of(pushes)
+                if machines != pushes.workers:  # a straggler's few steps must not dilute those of the others
+                    mean *= pushes.workers / machines
+                scaled_merge(mean, shape, pushes.span.start, machines, pushes.norms)
+        return super().update(key, shape, offset, value, grad, state, step)
+
+    def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        number = value.dtype.type
+        self.rescale(grad)
+        if rates.wd:
+            grad += value * number(rates.wd)
+        if not (self.params.momentum or self.params.auto_scale):
+            grad *= number(rates.lr)
+            return value - grad
+        kernels = kernels_for("outer", value) if isinstance(value, np.ndarray) else reference
+        return kernels.nesterov(value, grad, state["momentum"], number(self._momentum(rates.step)), number(rates.lr))
+
+    def _momentum(self, step: int) -> float:
+        if self.params.auto_scale and self._pushes:
+            pushes = self._pushes[0]
+            if pushes.work and all(work.is_scaled for work in pushes.work):
+                length = max(work.length for work in pushes.work)
+                diversity = min((work.diversity for work in pushes.work if work.diversity), default=None)
+                parts = min(work.parts for work in pushes.work)
+                return scaling_for(_machines_of(pushes), length, diversity, parts).outer_momentum
+        warmup = self.params.momentum_warmup
+        share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)
+        return self.params.momentum * share * share
+
+
+def _machines_of(pushes: ChunkPushes) -> float:
+    if not pushes.work:
+        return pushes.workers
+    return count_machines([work.steps for work in pushes.work])
+
+
+MOMENTUM_MIN_STEPS = 30
+"""With fewer steps between rounds, the other merges have no momentum unless it is asked for."""
+DILOCO_MOMENTUM_MIN_STEPS = 50
+"""The same for DiLoCo's 0.9, which a given `outer_lr` implies."""
+DEFAULT = make_spec("diloco", learning_rate=1.0, momentum=0.0, merge="scaled")
+AUTO_SCALED_DEFAULT = make_spec(DEFAULT, auto_scale=True)
+
+
+def outer_optimizer(
+    lr: float | None,
+    momentum: float | None,
+    sync_every: int | Literal["auto"],
+    compression_params: Mapping[str, Any] | str | None,
+    merge: Merge | None = None,
+) -> OptimizerSpec:
+    """Return the outer optimizer. If only one of `lr` and `momentum` is given, the other is DiLoCo's: 0.7 or 0.9.
+
+    Those rates are meant for the plain mean, so giving either makes it the default merge.
+
+    Raises:
+        ParameterError: `merge` is unknown, or momentum or a merge other than the mean is combined with a codec that
+            carries part of a push over to later rounds.
+    """
+    if merge is not None:
+        merge = convert_value(merge, Merge, "outer_merge", "LocalSteps")
+    if (codec := _codec_with_error_feedback(compression_params)) and momentum:
+        allowed = (
+            "'auto' or another codec without error feedback, or outer_momentum=0: this codec delays part of "
+            "each update by several rounds, and the outer momentum amplifies it, which ruins training"
+        )
+        raise wrong_parameter("LocalSteps", "compression_params", codec, allowed)
+    if codec and merge not in (None, "mean"):
+        allowed = (
+            "'auto' or another codec without error feedback, or outer_merge='mean': this codec delays part "
+            f"of each update, and the parts no longer add up to the update after the {merge} merge"
+        )
+        raise wrong_parameter("LocalSteps", "compression_params", codec, allowed)
+    if merge == "scaled":
+        return make_spec(DEFAULT, learning_rate=1.0 if lr is None else lr, momentum=momentum or 0.0)
+    steps = 1 if sync_every == "auto" else sync_every  # automatic rounds may be very short
+    if lr is None and momentum is None and not codec:
+        if merge is None:
+            return DEFAULT
+        if steps >= MOMENTUM_MIN_STEPS:
+            return make_spec(DEFAULT, momentum=0.5, momentum_warmup=16, merge=merge)
+    if momentum is None:
+        momentum = 0.0 if codec or steps < DILOCO_MOMENTUM_MIN_STEPS else 0.9
+    if lr is None:
+        lr = 0.7 if momentum else 1.0
+    return make_spec("diloco", learning_rate=lr, momentum=momentum, merge=merge)
+
+
+def with_auto_scale(outer: OptimizerSpec, auto_scale: object, is_on_by_default: bool) -> OptimizerSpec:
+    """Return a result of `outer_optimizer` under the argument `auto_scale`. Raises ParameterError."""
+    auto_scale = convert_value(auto_scale, bool | None, "auto_scale", "LocalSteps")
+    if auto_scale is None and is_on_by_default and outer is DEFAULT:
+        return AUTO_SCALED_DEFAULT
+    if not auto_scale:
+        return outer
+    if outer.params["momentum"]:
+        allowed = "False with an outer momentum, which it sets itself. To use it, remove the outer_* settings"
+        raise wrong_parameter("LocalSteps", "auto_scale", auto_scale, allowed)
+    if outer.params.get("merge") != "scaled":
+        allowed = "False without the scaled merge, which outer_* settings or a codec with error feedback turn off"
+        raise wrong_parameter("LocalSteps", "auto_scale", auto_scale, allowed)
+    return make_spec(outer, auto_scale=True)
+
+
+def is_auto_scaled(spec: OptimizerSpec | None) -> bool:
+    return spec is not None and bool(spec.params.get("auto_scale"))
+
+
+def is_default(spec: OptimizerSpec) -> bool:
+    """Return whether `outer_optimizer` chose this one without any outer setting, so a checkpoint's takes precedence."""
+    return spec is DEFAULT or spec is AUTO_SCALED_DEFAULT
+
+
+def _codec_with_error_feedback(compression_params: Mapping[str, Any] | str | None) -> str | None:
+    for params in () if compression_params is None else CompressionPolicy.parse(compression_params).all_params():
+        codec = make_codec(params)
+        if feedback_enabled(codec) or codec.accumulates or params.momentum > 0:
+            return params.type
+    return None

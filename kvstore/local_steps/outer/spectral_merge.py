@@ -1,0 +1,108 @@
+"""The spectral merge: flattens the singular values of a mean pseudo-gradient, and keeps about its norm.
+
+A few directions dominate a mean pseudo-gradient. IsoLoCo (arXiv 2607.03011) therefore replaces all singular values of
+each matrix by their mean, and tunes a larger outer learning rate. Square roots flatten the spectrum less, which suits
+fine-tuning too, and with the Frobenius norm restored the learning rate needs no tuning.
+
+The unit is the chunk, so a server needs no other server's data and scratch memory is a few chunks.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from kvstore.compression.codec import chunk_length
+from kvstore.compression.kernels.choose import kernels_for
+from kvstore.compression.kernels.reference.spectral import BLOCK, aligned_empty
+from kvstore.local_steps.outer.matrices import whole_rows
+from kvstore.optimizer.spec import Array
+
+SHORT_ROW = 512
+"""Blocks of rows up to this length hold little of their matrix, so its blocks of columns are flattened too. With longer
+rows, a chunk's columns are short, and that pass would cost several times the first."""
+_LARGEST_FACTOR = 1.5
+"""The most by which a step is longer than the mean."""
+_SAFE = (1e-12, 1e12)
+"""Squared norms for which no float32 product overflows, and none that matters underflows."""
+
+
+def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
+    """Apply the merge in place to the flat elements of a key from `offset` on: one chunk, or the whole key.
+
+    A whole key is cut as the servers' chunks are by default, so that all stores compute the same bits. Vectors, and
+    rows that a chunk holds only in part, are unchanged.
+    """
+    length = chunk_length(math.prod(shape))
+    for start in range(0, grad.size, length):
+        matrix = whole_rows(grad[start : start + length], shape, offset + start)
+        if matrix is None:
+            continue
+        rows, columns = matrix.shape
+        if rows > BLOCK and BLOCK < columns <= SHORT_ROW:
+            flatten_rows_and_columns(matrix)
+        else:
+            flatten_spectrum(matrix)
+
+
+@np.errstate(all="ignore")
+def flatten_rows_and_columns(matrix: Array) -> None:
+    """Flatten the blocks of rows, and then those of columns; in place.
+
+    The second pass turns the step further away from the mean. It is scaled to go as far along the mean as the first
+    pass does, since a shorter step slows fine-tuning down.
+    """
+    mean = matrix.copy()
+    flatten_spectrum(matrix)
+    after_rows = _inner_product(mean, matrix)
+    flatten_spectrum(matrix.T)
+    factor = after_rows / _inner_product(mean, matrix)
+    if 1 < factor < math.inf:
+        matrix *= matrix.dtype.type(min(factor, _LARGEST_FACTOR))
+        np.nan_to_num(matrix, copy=False)  # an overflow becomes the largest float
+
+
+def _inner_product(first: Array, second: Array) -> np.float64:
+    """NumPy's pairwise sum has the same order on every CPU."""
+    return np.float64(np.multiply(first, second, dtype=np.float64).sum())
+
+
+@np.errstate(all="ignore")
+def flatten_spectrum(matrix: Array) -> None:
+    """Take the square roots of the singular values of each block of non-zero rows, and restore the norm; in place.
+
+    A matrix of at most `BLOCK` columns is a single block. One with NaN or infinity is unchanged.
+    """
+    if matrix.shape[1] <= BLOCK < len(matrix):
+        matrix = matrix.T
+    squares = np.einsum("ij,ij->i", matrix, matrix)
+    if not _SAFE[0] < squares.sum() < _SAFE[1]:
+        if 0 < (largest := np.abs(matrix).max()) < math.inf:
+            exponent = math.frexp(largest)[1]
+            np.ldexp(matrix, -exponent, out=matrix)
+            flatten_spectrum(matrix)
+            np.nan_to_num(np.ldexp(matrix, exponent, out=matrix), copy=False)  # an overflow becomes the largest float
+        return
+    rows = np.flatnonzero(squares)
+    if len(rows) < 2:
+        return
+    live = rows if len(rows) < len(matrix) else slice(None)  # a slice needs no copy
+    count, columns = math.ceil(len(rows) / BLOCK), matrix.shape[1]
+    height, width = 8 * math.ceil(len(rows) / count / 8), BLOCK * math.ceil(columns / BLOCK)
+    padded = aligned_empty(count * height * width).reshape(-1, width)
+    padded[: len(rows), :columns], padded[len(rows) :], padded[:, columns:] = matrix[live], 0, 0
+    _flatten_blocks(padded.reshape(count, height, width))
+    matrix[live] = padded[: len(rows), :columns]
+
+
+def _flatten_blocks(blocks: Array) -> None:
+    """Replace each block X by c (X X^T)^(-1/4) X, with the one factor c that keeps the norm of all together."""
+    kernels = kernels_for("spectral", blocks)
+    grams = kernels.gram_matrices(blocks)
+    # One scale for all blocks, so that a block of noise or weight decay is not raised to the level of the others.
+    grams /= np.sqrt(np.square(grams).sum(axis=(1, 2)).max())
+    factors, before = kernels.inverse_fourth_roots(grams), grams.trace(axis1=1, axis2=2).sum()
+    kernels.multiply(factors, grams)
+    factors *= np.sqrt(before / (grams * factors).sum())  # the squared norm of F X is the trace of F X X^T F^T
+    kernels.multiply(factors, blocks)

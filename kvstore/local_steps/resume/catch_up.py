@@ -1,0 +1,94 @@
+"""Brings a worker that is *behind* back into the job's rounds. It has joined a running job, or missed a deadline.
+
+Before its pushes, every worker announces its step count to the servers. A worker that is behind pulls the global
+weights and enters at one of those counts, while the others continue (`KVStore.participation`).
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+from kvstore.local_steps.resume.step_count import record_round, recorded_step
+from kvstore.local_steps.rounds.fragment import Fragment, pull_targets
+from kvstore.local_steps.rounds.partition import Partition
+from kvstore.store import KVStore
+
+log = logging.getLogger("kvstore")
+
+
+@dataclass(frozen=True)
+class Entry:
+    """Where a worker has entered the rounds."""
+
+    steps: int
+    is_final: bool
+    """Whether the other workers have called `finish` there."""
+    keeps_step: bool
+    """Whether the step that the worker has just taken is still valid, because it began at these global weights."""
+
+
+class CatchUp:
+    """One worker's standing with the servers.
+
+    Attributes:
+        is_behind: the worker has to call `enter` before its next round.
+        has_announced: the servers know the step from which this worker trains.
+    """
+
+    def __init__(self, kv: KVStore, fragments: Partition, round_deadline: float | None) -> None:
+        self._kv = kv
+        self._fragments = fragments
+        self.round_deadline = round_deadline
+        self.is_behind = kv.participation.is_behind(())
+        self.has_announced = False
+
+    def announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
+        """Announce that this worker is at `step`, and is about to push the fragments in `starting`."""
+        keys, pushed = pull_targets(self._fragments), pull_targets(starting)
+        self._kv.participation.announce(keys, pushed, step, final, self.round_deadline)
+        self.has_announced = True
+
+    def after_round(self, ended: list[Fragment]) -> None:
+        """The servers' replies say whether the round has completed without this worker."""
+        self.is_behind = self._kv.participation.is_behind(pull_targets(ended))
+
+    def notice_missed_finish(self, steps: int) -> None:
+        """Fall behind again if the others have finished, at a step that this joiner has passed."""
+        finished_at = self._kv.participation.missed_finish(next(iter(pull_targets(self._fragments))))
+        if finished_at is not None and finished_at <= steps:
+            self.is_behind, self.has_announced = True, False
+
+    def enter(self, steps: int, rounds_adapt: bool) -> Entry:
+        """Pull the current global weights, and drop the pending rounds. `steps` is this worker's own count."""
+        kv, fragments = self._kv, self._fragments
+        is_joiner = not self.has_announced
+        # A joiner's first step may lie beyond the target, unless the job is at its start or at a periodic checkpoint.
+        # There the step must count, or a restored schedule would be one step ahead.
+        initial_checksum = None
+        if is_joiner and steps == recorded_step(kv):
+            initial_checksum = fragments.checksum()
+
+        fragments.join()
+        position = kv.participation.catch_up(pull_targets(fragments), rounds_adapt)
+        self.is_behind = False
+        self.has_announced = True
+        new_steps = steps
+        if position is not None:
+            record_round(kv, position.step)
+            if is_joiner or position.step > steps:
+                new_steps = position.step
+        for fragment in fragments:
+            fragment.load_state({}, {})
+            for piggyback in fragment.piggybacks:
+                piggyback.after_round()
+
+        if not is_joiner:
+            text = "worker %d was late for a round at step %d, and continues at step %d"
+            log.warning(text, kv.rank, steps, new_steps)
+        elif position is None or not position.final:
+            kv.participation.first_step = new_steps
+            log.warning("worker %d begins to train at step %d", kv.rank, new_steps)
+        keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
+        is_final = position is not None and position.final
+        return Entry(new_steps, is_final, keeps_step and not is_final)

@@ -1,0 +1,175 @@
+"""Which training run of a script a `LocalSteps` belongs to, as in cross-validation or a sweep.
+
+A process that resumes or joins a job starts its script from the top, while the checkpoint or the job may be at a later
+run. So the runs of a store are numbered, and checkpoints record the number. A process continues a later run only if
+that run's name shows that the script has skipped the earlier ones.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import Literal
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from kvstore.config import ALLOW_MISMATCH
+from kvstore.errors import CheckpointError, ConfigError, MismatchError
+from kvstore.group.mismatch import accepts_mismatch
+from kvstore.local_steps.resume.step_count import record_round
+from kvstore.shared_types import SETTINGS_TOPIC
+from kvstore.store import KVStore
+from kvstore.validation import convert_value
+from kvstore.values.progress import LEDGER, SCHEDULERS, TRAINING_RUN
+
+log = logging.getLogger("kvstore")
+
+_TOPIC = SETTINGS_TOPIC + "the training run"
+"""The scheduler repeats the last agreed value of such a topic to a joiner."""
+_FOR_JOINERS = (
+    "Launch each run as a job of its own, or start all machines together, as with `gradkv launch -n 2 "
+    "--remote-workers 1`"
+)
+
+
+class RunRecord(msgspec.Struct, frozen=True):
+    """Identifies a run. It is also the format in checkpoints, as JSON; one without it belongs to a first run."""
+
+    format: Literal[1] = 1
+    number: int = 1
+    name: str = ""
+    earlier_names: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"run {self.number}, {self.name!r}" if self.name else f"run {self.number}"
+
+    @property
+    def has_unique_name(self) -> bool:
+        return bool(self.name) and self.name not in self.earlier_names
+
+    def followed_by(self, name: str) -> RunRecord:
+        return RunRecord(1, self.number + 1, name, tuple(sorted({*self.earlier_names, self.name})))
+
+    def is_continued_by(self, name: str) -> bool:
+        """Whether the first run of a new process is this one. Some tools put the time into a single run's name."""
+        return self.number == 1 or (self.has_unique_name and name == self.name)
+
+
+@dataclass
+class CurrentRun:
+    """`has_trained`: it has taken a step or has finished. Until then, a new `LocalSteps` belongs to the same run."""
+
+    record: RunRecord
+    has_trained: bool = False
+
+
+_CURRENT: WeakKeyDictionary[KVStore, CurrentRun] = WeakKeyDictionary()
+
+
+def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
+    """Return the run of a new `LocalSteps`. All workers call it, before anything is read from a checkpoint.
+
+    Raises:
+        MismatchError: the checkpoint belongs to another run. ConfigError: a joiner cannot take part in this run.
+    """
+    name = convert_value(name, str | None, "run_name", "LocalSteps") or ""
+    if kv.replaces and has_trained(kv):  # it takes no part in the collectives that begin a run
+        raise ConfigError(
+            f"worker {kv.rank} has joined the running job, so it cannot begin a second training run. The workers "
+            f"that began the job continue without it. {_FOR_JOINERS}"
+        )
+    current = _CURRENT.get(kv)
+    if current is not None:
+        # Workers that run out of memory and start over may have taken different numbers of steps.
+        if not any(kv.group.all_gather(current.has_trained, "whether the last run has trained", bool).values()):
+            return current
+        record = _announce(kv, current.record.followed_by(name))
+        _forget_earlier_run(kv)
+    elif kv.replaces:
+        record = _joined_run(kv, name)
+    elif kv.checkpoints.resuming:
+        record = _resumed_run(kv, name)
+    else:
+        record = RunRecord(name=name)
+    kv.checkpoints.user_state[TRAINING_RUN] = msgspec.json.encode(record).decode()
+    _CURRENT[kv] = CurrentRun(record)
+    return _CURRENT[kv]
+
+
+def current_run(kv: KVStore) -> CurrentRun | None:
+    return _CURRENT.get(kv)
+
+
+def has_trained(kv: KVStore) -> bool:
+    return kv in _CURRENT and _CURRENT[kv].has_trained
+
+
+def check_job_is_at(kv: KVStore, run: CurrentRun) -> None:
+    """Raise ConfigError if the job has begun its next run while this joiner was catching up."""
+    job = _run_of_job(kv)
+    if job.number > run.record.number:
+        raise _joined_too_late(kv, job)
+
+
+def _resumed_run(kv: KVStore, name: str) -> RunRecord:
+    saved = _saved_run(kv)
+    if saved.number == 1:
+        if kv.rank == 0 and saved.name and name != saved.name:
+            text = "this run, %r, continues the checkpoint of %r. For a new training, choose an empty --checkpoint-dir"
+            log.warning(text, name, saved.name)
+        return RunRecord(name=name)
+
+    # Paths may differ between machines, so one worker with the saved name is enough.
+    is_continued = saved.is_continued_by(name) or accepts_mismatch()
+    if not any(kv.group.all_gather(is_continued, "the checkpoint's training run", bool).values()):
+        proof = "" if saved.has_unique_name else f", and set {ALLOW_MISMATCH}=1, since it has no name of its own"
+        raise MismatchError(
+            f"the checkpoint belongs to a later training run of the script ({saved}), but the script has begun with "
+            f"{RunRecord(name=name)}. To continue the checkpoint's run, have the script skip the earlier ones{proof}. "
+            "To repeat all runs, choose an empty --checkpoint-dir"
+        )
+    return _announce(kv, saved)
+
+
+def _joined_run(kv: KVStore, name: str) -> RunRecord:
+    job = _run_of_job(kv)
+    if not (job.is_continued_by(name) or accepts_mismatch()):
+        raise _joined_too_late(kv, job)
+    return job
+
+
+def _joined_too_late(kv: KVStore, job: RunRecord) -> ConfigError:
+    return ConfigError(
+        f"the job is at a later training run of the script ({job}) than worker {kv.rank}, which has started the script "
+        f"from its beginning. {_FOR_JOINERS}"
+    )
+
+
+def _announce(kv: KVStore, own: RunRecord) -> RunRecord:
+    """Return the first worker's record, and leave it with the scheduler. A first run saves these round trips."""
+    records = kv.group.all_gather(own, "the next training run", RunRecord)
+    record: RunRecord = records[records.root]
+    kv.group.all_gather(record, _TOPIC, RunRecord)
+    return record
+
+
+def _run_of_job(kv: KVStore) -> RunRecord:
+    """In a joiner. A scheduler that was replaced has no record, but the servers have their last checkpoint's."""
+    records = kv.group.all_gather(None, _TOPIC, RunRecord)
+    record: RunRecord = records[records.root] if records else _saved_run(kv)
+    return record
+
+
+def _saved_run(kv: KVStore) -> RunRecord:
+    try:
+        return msgspec.json.decode(str(kv.checkpoints.user_state.get(TRAINING_RUN, "{}")), type=RunRecord)
+    except msgspec.DecodeError as error:
+        raise CheckpointError(f"the checkpoint's training run cannot be read ({error}): upgrade gradkv") from error
+
+
+def _forget_earlier_run(kv: KVStore) -> None:
+    kv.checkpoints.forget_earlier_run()
+    for entry in (LEDGER, SCHEDULERS):
+        kv.checkpoints.user_state.pop(entry, None)
+    record_round(kv, 0)

@@ -1,0 +1,11 @@
+"""One worker's rounds: what it sends, and how it applies the result.
+
+| file | job |
+|---|---|
+| `partition` | divides the model into fragments |
+| `fragment`, `round` | the life cycle of a round, and what is kept while it is in flight |
+| `pseudo_gradient` | the change of the weights that a round sends |
+| `device` | rounds on a GPU; the only file of local steps that imports PyTorch |
+| `precision` | workers whose dtype is not the job's |
+| `external_updates` | warnings about weights that were loaded, not trained |
+"""

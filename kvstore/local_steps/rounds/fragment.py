@@ -1,0 +1,384 @@
+"""A fragment is a group of arrays that synchronize together. This is the life cycle of its rounds.
+
+1. `start_round` pushes the pseudo-gradient and starts to pull the new global weights. The round is in flight.
+2. `wait` blocks until the pull has ended, in one of three ways:
+   - The round completed, and the global weights are its result.
+   - The round was aborted on all ranks, for example by a NaN. It is discarded, so the next round sends its progress.
+   - The wait failed on this rank, by a timeout or Ctrl-C. The push still counts, and the next `wait` pulls again.
+3. `result` yields the weights to continue from. The caller applies them, and calls `end_round`.
+
+A round may complete without this worker, if the servers find its pseudo-gradient faulty. `left_out` then says why, and
+the caller continues from `reset` instead of `result`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from kvstore.compression.codec import CHUNK_ELEMENTS
+from kvstore.compression.kernels.choose import kernels_for
+from kvstore.errors import KVStoreError, NonFiniteError, is_aborted
+from kvstore.local_steps.arrays import read
+from kvstore.local_steps.rounds.external_updates import (
+    UpdateDetector,
+    distance,
+    override_tolerances,
+    warn_if_overridden,
+)
+from kvstore.local_steps.rounds.precision import in_job_dtype, pseudo_gradient
+from kvstore.local_steps.rounds.round import Round
+from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.piggyback import Piggyback
+from kvstore.runtime.handle import Handle
+from kvstore.shared_types import Key
+from kvstore.store import KVStore
+from kvstore.values.arrays import host_view, is_immutable
+from kvstore.values.contribution import Contribution, DevicePseudoGradient, PseudoGradient
+from kvstore.values.dtypes import NDArray, rounded
+from kvstore.values.magnitude import MIN_WORKERS, Magnitude
+from kvstore.wording import remedy
+
+if TYPE_CHECKING:
+    from kvstore.local_steps.rounds.device import DeviceWeights
+
+
+class Fragment:
+    """The fragment with this `index` in the schedule. Its rounds also carry its `piggybacks`."""
+
+    def __init__(
+        self,
+        kv: KVStore,
+        global_weights: dict[Key, NDArray],
+        index: int,
+        schedule: Schedule,
+        outlier_factor: float | None,
+        device: DeviceWeights | None,
+    ) -> None:
+        self.global_weights = global_weights
+        """Only pulls may write these arrays: they may be the store's own copy."""
+        self.index = index
+        self.piggybacks: list[Piggyback] = []
+        self.local_steps = 0
+        """The steps of this worker that its next pseudo-gradient contains. The caller counts them."""
+        self.pending: Round | None = None
+        self.external_updates: dict[Key, NDArray] = {}
+        """Values from `set_weights`, which the next round sends."""
+        self._kv = kv
+        self._schedule = schedule
+        self._outlier_factor = outlier_factor
+        self._device = device
+        self._detector = UpdateDetector()
+        self._idle: set[Key] = set()
+        """Frozen keys that had no progress in the last round. Their outer momentum is already cleared."""
+        self._spare: dict[Key, NDArray] = {}
+        """The last round's snapshot, whose memory the next one reuses: new pages cost more than the copying does."""
+
+    def last_start(self, steps: int) -> int:
+        """Return the last step count, up to `steps`, at which a round of this fragment is due."""
+        return self._schedule.last_start(self.index, steps)
+
+    def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
+        origins = dict(read({key: self.origin(key) for key in self.global_weights}))
+        norms = (distance(origins[key], current) for key, current in read({key: weights[key] for key in origins}))
+        self._detector.first_step_norm = math.hypot(*norms)
+
+    def start_round(self, weights: Mapping[Key, Any], steps: int, frozen: Container[Key], *, borrow: bool) -> None:
+        """Push the pseudo-gradient, and start to pull the new global weights. Errors surface in `wait`.
+
+        With `borrow`, the round refers to the memory of `weights`. If it is still pending when training continues, call
+        its `copy_borrowed` first. Otherwise it takes a snapshot, which the store encodes in the background.
+        """
+        on_device = self._on_device(weights, self.global_weights)
+        on_host = dict(read({key: weights[key] for key in self.global_weights if key not in on_device}))
+        sent = {key: on_device[key] if key in on_device else on_host[key] for key in self.global_weights}
+        round = Round(sent, borrowed=True)
+        if not borrow:
+            round.take_snapshot(self._spare)
+        gradients = self._pseudo_gradients(round, on_device)
+        norms = {key: gradient.norm for key, gradient in gradients.items()}
+        self._detector.observe(math.hypot(*norms.values()), steps, self._schedule.grid.length(steps - 1))
+
+        if self.index == 0 and self._schedule.diversity is not None:
+            self._schedule.diversity.sample(gradients, self.last_start(steps))
+        round.contribution = self._contribution(round.sent, norms)
+        work = self._schedule.work(self.local_steps)
+        for gradient in gradients.values():
+            gradient.contribution, gradient.work = round.contribution, work
+        round.external_updates = self._take_external_updates(norms, frozen)
+        self._make_pending(round)
+
+        pushed: dict[Key, Any] = dict(gradients)
+        for piggyback in self.piggybacks:
+            pushed[piggyback.key] = piggyback.before_round().copy()  # its owner may change it at any time
+        outs = list(pull_targets([self]).values())
+        try:
+            self._send_external_updates(round, norms)
+            round.handle = self._kv.pushpull_async(list(pushed), list(pushed.values()), out=outs)
+            round.stopwatch.start(round.handle)
+        except KVStoreError as error:
+            # The caller still has to start the other fragments' rounds, as the other ranks do.
+            round.handle = Handle("a round of LocalSteps")
+            round.handle.fail(error)
+
+    def wait(self) -> None:
+        """Wait for the global weights that result from the pending round."""
+        round = self.pending
+        assert round is not None
+        handle, round.handle = round.handle, None
+        if handle is None:  # an earlier wait failed, or the round is from a checkpoint
+            targets = pull_targets([self])
+            handle = self._kv.pull_async(list(targets), out=list(targets.values()))
+        try:
+            handle.wait()
+        except KVStoreError as error:
+            self._kv.checkpoints.steps.discard()  # a checkpoint that waits for its `write` counts on this round
+            if is_aborted(error):
+                self._undo(round)
+            if isinstance(error, NonFiniteError):
+                raise _non_finite_weights(error) from None
+            if is_aborted(error):
+                self._pull_applied_chunks()
+            raise
+        warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
+        round.external_updates, round.tolerances = {}, {}
+        round.discard_if_left_out()
+        self._read_tables(round)
+
+    @property
+    def awaits_tables(self) -> bool:
+        """Whether a round is pending whose result the piggybacks have not seen."""
+        return self.pending is not None and not self.pending.has_read_tables
+
+    def read_tables_early(self) -> None:
+        """Wait for the round in flight, and give its result to the piggybacks only. An error is left to `wait`."""
+        round = self.pending
+        if round is not None and round.handle is not None and round.join() is None:
+            self._read_tables(round)
+
+    def _read_tables(self, round: Round) -> None:
+        if round.has_read_tables:
+            return
+        round.has_read_tables = True
+        checkpoints = self._kv.checkpoints
+        before = dict(checkpoints.user_state)
+        for piggyback in self.piggybacks:
+            piggyback.after_round()
+            checkpoints.user_state.update(piggyback.user_state())
+        # What the piggybacks record now describes the step at which the round began.
+        checkpoints.steps.amend({name: new for name, new in checkpoints.user_state.items() if before.get(name) != new})
+
+    @property
+    def left_out(self) -> str | None:
+        """After `wait`: why the servers left this worker out of the pending round, or None."""
+        assert self.pending is not None
+        return self.pending.left_out
+
+    def result(self, weights: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
+        """Yield the new global weights plus the worker's progress since its push. A newer external update wins.
+
+        This may already write them to `weights`. Those on a device are only written.
+        """
+        round = self.pending
+        assert round is not None
+        keys = [key for key in round.sent if key not in self.external_updates]
+        on_device = self._on_device(weights, keys)
+        if self._device is not None and on_device:
+            global_weights = self._device.global_weights(self.global_weights, on_device)
+            self._device.apply(on_device, global_weights, None if round.borrowed else round.sent)
+        others = {key: weights[key] for key in keys if key not in on_device}
+        if round.borrowed:  # training has not continued, so there is no progress
+            yield from ((key, self.global_weights[key]) for key in others)
+            return
+        for key, view in read(others):  # their own memory where possible, which saves a copy
+            current = view.copy() if is_immutable(weights[key]) else view
+            base = rounded(self.global_weights[key], current.dtype)
+            kernels_for("outer", current).rebase(current, host_view(round.sent[key], key), base)
+            yield key, current
+
+    def end_round(self) -> None:
+        if self.pending is not None and self.pending.is_reusable:
+            self._spare = {key: array for key, array in self.pending.sent.items() if isinstance(array, np.ndarray)}
+        self.pending = None
+
+    def reset(self) -> dict[Key, NDArray]:
+        """Discard the worker's progress, and return the weights to continue from. No round may be in flight."""
+        self.pending, self.local_steps = None, 0
+        for piggyback in self.piggybacks:
+            piggyback.after_reset()
+        return self.global_weights | self.external_updates
+
+    def join(self) -> KVStoreError | None:
+        """Block until no round is in flight. Return its error, which `wait` still raises later."""
+        if self.pending is None:
+            return None
+        return self.pending.join()
+
+    def retain(self, keys: Container[Key]) -> None:
+        """Forget all other keys. No round may be in flight."""
+        tables: list[dict[Key, Any]] = [self.global_weights, self.external_updates, self._spare]
+        round = self.pending
+        while round is not None:
+            tables += round.sent, round.external_updates, round.tolerances
+            round = round.fallback
+        for table in tables:
+            for key in [key for key in table if key not in keys]:
+                del table[key]
+
+    def state(self, aborted: bool) -> tuple[dict[Key, NDArray], dict[Key, NDArray]]:
+        """Return the sent weights and the external updates as `wait` will leave them."""
+        round, updates = self.pending, self.external_updates
+        if round is not None and aborted:
+            updates = round.external_updates | updates
+            round = round.fallback
+        if round is None:
+            return {}, updates
+        round.is_reusable = False  # the caller may keep it
+        return round.sent | dict(read(round.sent)), updates
+
+    def piggyback_states(self, aborted: bool) -> dict[str, Any]:
+        """Return the piggybacks' states as `wait` will leave them, by name. No round may be in flight."""
+        arrived = self.awaits_tables and not aborted
+        states = {piggyback.name: piggyback.state(arrived) for piggyback in self.piggybacks}
+        return {name: state for name, state in states.items() if state is not None}
+
+    def load_state(self, sent: Mapping[Key, Any], external_updates: Mapping[Key, Any]) -> None:
+        """Take this fragment's part of the results of `state`."""
+        self.external_updates = self._select(external_updates)
+        self.pending = None
+        own_sent = self._select(sent)
+        if own_sent:
+            self.pending = Round(own_sent)
+
+    def _select(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
+        return {key: host_view(arrays[key], key) for key in self.global_weights if key in arrays}
+
+    def _on_device(self, weights: Mapping[Key, Any], keys: Iterable[Key]) -> dict[Key, Any]:
+        """Return the weights of those keys whose rounds run on a device."""
+        selected = {} if self._device is None else self._device.select(weights)
+        return {key: selected[key] for key in keys if key in selected}
+
+    def _pseudo_gradients(
+        self, round: Round, on_device: Mapping[Key, Any]
+    ) -> dict[Key, PseudoGradient | DevicePseudoGradient]:
+        origins = {key: self.origin(key) for key in round.sent}
+        chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)  # only a distributed store has its own
+        gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
+        if self._device is not None and on_device:
+            from_global = {key: on_device[key] for key in on_device if origins[key] is self.global_weights[key]}
+            origins |= self._device.global_weights(self.global_weights, from_global)
+            gradients |= self._device.pseudo_gradients(
+                origins, {key: round.sent[key] for key in on_device}, chunk_elements
+            )
+        for key, sent in round.sent.items():
+            if key not in on_device:
+                origin, job_dtype = host_view(origins[key], key), self.global_weights[key].dtype
+                gradients[key] = pseudo_gradient(origin, sent, job_dtype, not round.borrowed, chunk_elements)
+        return {key: gradients[key] for key in round.sent}  # all workers push in the same order
+
+    def origin(self, key: Key) -> Any:
+        """Return the weights from which the next pseudo-gradient counts."""
+        if key in self.external_updates:
+            return self.external_updates[key]
+        return self.pushed_weights(key)
+
+    def pushed_weights(self, key: Key) -> Any:
+        """Return the weights up to which the servers have this worker's progress."""
+        if self.pending is not None and key in self.pending.sent:
+            return self.pending.sent[key]
+        return self.global_weights[key]
+
+    def _contribution(self, sent: Mapping[Key, Any], norms: Mapping[Key, float]) -> Contribution | None:
+        """Return what the servers need to tell whether this worker is faulty; None if they do not check.
+
+        Without that check, a contribution that is not finite aborts the round, since no other worker sends one.
+        """
+        non_finite = [key for key, norm in norms.items() if not math.isfinite(norm)]
+        is_checked = self._outlier_factor is not None and self._kv.num_workers >= MIN_WORKERS
+        if self._kv.num_workers == 1 or not (is_checked or non_finite):
+            return None
+        factor = self._outlier_factor or math.inf
+        contribution = Contribution(Magnitude(math.hypot(*norms.values()), self.local_steps, factor))
+        if non_finite:
+            key = non_finite[0]
+            count = int(np.count_nonzero(~np.isfinite(host_view(sent[key], key))))
+            text = f"key {key!r}, worker {self._kv.rank}: the pseudo-gradient is NaN or infinite"
+            contribution.error = NonFiniteError(text, key=key, rank=self._kv.rank, count=count)
+        return contribution
+
+    def _take_external_updates(self, norms: Mapping[Key, float], frozen: Container[Key]) -> dict[Key, NDArray]:
+        """Return the values that replace the global weights in the round that begins."""
+        updates, self.external_updates = self.external_updates, {}
+        if self.pending is not None:  # the global weights are out of date, so they must not be written back
+            return updates
+        # Setting a frozen key to its global weights clears its outer momentum, which would keep moving it.
+        idle = {key for key, norm in norms.items() if norm == 0 and key in frozen}
+        newly_idle = sorted(idle - self._idle, key=str)
+        self._idle = idle
+        return {key: self.global_weights[key].copy() for key in newly_idle} | updates
+
+    def _make_pending(self, round: Round) -> None:
+        previous = self.pending
+        if previous is not None:
+            # The new round's pull includes the result of this one. Only one fallback is kept, to bound the memory.
+            previous.handle = None
+            previous.fallback = None
+        round.fallback = previous
+        self.pending = round
+        self.local_steps = 0
+
+    def _send_external_updates(self, round: Round, norms: Mapping[Key, float]) -> None:
+        """The lowest live rank sets them on the servers. The others only check later that it had the same values."""
+        updates = round.external_updates
+        if not updates:
+            return
+        if self._kv.rank == self._kv.workers[0]:
+            values = [in_job_dtype(value, self.global_weights[key]) for key, value in updates.items()]
+            self._kv.set_value(list(updates), values, reset_optimizer=True)
+        else:
+            round.tolerances = override_tolerances(updates, norms, self.global_weights)
+
+    def _pull_applied_chunks(self) -> None:
+        """Servers abort a round chunk by chunk, so they have applied those that a rank had sent before it failed.
+
+        The next pseudo-gradient has to count from their weights, or it would contain that progress a second time.
+        """
+        with suppress(KVStoreError):  # the caller raises the cause
+            self._kv.pull(list(self.global_weights), out=list(self.global_weights.values()))
+
+    def _undo(self, round: Round) -> None:
+        """Return to the state before an aborted round, so that the next one sends its progress."""
+        self.pending = round.fallback
+        self.external_updates = round.external_updates | self.external_updates
+        if round.contribution is not None:
+            self.local_steps += round.contribution.magnitude.steps
+        for piggyback in self.piggybacks:
+            piggyback.after_abort()
+
+
+def pull_targets(fragments: Iterable[Fragment]) -> dict[Key, NDArray]:
+    """Return the arrays that these fragments' rounds pull into: the global weights and the piggybacks' tables."""
+    targets: dict[Key, NDArray] = {}
+    for fragment in fragments:
+        targets |= fragment.global_weights
+        for piggyback in fragment.piggybacks:
+            targets[piggyback.key] = piggyback.table
+    return targets
+
+
+def _non_finite_weights(error: NonFiniteError) -> NonFiniteError:
+    """The store's advice on a non-finite gradient, to continue, does not hold for weights."""
+    advice = remedy(
+        script="The servers keep the last synchronized model. To continue, restore that worker's weights and its inner "
+        "optimizer's state, for example from a checkpoint",
+        command="Lower the learning rate, or train in bf16 or float32 instead of fp16",
+    )
+    text = (
+        f"the weights {error.key!r} of worker {error.rank} contain NaN or infinity, so all workers skip this round. "
+        f"{advice}"
+    )
+    return NonFiniteError(text, **error.facts)

@@ -1,0 +1,13 @@
+"""When a worker's rounds begin and end.
+
+| file | job |
+|---|---|
+| `schedule`, `grid` | the step count, and the steps at which rounds begin and end |
+| `length_rule`, `auto_length` | the rule of `sync_every="auto"`, and the piggyback that measures and agrees |
+| `first_length` | the length of a large model's rounds before they are measured |
+| `auto_delay` | `delay="auto"` with a fixed length |
+| `speeds`, `balance` | the rule that gives stragglers fewer steps, and the piggyback with the workers' speeds |
+| `training_loop` | what the script's loop lets a straggler skip |
+| `advice`, `slow_links` | what the user is told about the schedule |
+| `reports` | logs that advice, and passes figures on to the dashboard |
+"""

@@ -1,0 +1,216 @@
+"""What a job tells its user about its schedule. Pure."""
+
+from __future__ import annotations
+
+from statistics import median
+
+from kvstore.errors import listed_ranks
+from kvstore.local_steps.auto_scale.division import batches_per_step, disagreement
+from kvstore.local_steps.time_split import TimeSplit
+from kvstore.local_steps.timing.auto_delay import AutoDelay
+from kvstore.local_steps.timing.auto_length import AutoLength
+from kvstore.local_steps.timing.length_rule import FIXED_POINT, Load
+from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.local_steps.timing.slow_links import harmful_links
+from kvstore.wording import setting
+
+HINT_SHARE = 0.1
+HINT_AFTER_SECONDS = 30.0
+"""Shorter jobs have little to gain."""
+FEW_ROUNDS = 8
+LONG_ROUND = 20
+"""A run with few rounds of fewer steps is only a trial."""
+LONG_STANDBY = 8
+"""In rounds. A shorter standby may only last until the rounds have become longer."""
+STRAGGLER_SPEED = 0.7
+"""Relative to the fastest worker."""
+HARMLESS_LENGTH = 6
+"""In longer rounds, added machines are worth markedly less."""
+REDUNDANT = 0.3
+"""Below this `disagreement`, machines that cannot divide their accumulation are worth less than half their number."""
+
+
+class Advisor:
+    """`last_step`: where the run will end, if the script has said so."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self.last_step: int | None = None
+        self._schedule = schedule
+        self._hint = BlockingHint()
+        self._reported_lengths: set[int] = set()
+        self._has_reported_held = False
+        self._has_reported_few_rounds = False
+        self._has_reported_standby = False
+        self._reported_links: set[int] = set()
+        self._disagreements: list[float] = []
+        self._has_reported_redundancy = False
+
+    def after_round(self, workers: int) -> str | None:
+        """Return what is due after a round of fragment 0, in a job that has so many workers now."""
+        schedule, text = self._schedule, None
+        if isinstance(schedule.auto, AutoLength):
+            text = self._chosen_length(schedule.auto)
+        elif isinstance(schedule.auto, AutoDelay):
+            text = schedule.auto.take_warning()
+        elif schedule.max_delay == 0 and schedule.length > 1:
+            text = self._hint.after_round(schedule.time)
+        if text is None and self.last_step is not None:
+            text = self.too_few_rounds(self.last_step, workers)
+        return text or self._held_by_straggler() or self._redundant_machines()
+
+    def scaling(self) -> str | None:
+        """Return what `auto_scale` applies, if that is due. Call it in each step."""
+        schedule = self._schedule
+        if schedule.auto_scale is None:
+            return None
+        accumulation = None
+        if schedule.adaptive is not None:
+            whole = schedule.adaptive.accumulation
+            accumulation = batches_per_step(whole, schedule.parts_at(schedule.steps)), whole
+        return schedule.auto_scale.take_report(schedule.length, schedule.is_at_round, accumulation)
+
+    def standby(self, rank: int) -> str | None:
+        """Return, once, that this worker does not train."""
+        balancer = self._schedule.balancer
+        if self._has_reported_standby or balancer is None or balancer.standby_rounds < LONG_STANDBY:
+            return None
+        if self._schedule.own_steps:
+            return None
+        self._has_reported_standby = True
+        return (
+            f"worker {rank} is on standby: at {100 * balancer.relative_speed:.2g} % of the fastest machine's speed, "
+            f"its steps would delay the job's rounds of {self._schedule.length} steps. It keeps the current model, and "
+            "trains again if faster machines leave"
+        )
+
+    def server_link_suffices(self) -> bool:
+        """Whether a faster link at the servers would gain little."""
+        auto, time = self._schedule.auto, self._schedule.time
+        if not isinstance(auto, AutoLength):
+            return time.waited_seconds <= HINT_SHARE * time.training_seconds
+        if not auto.costs:
+            return True
+        if self._reported_links & auto.costs.keys() or harmful_links(auto.rule, auto.costs):
+            return True  # a worker's own link is the limit
+        load = Load.of(list(auto.costs.values()))
+        load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
+        length = min(auto.agreement.after, auto.rule.length_for(load))
+        return length <= HARMLESS_LENGTH or auto.rule.is_cpu_bound(load)
+
+    def slow_link(self, rank: int, speaker: int) -> str | None:
+        """Return, once for each worker, that its link harms the job. That worker says so, and the `speaker`."""
+        auto = self._schedule.auto
+        if not isinstance(auto, AutoLength) or not auto.costs:
+            return None
+        if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
+            return None
+        slow = harmful_links(auto.rule, auto.costs)
+        if slow is None or slow.length_without >= auto.agreement.after or self._reported_links.issuperset(slow.ranks):
+            return None
+        self._reported_links.update(slow.ranks)
+        if rank != speaker and rank not in slow.ranks:
+            return None
+        machine = "this machine" if rank in slow.ranks else "that machine"
+        return (
+            f"the job is better off without worker {listed_ranks(slow.ranks)}: a slow link there makes all rounds "
+            f"{auto.agreement.after} steps long in place of about {slow.length_without}, which costs more than its "
+            f"steps add. Take {machine} out of the job, or give it a faster link"
+        )
+
+    def too_few_rounds(self, steps: int, workers: int) -> str | None:
+        """Return, once, that a run of so many steps gains little from its workers."""
+        length = self._schedule.grid.after
+        has_few_rounds = min(length, steps) >= LONG_ROUND and steps < FEW_ROUNDS * length
+        if self._has_reported_few_rounds or workers < 2 or not has_few_rounds:
+            return None
+        remedy = f"Use {setting('sync_every', 'auto')}, or train longer"
+        if self._schedule.length_adapts:
+            if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
+                return None  # a tiny model's rounds have many steps on any link
+            remedy = "Train longer, or shorten the rounds by a faster link or fewer trained parameters, as with LoRA"
+        self._has_reported_few_rounds = True
+        return (
+            f"this run has too few rounds for more machines to pay: {workers} workers take {steps} steps each, and "
+            f"synchronize only every {length}. {remedy}"
+        )
+
+    def _held_by_straggler(self) -> str | None:
+        balancer = self._schedule.balancer
+        if self._has_reported_held or balancer is None or balancer.held_speeds is None:
+            return None
+        slowest = min(balancer.held_speeds.present)
+        if slowest > STRAGGLER_SPEED or self._schedule.time.training_seconds < HINT_AFTER_SECONDS * slowest:
+            return None
+        self._has_reported_held = True
+        return (
+            f"the job waits for worker {balancer.held_speeds.relative.index(slowest)}, which has {100 * slowest:.0f} % "
+            f"of the fastest machine's speed. With {setting('balance', True)} it takes fewer steps, and its step count "
+            "skips values. If the script acts at the multiples of a number, pass that to local.add_interval"
+        )
+
+    def _redundant_machines(self) -> str | None:
+        """Any job's first updates agree, so this waits for a quarter of the run."""
+        schedule, auto = self._schedule, self._schedule.adaptive
+        if self._has_reported_redundancy or auto is None or schedule.auto_scale is None:
+            return None
+        machines = schedule.auto_scale.machines
+        if round(machines) < 2 * auto.agreement.division.parts:
+            self._disagreements.clear()
+            return None
+        self._disagreements.append(disagreement(auto.agreement.diversity / FIXED_POINT, machines))
+        del self._disagreements[: -2 * FEW_ROUNDS]
+        is_early = 4 * schedule.steps < (self.last_step or 0) or schedule.time.training_seconds < HINT_AFTER_SECONDS
+        if is_early or len(self._disagreements) < FEW_ROUNDS or (typical := median(self._disagreements)) >= REDUNDANT:
+            return None
+        self._has_reported_redundancy = True
+        return (
+            f"added machines hardly pay at this batch size: the updates of {machines:.3g} machines agree so much that "
+            f"they count as {1 + typical * (machines - 1):.1f}. Use a smaller batch per device and more gradient "
+            f"accumulation, which the job can divide among its machines with {setting('divide_accumulation', True)}"
+        )
+
+    def _chosen_length(self, auto: AutoLength) -> str | None:
+        """Report the first choice, and later ones that are at least twice or half as long as every earlier one."""
+        length = auto.agreement.after
+        if not auto.costs or any(reported / 2 < length < 2 * reported for reported in self._reported_lengths):
+            return None
+        self._reported_lengths.add(length)
+        fastest, load = min(auto.costs.values()), Load.of(list(auto.costs.values()))
+        fragments = auto.fragments_at(auto.agreement.pivot)
+        split = f" in {fragments} fragments" if fragments > 1 else ""
+        reason = "to hide the exchange"
+        if auto.rule.is_cpu_bound(load) or not auto.rule.overlaps:
+            reason = "to limit the time that they take from training"
+        if auto.has_straggler and auto.rule.is_too_long(length, load):
+            reason = "to fit the steps of a slower machine"
+        return (
+            f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}, {reason}: an "
+            f"exchange takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and a round's CPU work "
+            f"{load.overhead + load.background:.1f} steps"
+        )
+
+
+class BlockingHint:
+    """Recommends `delay="auto"`, once, to a job without a delay."""
+
+    def __init__(self) -> None:
+        self._after_first_round: tuple[float, float] | None = None
+        self._rounds = 0
+        self._is_given = False
+
+    def after_round(self, time: TimeSplit) -> str | None:
+        """Return the hint if it is due."""
+        if self._after_first_round is None:  # that round also waits for workers that started later
+            self._after_first_round = time.training_seconds, time.blocked_seconds
+            return None
+        self._rounds += 1
+        training = time.training_seconds - self._after_first_round[0]
+        blocked = time.blocked_seconds - self._after_first_round[1]
+        total = training + blocked
+        if self._is_given or self._rounds < 2 or total < HINT_AFTER_SECONDS or blocked <= HINT_SHARE * total:
+            return None
+        self._is_given = True
+        return (
+            f"rounds have blocked training for {100 * blocked / total:.0f} % of the time: {setting('delay', 'auto')} "
+            f"overlaps them with training. If they wait for a slower worker, use {setting('balance', True)}"
+        )

@@ -1,0 +1,154 @@
+"""Straggler balancing: slower workers take fewer steps per round, so that all reach the round at the same time. Pure.
+
+Each worker measures its speed, and sends it with every round. The fastest takes `sync_every` steps until the next
+round, and a worker of half its speed half as many (`speeds`). The step count is that of the fastest worker: each step
+of a worker of half its speed advances it by two.
+
+A worker that is too slow for even one step is on *standby*. It counts idle steps, so it keeps the global weights and
+takes part in checkpoints. It trains again once the rounds are long enough, or the faster workers have left.
+
+A script may act at any step count, so by default a worker skips none until it is told that it may. Until all have been
+told, the job is *held*: all workers count as equally fast.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from statistics import median_high
+
+from kvstore.local_steps.time_split import LapTimer, TimeSplit
+from kvstore.local_steps.timing.grid import Grid
+from kvstore.local_steps.timing.speeds import Speeds, steps_per_round
+from kvstore.piggyback import Piggyback
+from kvstore.values.dtypes import NDArray
+
+SPEEDS = "LocalSteps: speeds"
+"""The store's key for the speeds under `balance=True`. Checkpoints contain it."""
+SPEED_SCALE = 1e6
+"""Speeds are multiplied by this and sent as integers, which pass through any optimizer and compression unchanged."""
+RECENT_ROUNDS = 5
+"""A worker's speed is the median of so many rounds, which ignores one with an evaluation or a checkpoint."""
+STANDBY_STEPS = 50
+"""After the time of so many of its own steps, a worker on standby takes one to measure its speed. The others wait."""
+
+
+class Balancer(Piggyback):
+    """Sets one worker's steps per round. The table has each rank's steps per 1e6 seconds, or 0.
+
+    Attributes:
+        may_skip: whether this worker's script allows it to skip step counts. Otherwise it sends its speed negated.
+        held_speeds: the measured speeds while the job is held, or else None.
+        allows_standby: whether the caller counts idle steps while `own_steps` is 0. Otherwise that is at least 1.
+        exchange, fragments: as in `Speeds`. The owner keeps them up to date.
+        end, ends_epoch, intervals: no worker skips the job's last step, the end of an epoch, or a multiple of an
+            interval. These are the *common steps*, at which scripts evaluate and save.
+        intervals_at: that of the `Plan`, for the intervals below 1, which are shares of the job.
+        standby_rounds: for how many rounds in a row this worker has taken no step.
+    """
+
+    def __init__(self, rank: int, workers: int, time: TimeSplit, key: str | None = SPEEDS) -> None:
+        super().__init__(SPEEDS, (workers,) if key else (workers, 1), key=key)
+        self.may_skip = True
+        self.held_speeds: Speeds | None = None
+        self.allows_standby = False
+        self.exchange = 0.0
+        self.fragments = 1
+        self.intervals: set[float] = set()
+        self.intervals_at: Callable[[int, float], int] = lambda step, share: 0
+        self.ends_epoch: Callable[[int], bool] = lambda step: False
+        self.end: int | None = None
+        self.standby_rounds = 0
+        self._rank = rank
+        self._speed = 0
+        self._kept_seconds = 0.0
+        self._laps = LapTimer(time)
+        self._recent: deque[float] = deque(maxlen=RECENT_ROUNDS)
+        self._missing_laps = 2  # the first may include a compilation, so it alone puts no worker on standby
+        self._idle_steps = 0
+        self._speeds = Speeds((1.0,) * workers)
+        self._fewest_steps = 1
+        self._previous = self._speeds, self._fewest_steps
+
+    @property
+    def speed(self) -> int:
+        """This worker's, for the length of the rounds. 0 while the job is held."""
+        return self._speed if self.may_skip and self.held_speeds is None else 0
+
+    @property
+    def relative_speed(self) -> float:
+        return self._speeds.relative[self._rank]
+
+    def own_steps(self, length: int) -> int:
+        """Return how many steps this worker takes in a round of this length."""
+        return max(steps_per_round(self._speeds, length)[self._rank], self._fewest_steps)
+
+    def next_step(self, steps: int, grid: Grid) -> int:
+        """Return the step count after one more step of this worker."""
+        start, length = grid.last_start(steps), grid.length(steps)
+        own = self.own_steps(length) or length  # idle steps count one by one
+        taken = -(-(steps - start) * own // length)  # this worker's steps in this round, rounded up
+        following = start + min(taken + 1, own) * length // own
+        return next(filter(self.is_common_step, range(steps + 1, following)), following)
+
+    def is_common_step(self, step: int) -> bool:
+        return step == self.end or self.ends_epoch(step) or any(self._ends(one, step) for one in self.intervals)
+
+    def _ends(self, interval: float, step: int) -> bool:
+        if interval < 1:
+            return self.intervals_at(step, interval) > self.intervals_at(step - 1, interval)
+        return step % interval == 0
+
+    def after_catch_up(self, keeps_step: bool = False, parts: float = 1.0) -> None:
+        """Do not count the time so far, in which this worker was starting or stalled, unless its step counts."""
+        lap = self._laps.take()
+        self._kept_seconds = lap.training_seconds if keeps_step else 0.0
+        if self.allows_standby and not self._recent:
+            # A joiner has taken one step by now. Without this estimate, the job would wait for a whole round of them.
+            self._note_speed(1 / parts, lap.training_seconds)
+            self.after_round()
+
+    def before_round(self) -> NDArray:
+        """Send this worker's speed, and start a new measurement."""
+        lap = self._laps.take()
+        if lap.own_steps:
+            self._note_speed(lap.undivided_steps, lap.training_seconds + self._kept_seconds)
+            self._kept_seconds = 0.0
+            self._idle_steps = self.standby_rounds = 0
+        elif lap.steps:
+            self._note_standby(lap.steps)
+        self.own[self._rank] = self._speed if self.may_skip else -self._speed
+        return self.own
+
+    def after_round(self) -> None:
+        """Set this worker's steps per round, with immediate effect."""
+        super().after_round()
+        speeds = abs(self.result).ravel().tolist()
+        # This worker's entry is 0 if the round has completed without it.
+        speeds[self._rank] = self._speed or speeds[self._rank] or max(*speeds, 1)
+        self.held_speeds = None
+        if not self.may_skip or self.result.min() < 0:
+            self.held_speeds, speeds = Speeds.of(speeds), [min(speed, 1) for speed in speeds]
+        self._previous = self._speeds, self._fewest_steps
+        fragments = self.fragments if self.allows_standby else 1  # without standby, some are late in any case
+        self._speeds = Speeds.of(speeds, self.exchange, fragments)
+        self._fewest_steps = 0 if self.allows_standby and not self._missing_laps else 1
+
+    def keep_previous_steps(self) -> None:
+        """Undo the last `after_round`, because the job's last step was planned with the steps before it."""
+        self._speeds, self._fewest_steps = self._previous
+
+    def _note_speed(self, steps: float, seconds: float) -> None:
+        self._recent.append(steps / max(seconds, 1e-6))
+        self._missing_laps = max(self._missing_laps - 1, 0)
+        self._speed = math.ceil(SPEED_SCALE * median_high(self._recent))
+
+    def _note_standby(self, length: int) -> None:
+        self.standby_rounds += 1
+        self._idle_steps += length
+        by_rank = zip(self._speeds.relative, steps_per_round(self._speeds, length), strict=True)
+        on_standby = sum(1 for speed, steps in by_rank if speed and not steps)  # they share the time for measuring
+        if on_standby and self._idle_steps * self.relative_speed >= STANDBY_STEPS * on_standby:
+            self._recent.clear()
+            self._missing_laps = 1

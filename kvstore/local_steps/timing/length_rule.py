@@ -1,0 +1,207 @@
+"""The rule of `sync_every="auto"`: the shortest round that takes little time from training. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median_high
+from typing import NamedTuple
+
+from kvstore.local_steps.auto_scale.division import Division
+from kvstore.local_steps.timing.auto_delay import LEAST_SECONDS_TO_SPLIT, STALENESS_DIVISOR
+from kvstore.local_steps.timing.grid import Grid
+from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers
+
+BLOCKED_SHARE = 0.09
+"""The most of the time for which rounds may block training."""
+LOST_SHARE = 0.18
+"""The same together with background work. That is a difference of step times, whose noise must not lengthen rounds."""
+LONGEST_WAIT = 0.3
+"""In steps. Waiting so long for each result costs less than the next longer round would."""
+HEADROOM = 1.25
+"""A new length is this many times the shortest possible one, so that jitter does not change it again."""
+TIGHT_LENGTH = 9
+"""The longest round without that headroom, in steps of the script's whole accumulation."""
+WORTH_SHRINKING = 0.7
+"""Rounds become shorter only if this share of their length would do."""
+SECONDS_PER_PARAMETER = 70e-9
+"""What the first exchanges are assumed to take. Much of it is CPU time, which a faster link needs too."""
+FIXED_POINT = 1000
+"""Tables hold integers, so other numbers are sent in thousandths."""
+
+
+class Agreement(NamedTuple):
+    """The first three fields are a `Grid`. Checkpoints store all of them in this order."""
+
+    pivot: int
+    before: int
+    after: int
+    split_at: int = 0
+    """The step from which the model is split into fragments, or 0."""
+    has_shrunk: int = 0
+    """1 if the last change has shortened the rounds."""
+    slack_rounds: int = 0
+    """For how many rounds in a row shorter ones would have done."""
+    backoff: int = 1
+    """The `slack_rounds` after which rounds shrink. It quadruples whenever that had to be undone."""
+    follows_diversity: int = 0
+    """0 in a job that gradkv 0.6 has begun. It keeps that release's scaling, and does not use the fields below."""
+    diversity: int = FIXED_POINT
+    """Updates count as equal until a round has measured it. A few steps that are too long can ruin a run."""
+    parts_before: int = FIXED_POINT
+    parts_after: int = FIXED_POINT
+    most_parts: int = FIXED_POINT
+    """The `Division` up to the pivot and from there on. These four are in thousandths."""
+
+    @property
+    def grid(self) -> Grid:
+        return Grid(self.pivot, self.before, self.after)
+
+    @property
+    def division(self) -> Division:
+        return Division(self.parts_after / FIXED_POINT, self.most_parts / FIXED_POINT)
+
+    def with_division(self, division: Division) -> Agreement:
+        parts, most = (round(value * FIXED_POINT) for value in division)
+        return self._replace(parts_after=parts, most_parts=most)
+
+    def parts_at(self, step: int) -> int:
+        return self.parts_before if step < self.pivot else self.parts_after
+
+
+class Costs(NamedTuple):
+    """What a round costs one worker, in steps. The times are 0 until it has measured two rounds."""
+
+    flight: float = 0.0
+    """From the push to the result, for the slowest fragment. It includes the wait for stragglers."""
+    transfer: float = 0.0
+    """The part of `flight` in which this worker sent or received. It is the recent maximum: rounds shrink by it."""
+    overhead: float = 0.0
+    """The training thread's own work, such as copies of the weights and of the optimizer's state."""
+    flight_seconds: float = 0.0
+    longest_flight: float = 0.0
+    speed: float = 0.0
+    """Its entry in the table of `balance`, or 0."""
+    stands_by: float = 0.0
+    """1 if it has taken no step, by which it could measure the times."""
+    background: float = 0.0
+    """How much longer its steps took during the exchange, whose encoding and merging compete for the CPU."""
+    upload: float = 0.0
+    """The part of `flight` until the servers had its push."""
+
+    def in_steps_of(self, parts: float) -> Costs:
+        """Return these costs in steps that are so many times shorter."""
+        times = ("flight", "transfer", "overhead", "longest_flight", "background", "upload")
+        return self._replace(**{name: parts * getattr(self, name) for name in times})
+
+
+class Load(NamedTuple):
+    """What a round costs the job, in steps. The fields are those of `Costs`."""
+
+    flight: float = 0.0
+    overhead: float = 0.0
+    background: float = 0.0
+
+    @classmethod
+    def of(cls, costs: Sequence[Costs]) -> Load:
+        # The last worker to push waits for nobody. Longer rounds would not hide the others' wait for that straggler.
+        flight = min(cost.flight for cost in costs)
+        return cls(flight, max(cost.overhead for cost in costs), median_high(cost.background for cost in costs))
+
+
+@dataclass(frozen=True)
+class LengthRule:
+    """`overlaps`: rounds have a delay. `fragments`: their number, unless the rule splits the model.
+
+    `parts`: so many steps divide the script's accumulation.
+    """
+
+    overlaps: bool = True
+    fragments: int = 1
+    may_split: bool = False
+    parts: float = 1.0
+
+    def first(self) -> Agreement:
+        """The first round is as early as it can be, because speeds and costs are unknown until then."""
+        return Agreement(*Grid.regular(self.allowed(1)), follows_diversity=1)
+
+    def estimate(self, parameters: int, step_seconds: float) -> int:
+        """Return the length for a model of this size, before any exchange."""
+        return self.length_for(Load(flight=SECONDS_PER_PARAMETER * parameters / self.fragments / step_seconds))
+
+    def length_for(self, load: Load) -> int:
+        """Return the length that a job without stragglers chooses."""
+        return self._with_headroom(self._needed(load, self.fragments))
+
+    def decide(self, current: Agreement, costs: Sequence[Costs]) -> Agreement:
+        """Return the agreement after a round in which the workers have reported these costs."""
+        speeds = [cost.speed for cost in costs]
+        costs = [cost for cost in costs if not cost.stands_by]
+        load = Load.of(costs)
+        fragments = STALENESS_DIVISOR if current.split_at else self.fragments
+        needed = self._needed(load, fragments)
+        balanced = Speeds.of(speeds, self.overlapped_exchange(costs), fragments)
+        for_stragglers = round_for_stragglers(balanced, needed, self._with_headroom)
+        if for_stragglers > current.after:
+            is_slow = min(cost.flight_seconds for cost in costs) >= STALENESS_DIVISOR * LEAST_SECONDS_TO_SPLIT
+            with_fragments = self._needed(load._replace(flight=load.flight / STALENESS_DIVISOR), STALENESS_DIVISOR)
+            would_help = is_slow and with_fragments <= needed / 2 and for_stragglers == needed
+            if self.may_split and not current.split_at and would_help:
+                current, needed = current._replace(split_at=current.pivot), with_fragments
+            else:
+                needed = for_stragglers
+            length = max(self._with_headroom(needed), current.after)
+            backoff = 4 * current.backoff if current.has_shrunk else current.backoff
+            return current._replace(after=length, has_shrunk=0, slack_rounds=0, backoff=backoff)
+
+        # While rounds are hidden, the last worker to push may be the one with the best link. So all links count here.
+        transfer = max(load.flight, *(cost.transfer for cost in costs))
+        enough = self._with_headroom(max(self._needed(load._replace(flight=transfer), fragments), for_stragglers))
+        if enough > WORTH_SHRINKING * current.after:
+            return current._replace(slack_rounds=0)
+        if current.slack_rounds + 1 < current.backoff:
+            return current._replace(slack_rounds=current.slack_rounds + 1)
+        return current._replace(after=enough, has_shrunk=1, slack_rounds=0)
+
+    def overlapped_exchange(self, costs: Sequence[Costs]) -> float:
+        """Return `Speeds.exchange`."""
+        return min(cost.flight for cost in costs) if self.overlaps else 0.0
+
+    def is_too_long(self, length: int, load: Load) -> bool:
+        """Whether the link and the CPU would allow much shorter rounds."""
+        return self.length_for(load) <= WORTH_SHRINKING * length
+
+    def is_cpu_bound(self, load: Load) -> bool:
+        return self.length_for(load._replace(flight=0.0)) > self.length_for(Load(load.flight))
+
+    def _needed(self, load: Load, fragments: int) -> float:
+        """Return the shortest round that hides the exchange, and keeps the blocked and the lost share of the time."""
+        exchanges = fragments * load.flight
+        overlapped_share = min(fragments / STALENESS_DIVISOR, 1.0) if self.overlaps else 0.0
+
+        def shortest(work: float, share: float) -> float:
+            # Training also waits for that part of the exchanges which the delay does not cover.
+            allowance = share / (1 - share)
+            return max(work / allowance, (work + exchanges) / (allowance + overlapped_share))
+
+        return max(
+            max(STALENESS_DIVISOR, fragments) * (load.flight - LONGEST_WAIT),
+            shortest(load.overhead, BLOCKED_SHARE),
+            shortest(load.overhead + load.background, LOST_SHARE),
+        )
+
+    def _with_headroom(self, needed: float) -> int:
+        """Short rounds get none, since the next longer length would be up to twice theirs."""
+        shortest = self.allowed(needed)
+        return shortest if shortest <= TIGHT_LENGTH * self.parts else self.allowed(HEADROOM * needed)
+
+    def allowed(self, steps: float) -> int:
+        """Round up to a length of which the longest delay is a whole number of steps."""
+        steps = max(steps, self.fragments)
+        return STALENESS_DIVISOR * math.ceil(steps / STALENESS_DIVISOR)
+
+    def resumed(self, saved: Agreement) -> Agreement:
+        """Return a checkpoint's agreement for a job whose settings may differ."""
+        split_at = saved.split_at if self.may_split else 0
+        return saved._replace(before=self.allowed(saved.before), after=self.allowed(saved.after), split_at=split_at)

@@ -1,0 +1,237 @@
+"""`Schedule`: the steps at which one worker's rounds begin and end. Pure.
+
+It owns the step count, and the rounds' length, delay, balance, parts and fragments. Those that adapt follow the
+piggybacks `balancer`, `auto_scale`, `diversity` and `auto`, which the caller sends with the rounds of fragment 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.rule import Scaling
+from kvstore.local_steps.settings import Delay, Timing, check_delay
+from kvstore.local_steps.time_split import Flight, TimeSplit
+from kvstore.local_steps.timing.auto_delay import AutoDelay, longest_delay
+from kvstore.local_steps.timing.auto_length import AutoLength
+from kvstore.local_steps.timing.balance import Balancer
+from kvstore.local_steps.timing.grid import Grid
+from kvstore.local_steps.timing.length_rule import FIXED_POINT, LengthRule
+from kvstore.validation import wrong_parameter
+from kvstore.values.work import Work
+
+AUTO_PERIOD = 6
+"""The plans in checkpoints depend on it."""
+
+
+class Schedule:
+    """Attributes:
+        fragments: their current number.
+        auto: the piggyback that adapts the rounds, if a setting is "auto".
+        period: the steps over which a plan counts throughput: a fixed `sync_every`, or about `AUTO_PERIOD`.
+        is_idle: whether the steps that are counted now are ones that only other workers train.
+    """  # fmt: skip
+
+    def __init__(self, timing: Timing, rank: int, workers: int, now: float) -> None:
+        self.steps = 0
+        self.fragments = timing.fragments
+        self.time = TimeSplit(now)
+        self.is_idle = False
+        self.balancer: Balancer | None = None
+        self.auto_scale: AutoScale | None = None
+        self.diversity: Diversity | None = None
+        self.auto: AutoLength | AutoDelay | None = None
+        self._delay = timing.delay
+        if timing.sync_every == "auto":
+            rule = LengthRule(timing.delay != 0, timing.fragments, timing.may_split)
+            self.auto = AutoLength(rule, rank, workers, self.time)
+            self.period = rule.allowed(AUTO_PERIOD)
+        else:
+            self.period = timing.sync_every
+            if timing.delay == "auto" and self.max_delay > 0:
+                self.auto = AutoDelay(timing.sync_every, rank, workers, self.time, timing.may_split)
+        if timing.balance:
+            self.balance_by(Balancer(rank, workers, self.time))
+
+    def balance_by(self, balancer: Balancer) -> None:
+        self.balancer = balancer
+        balancer.fragments = self.fragments
+        if isinstance(self.auto, AutoLength):
+            self.auto.balancer = balancer
+
+    def scale_by(self, auto_scale: AutoScale, diversity: Diversity | None) -> None:
+        """Only rounds of an automatic length follow a `diversity`."""
+        self.auto_scale = auto_scale
+        if isinstance(self.auto, AutoLength):
+            self.auto.auto_scale = auto_scale
+            self.auto.diversity = self.diversity = diversity
+
+    @property
+    def adaptive(self) -> AutoLength | None:
+        """`auto`, if the job's scaling and parts follow the gradient diversity."""
+        return self.auto if isinstance(self.auto, AutoLength) and self.auto.follows_diversity else None
+
+    def parts_at(self, step: int) -> float:
+        """Return into how many steps the script's accumulation is divided, for the step from this count."""
+        return self.auto.agreement.parts_at(step) / FIXED_POINT if isinstance(self.auto, AutoLength) else 1.0
+
+    @property
+    def scaling(self) -> Scaling:
+        if self.auto_scale is None:
+            return Scaling()
+        return self.auto_scale.scaling(self.length, self._diversity, self.parts_at(self.steps))
+
+    @property
+    def _diversity(self) -> float | None:
+        return None if self.adaptive is None else self.adaptive.agreement.diversity / FIXED_POINT
+
+    @property
+    def own_steps(self) -> int:
+        """The steps that this worker takes in the current round."""
+        return self.length if self.balancer is None else self.balancer.own_steps(self.length)
+
+    @property
+    def stands_by(self) -> bool:
+        """Whether this worker should count an idle step now, instead of returning to its training loop."""
+        balancer = self.balancer
+        if balancer is None or balancer.end is None or self.own_steps:
+            return False
+        return self.steps < balancer.end and not balancer.is_common_step(self.steps)
+
+    @contextmanager
+    def idling(self) -> Iterator[None]:
+        was_idle, self.is_idle = self.is_idle, True
+        try:
+            yield
+        finally:
+            self.is_idle = was_idle
+
+    def work(self, own_steps: int) -> Work | None:
+        """Describe a pseudo-gradient of so many steps that is pushed now. With None, all workers count equally."""
+        is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
+        if not is_scaled and self.balancer is None:
+            return None
+        last = self.steps - 1
+        return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last))
+
+    @property
+    def length_adapts(self) -> bool:
+        return isinstance(self.auto, AutoLength)
+
+    @property
+    def grid(self) -> Grid:
+        """The rounds of fragment 0. The next one is certain; later ones may still move."""
+        if isinstance(self.auto, AutoLength):
+            return self.auto.agreement.grid
+        return Grid.regular(self.period)
+
+    @property
+    def length(self) -> int:
+        return self.grid.length(self.steps)
+
+    @property
+    def is_at_round(self) -> bool:
+        """Whether a round of fragment 0 has begun in the last step."""
+        return self.grid.last_start(self.steps) == self.steps
+
+    @property
+    def max_delay(self) -> int:
+        return self.max_delay_at(self.steps)
+
+    def max_delay_at(self, step: int) -> int:
+        """Return the longest delay of the last round up to this step.
+
+        The preceding round's length limits it too. So it never exceeds what the plan of the data has counted on.
+        The first round is exempt, since it comes early also where the exchange needs many steps.
+        """
+        grid = self.grid
+        start = grid.last_start(step)
+        preceding, length = grid.length(start - 1), grid.length(start)
+        is_first = start == preceding
+        return longest_delay(self._delay, length if is_first else min(preceding, length))
+
+    def delay_at(self, step: int) -> int:
+        longest = self.max_delay_at(step)
+        return longest if self.auto is None else min(self.auto.steps, longest)
+
+    def set_delay(self, delay: Delay) -> None:
+        """Use a fixed delay from now on. Raises ParameterError."""
+        if delay == self._delay:
+            return
+        checked = check_delay(delay, self.length)
+        if self.length_adapts or checked == "auto":
+            allowed = "a number of steps, with a fixed sync_every; pass anything else to the constructor"
+            raise wrong_parameter("LocalSteps", "delay", delay, allowed)
+        self._delay, self.auto = checked, None
+
+    @property
+    def rounds_synchronize_all(self) -> bool:
+        """Whether all workers have the same weights after the step in which a round begins."""
+        return self.max_delay == 0 and self.fragments == 1
+
+    def next_step(self, steps: int) -> int:
+        """Return the step count after one more step of this worker."""
+        if self.balancer is None or self.is_idle:
+            return steps + 1
+        return self.balancer.next_step(steps, self.grid)
+
+    def count_step(self) -> None:
+        steps = self.next_step(self.steps)
+        self.time.steps += steps - self.steps
+        if not self.is_idle:
+            self.time.count_own_step(self.parts_at(self.steps))
+        self.move_to(steps)
+
+    def move_to(self, steps: int) -> None:
+        self.steps = steps
+        if self.auto is not None:
+            self.auto.job_step = steps
+
+    def common_step(self) -> int:
+        """Return the first step count, from this one on, that all workers have. With `balance` they skip some."""
+        if self.balancer is None or self.balancer.end is not None:  # none skips the end of the job
+            return self.steps
+        return self.grid.next_start(self.steps - 1)
+
+    def last_start(self, fragment: int, step: int) -> int:
+        """Return the last step count, up to `step`, at which a round of this fragment begins."""
+        grid = self.grid
+
+        def within_round_of(step: int) -> int:
+            return grid.last_start(step) + fragment * grid.length(step) // self.fragments
+
+        start = within_round_of(step)
+        return start if start <= step else within_round_of(grid.last_start(step) - 1)
+
+    def due(self, fragment: int, is_pending: bool) -> tuple[bool, bool]:
+        """Return whether a round of this fragment begins in the next step, and whether one ends in it."""
+        step = self.next_step(self.steps)
+        start = self.last_start(fragment, step)
+        starts = start > self.steps  # with `balance`, a step may pass the count at which a round begins
+        if fragment and self.auto is not None and self.auto.may_split and self.auto.fragments_at(start) == 1:
+            starts = False  # a straggler's step reaches the split from a count at which this fragment did not exist
+        if not (starts or is_pending):
+            return False, False
+        # With `balance`, a slow worker may have no step between the end of the delay and the next round.
+        is_last_chance = self.last_start(fragment, self.next_step(step)) > start
+        return starts, is_last_chance or step >= start + self.delay_at(step)
+
+    def note_round(self, flight: Flight) -> None:
+        self.time.note_round(flight)
+        if self.auto is not None:
+            self.auto.note_round(flight)
+
+    def update_fragments(self) -> bool:
+        """Set `fragments` for the next step, and return whether it has changed."""
+        if self.auto is None or not self.auto.may_split:
+            return False
+        count = self.auto.fragments_at(self.next_step(self.steps))
+        if count == self.fragments:
+            return False
+        self.fragments = count
+        if self.balancer is not None:
+            self.balancer.fragments = count
+        self.auto.forget_rounds()
+        return True

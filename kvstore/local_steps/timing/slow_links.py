@@ -1,0 +1,43 @@
+"""Finds workers whose links lengthen all rounds by more than their steps make up for. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from kvstore.local_steps.timing.length_rule import Costs, LengthRule, Load
+from kvstore.local_steps.timing.speeds import Speeds, worth_of
+
+FAR_SLOWER = 2.5
+"""Workers that share the first machine's link differ by less than this."""
+
+
+class SlowLinks(NamedTuple):
+    ranks: list[int]
+    length_without: int
+
+
+def harmful_links(rule: LengthRule, costs: Mapping[int, Costs]) -> SlowLinks | None:
+    """Return the workers that the job is better off without, if there are any."""
+    # All workers get their results only as fast as the slowest one uploads. A slow download delays only its own.
+    uploads = {rank: cost.upload for rank, cost in costs.items()}
+    transfers = {rank: min(cost.transfer, cost.flight) for rank, cost in costs.items()}
+    load = Load.of(list(costs.values()))._replace(flight=max(transfers.values()))
+    relative = Speeds.of([cost.speed or 1.0 for cost in costs.values()]).relative  # they are 0 without `balance`
+    speeds = dict(zip(costs, relative, strict=True))
+    shortest = rule.first().after
+    best_worth, best = worth_of(sum(relative), rule.length_for(load) / shortest), None
+
+    for times in uploads, transfers:
+        ranks = sorted(times, key=times.__getitem__)
+        for count in range(1, len(ranks)):
+            kept, slow = ranks[:count], ranks[count:]
+            kept_time, slow_time = times[kept[-1]], times[slow[0]]
+            explains_the_flight = 2 * times[slow[-1]] >= load.flight
+            if slow_time < FAR_SLOWER * kept_time or not explains_the_flight:
+                continue
+            length = rule.length_for(load._replace(flight=kept_time))
+            worth = worth_of(sum(speeds[rank] for rank in kept), length / shortest)
+            if worth > best_worth:
+                best_worth, best = worth, SlowLinks(sorted(slow), length)
+    return best

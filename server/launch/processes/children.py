@@ -1,0 +1,226 @@
+"""The supervisor's child processes: starts them, copies their output, sees them exit, and ends what they leave behind.
+
+Every child leads a session of its own. So Ctrl-C reaches only the launcher, which passes it on, and a child's own
+children can be ended with it. `guard` ends them all if the launcher itself is killed.
+"""
+
+from __future__ import annotations
+
+import os
+import selectors
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from kvstore.config import environment_of
+from kvstore.errors import KVStoreError
+from kvstore.launchers import guard
+from kvstore.network.messages.launch import CommandState
+from kvstore.runtime import command_file
+from kvstore.server.launch.plan import Plan, new_job
+from kvstore.server.launch.processes.output import Lines, Process, Sink, prefix
+from kvstore.server.tables import remark
+from kvstore.shared_types import Role
+from kvstore.terminal import ERASE_LINE
+
+TICK = 0.1
+"""Seconds between polls of the processes. Usually an exit is noticed sooner, because the process's output closes."""
+LAST_OUTPUT = 1.0
+"""Seconds to wait for the rest of the output, after the processes have been ended."""
+LONGEST_TMPDIR = 70
+"""Bytes of a TMPDIR in which the path of a server's socket still fits into the system's limit of 107."""
+WANTS_TORCHRUN = b"environment variable RANK expected, but not set"
+"""PyTorch's error in a program that needs torchrun. We do not set torchrun's variables, because Hugging Face's Trainer
+would then exchange all gradients itself."""
+
+
+class Children:
+    """The processes of one job on this machine.
+
+    Attributes:
+        selector: `wait` calls the data of each key that is readable. The supervisor registers its own files too.
+        wants_torchrun: a child has printed `WANTS_TORCHRUN`.
+    """
+
+    def __init__(self, plan: Plan, out: Sink, err: Sink) -> None:
+        self._plan = plan
+        self._out = out
+        self._err = err
+        self.selector = selectors.DefaultSelector()
+        self.wants_torchrun = False
+        self._latest: dict[Process, subprocess.Popen[bytes]] = {}
+        self._all: list[subprocess.Popen[bytes]] = []  # including those that were replaced
+        self._streams: dict[int, tuple[Lines, Sink]] = {}  # open output pipes, by descriptor
+        self._ready_pipes: dict[Process, int] = {}  # on which children will report their endpoints
+        self._commands: dict[int, command_file.CommandFile] = {}  # of the latest worker of each rank
+        self._mark = plan.job
+        if plan.share is not None:
+            # Another launcher's workers carry the job id too, so only our own process groups may be ended.
+            self._mark = new_job()
+        try:
+            self._server_tmpdir = _make_tmpdir()  # removed at the end, so that a killed server leaves nothing behind
+            self._guard = guard.Guard(self._mark, self._server_tmpdir)
+        except OSError as error:
+            raise KVStoreError(f"cannot start the launcher's guard process: {error}") from error
+
+    def start(self, process: Process, root_port: int, on_endpoint: Callable[[str], None] | None = None) -> None:
+        """Start a process. `on_endpoint` is called with the endpoint at which it listens. Raises OSError."""
+        if on_endpoint is None:
+            self._spawn(process, root_port, [], [])
+            return
+        reading, writing = os.pipe()
+        self._ready_pipes[process] = reading
+        self.selector.register(reading, selectors.EVENT_READ, partial(self._read_endpoint, process, on_endpoint))
+        try:
+            self._spawn(process, root_port, ["--ready-fd", str(writing)], [writing])
+        finally:
+            os.close(writing)
+
+    def wait(self, seconds: float) -> None:
+        """Wait up to so many seconds for output or endpoints, and handle them."""
+        for key, _ in self.selector.select(seconds):
+            key.data()
+
+    def exit_code(self, process: Process) -> int | None:
+        return exit_code(self._latest[process])
+
+    def command_states(self) -> dict[int, CommandState]:
+        return {rank: file.read() for rank, file in self._commands.items()}
+
+    def group_runs(self, process: Process) -> bool:
+        return guard.group_runs(self._latest[process].pid)
+
+    def is_suspended(self, process: Process) -> bool:
+        """Return whether a signal has stopped it, and it has not continued since."""
+        with suppress(AttributeError, ChildProcessError):  # the system has no `waitid`; the child has exited
+            return os.waitid(os.P_PID, self._latest[process].pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
+        return False
+
+    def send_signal(self, process: Process, number: int) -> None:
+        """Send a signal to a child and its process group."""
+        guard.send(-self._latest[process].pid, number)
+
+    def stop_now(self, process: Process) -> None:
+        """Tell the scheduler or a server to exit without waiting for the workers."""
+        guard.stop_now(self._latest[process].pid)
+
+    def ignore_endpoint(self, process: Process) -> None:
+        """Stop waiting for the endpoint of a process."""
+        reading = self._ready_pipes.pop(process, None)
+        if reading is not None:
+            self.selector.unregister(reading)
+            os.close(reading)
+
+    def strays(self, alive: Iterable[Process]) -> set[int]:
+        """Return the pids of the job's running processes, except those of the children that are `alive`."""
+        known = {self._latest[process].pid for process in alive}
+        return guard.survivors(self._mark, [child.pid for child in self._all]) - known
+
+    def close(self, kill_after: float, hurries: Callable[[], bool]) -> None:
+        """End all processes of the job, and show the rest of their output. See `guard.end` for the arguments."""
+        for process in list(self._ready_pipes):
+            self.ignore_endpoint(process)
+        survivors = guard.end(self._mark, [child.pid for child in self._all], kill_after, self.wait, hurries)
+        if survivors:
+            say(self._err, f"could not terminate {', '.join(map(str, sorted(survivors)))}")
+        deadline = time.monotonic() + LAST_OUTPUT
+        while self._streams and time.monotonic() < deadline:
+            self.wait(TICK)
+        for lines, sink in self._streams.values():
+            sink.write(lines.flush())
+        for child in self._all:
+            child.poll()
+            for stream in (child.stdout, child.stderr):
+                if stream is not None:
+                    stream.close()
+        shutil.rmtree(self._server_tmpdir, ignore_errors=True)
+        self._guard.dismiss()
+        self.selector.close()
+
+    def _spawn(self, process: Process, root_port: int, arguments: Sequence[str], descriptors: list[int]) -> None:
+        plan = self._plan
+        inherited = dict(os.environ)
+        if process.role is Role.SERVER:
+            inherited["TMPDIR"] = self._server_tmpdir
+        environment = plan.environment(process, root_port, inherited)
+        if process.role is Role.WORKER:
+            path = Path(self._server_tmpdir, f"command-{len(self._all)}")
+            self._commands[process.rank] = command_file.CommandFile(path)
+            environment[command_file.VARIABLE] = str(path)
+        if self._err.colour:  # we write to a terminal, but the child sees only a pipe
+            environment = environment_of(progress="bar") | environment
+        if process.role is Role.SCHEDULER and plan.page is not None:
+            descriptors = [*descriptors, plan.page.listener.fileno()]
+        output = None
+        if plan.prefixed:
+            output = subprocess.PIPE
+        child = subprocess.Popen(
+            [*plan.argv(process), *arguments],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+            pass_fds=descriptors,
+        )
+        self._guard.watch(child.pid)
+        self._latest[process] = child
+        self._all.append(child)
+        for stream, sink in ((child.stdout, self._out), (child.stderr, self._err)):
+            if stream is not None:
+                os.set_blocking(stream.fileno(), False)
+                self._streams[stream.fileno()] = Lines(prefix(process, colour=sink.colour), sink.colour), sink
+                self.selector.register(stream, selectors.EVENT_READ, partial(self._copy_output, stream.fileno()))
+
+    def _read_endpoint(self, process: Process, on_endpoint: Callable[[str], None]) -> None:
+        endpoint = os.read(self._ready_pipes[process], 4096).decode(errors="replace").strip()
+        self.ignore_endpoint(process)
+        if endpoint:  # otherwise the process has exited, which the next poll sees
+            on_endpoint(endpoint)
+
+    def _copy_output(self, descriptor: int) -> None:
+        lines, sink = self._streams[descriptor]
+        try:
+            data = os.read(descriptor, 1 << 16)
+        except BlockingIOError:
+            return
+        if data:
+            self.wants_torchrun |= WANTS_TORCHRUN in data
+            sink.write(lines.feed(data, time.monotonic()))
+        else:
+            sink.write(lines.flush())
+            self.selector.unregister(descriptor)
+            del self._streams[descriptor]
+
+
+def say(err: Sink, text: str) -> None:
+    """Write a message of the supervisor between the lines of its children."""
+    start = ERASE_LINE if err.colour else ""  # a child's progress bar is there
+    err.write(f"{start}{remark(text)}\n".encode(errors="replace"))
+
+
+def exit_code(child: subprocess.Popen[bytes]) -> int | None:
+    """Return the exit code, which is below 0 for a signal; None while the child runs.
+
+    Where the system allows it, the child is not reaped. So its pid, which is also the id of its process group, cannot
+    be reused before the launch is over.
+    """
+    if child.returncode is not None or not hasattr(os, "waitid"):
+        return child.poll()
+    seen = os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    if seen is None:
+        return None
+    if seen.si_code == os.CLD_EXITED:
+        return seen.si_status
+    return -seen.si_status
+
+
+def _make_tmpdir() -> str:
+    if len(tempfile.gettempdir().encode()) > LONGEST_TMPDIR:
+        return tempfile.mkdtemp(prefix="kv-", dir="/tmp")
+    return tempfile.mkdtemp(prefix="kv-")

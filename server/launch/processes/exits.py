@@ -1,0 +1,79 @@
+"""How a process has exited, on this machine or another, and how that is described to users. Pure."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from kvstore.network.messages import ProcessStatus
+from kvstore.server.launch.processes.output import Process
+from kvstore.server.process import STOPPED
+from kvstore.shared_types import Role
+
+
+@dataclass(frozen=True)
+class Exit:
+    """The exit of one process. It prints as 'worker 1 exited with code 3' or 'server 0 was killed by SIGKILL'.
+
+    Attributes:
+        code: below 0 if a signal killed the process.
+        node: the connection of a remote worker's `join`; empty for a local process.
+        ssh_rank: see `RemoteWorker`.
+        join_exits: its `join` exits too, and so cannot start a replacement.
+        was_cut_off: its `join` was silent for so long that the worker's connections were dropped.
+        is_withdrawal: its `join` is stopping it, usually on a signal. The worker may still run, so the code is 0.
+        vacates: with this withdrawal it leaves an elastic job on purpose, and is not lost.
+    """
+
+    process: Process
+    code: int
+    node: str = ""
+    ssh_rank: int | None = None
+    join_exits: bool = False
+    was_cut_off: bool = False
+    is_withdrawal: bool = False
+    vacates: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.process} {self.cause}"
+
+    @property
+    def is_remote(self) -> bool:
+        return bool(self.node)
+
+    @property
+    def cause(self) -> str:
+        if self.code >= 0:
+            return f"exited with code {self.code}"
+        try:
+            name = signal.Signals(-self.code).name
+        except ValueError:
+            name = f"signal {-self.code}"
+        return f"was killed by {name}"
+
+
+def shell_code(code: int) -> int:
+    """Return an exit code as shells show it: 128 + n for a process that signal n has killed."""
+    if code < 0:
+        return STOPPED - code
+    return code
+
+
+def describe_loss(slot: ProcessStatus, exits: Sequence[Exit]) -> str:
+    """Return 'worker 1 on HOST, which ...' for a slot that the roster has as lost. `exits`: the job's, in order."""
+    worker = Process(Role.WORKER, slot.rank)
+    stopped_nodes = set()
+    cause = "stopped responding"
+    if slot.failed:  # its exit code may arrive later, or too late
+        cause = "reported an error"
+    for exit in exits:
+        if exit.process != worker or exit.vacates:  # after the slot was vacated, the lost worker is a later one
+            continue
+        if exit.is_withdrawal:
+            stopped_nodes.add(exit.node)
+        if exit.node in stopped_nodes:
+            cause = "was stopped on its machine"
+        elif not exit.is_remote or (exit.code != 0 and not exit.was_cut_off):
+            cause = exit.cause
+    return f"{worker} on {slot.host or 'an unknown host'}, which {cause}"

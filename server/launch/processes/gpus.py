@@ -1,0 +1,101 @@
+"""Divides the GPUs of this machine among its workers: `--gpus-per-worker` of `launch` and `join`.
+
+Without that option every worker sees all GPUs, as under torchrun, since a program may choose `cuda:{rank}` itself or
+use several. `LOCAL_RANK` is never set: Hugging Face's accelerate would take it as the sign of a process group.
+Nor are `RANK` and `WORLD_SIZE`, with which many scripts and frameworks would try to start one.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import Path
+
+from kvstore.errors import ConfigError
+from kvstore.server.launch.processes.output import counted
+
+CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+"""ROCm applies ROCR first. HIP, or else CUDA, then selects among the GPUs that are left, by position."""
+AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
+WSL_NVIDIA_SMI = Path("/usr/lib/wsl/lib/nvidia-smi")
+"""Where WSL2 has it. That folder is not on PATH in a login by ssh."""
+ANSWER = 20.0  # seconds for nvidia-smi, which may have to wake the GPUs
+
+
+@dataclass(frozen=True)
+class Gpus:
+    """The GPUs that a job may use here. `ids`: as `variables` name them. `per_worker`: 0 if every worker sees all."""
+
+    ids: tuple[str, ...] = ()
+    variables: tuple[str, ...] = (CUDA,)
+    per_worker: int = 0
+
+    def of_worker(self, local_rank: int) -> dict[str, str]:
+        """Return the variables that limit a worker to its GPUs. If there are too few, workers share them in turn."""
+        if not self.per_worker:
+            return {}
+        first = local_rank * self.per_worker
+        own = (self.ids[index % len(self.ids)] for index in range(first, first + self.per_worker))
+        return dict.fromkeys(self.variables, ",".join(own))
+
+    def of_server(self) -> dict[str, str]:
+        """Return the variables that hide all GPUs, if they are divided among the workers."""
+        return dict.fromkeys(self.variables, "-1") if self.per_worker else {}
+
+    def remark(self, workers: int) -> str:
+        """Return what users should know when this machine has so many workers; '' if nothing."""
+        gpus = counted(len(self.ids), "GPU")
+        if self.per_worker * workers > len(self.ids):
+            return f"{workers} workers share {gpus}"
+        if not self.per_worker and min(workers, len(self.ids)) > 1:
+            return (
+                f"every worker sees all {gpus}, so 'cuda' refers to the same device in all of them. Add "
+                "--gpus-per-worker 1, unless the program selects its device by kv.local_rank"
+            )
+        return ""
+
+
+def find_gpus(environment: Mapping[str, str], per_worker: int = 0) -> Gpus:
+    """Return the GPUs that a process with this environment sees. Raises ConfigError: fewer than `per_worker`."""
+    limit = next((name for name in (HIP, CUDA, ROCR) if name in environment), None)
+    if limit is None:
+        ids = _nvidia(environment) or _amd()
+        reason = f"found by nvidia-smi or the ROCm driver; set {CUDA}=0,1 to list them explicitly"
+    else:
+        listed = (part.strip() for part in environment[limit].split(","))
+        ids = list(takewhile(re.compile(r"\d+|(GPU|MIG)-.+").fullmatch, listed))  # drivers stop at an invalid entry
+        ids = [str(position) for position in range(len(ids))] if limit == ROCR else ids
+        reason = f"in {limit}={environment[limit]!r}"
+    if per_worker > len(ids):
+        raise ConfigError(
+            f"--gpus-per-worker is {per_worker}, but this machine has {counted(len(ids), 'GPU')} {reason}"
+        )
+    return Gpus(tuple(ids), (CUDA, HIP) if HIP in environment or ROCR in environment else (CUDA,), per_worker)
+
+
+def _nvidia(environment: Mapping[str, str]) -> list[str]:
+    """Return the numbers of NVIDIA's GPUs, or the UUIDs of their MIG instances if there are any."""
+    program = shutil.which("nvidia-smi", path=environment.get("PATH", os.defpath)) or WSL_NVIDIA_SMI
+    try:
+        listed = subprocess.run(
+            [program, "-L"], env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True,
+            timeout=ANSWER, check=False,
+        ).stdout  # fmt: skip
+    except (OSError, subprocess.TimeoutExpired):
+        return []
+    return re.findall(r"UUID: (MIG-[^)]+)", listed) or re.findall(r"^GPU (\d+):", listed, re.MULTILINE)
+
+
+def _amd() -> list[str]:
+    """Return the numbers of AMD's GPUs. The driver lists CPUs too, and denies access to other containers' GPUs."""
+    count = 0
+    for properties in AMD_NODES.glob("*/properties"):
+        with suppress(OSError):
+            count += bool(re.search(r"^simd_count [1-9]", properties.read_text(), re.MULTILINE))
+    return [str(number) for number in range(count)]

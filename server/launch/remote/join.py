@@ -1,0 +1,401 @@
+"""Runs a worker here, for a launcher on another machine: `gradkv join`. See `remote_workers`."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvstore.config import REQUIRED_FOR_GOSSIP, Config, environment_of, read_config
+from kvstore.errors import ConfigError, JoinError
+from kvstore.launchers import guard
+from kvstore.launchers.machine import this_machine
+from kvstore.network.addresses import is_loopback, join_gateway
+from kvstore.network.messages import JoinAssignment, JoinHeartbeat
+from kvstore.network.messages.launch import CommandState
+from kvstore.network.wire import Wire
+from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime import command_file
+from kvstore.runtime.member import silence_limit
+from kvstore.runtime.transfer import Transfer, TransferDisplay
+from kvstore.server.launch.plan import Plan, new_job
+from kvstore.server.launch.processes.children import TICK, exit_code
+from kvstore.server.launch.processes.exits import shell_code
+from kvstore.server.launch.processes.gpus import Gpus
+from kvstore.server.launch.remote.address import is_private, join_address
+from kvstore.server.launch.remote.checkpoint_files import Download, are_here
+from kvstore.server.launch.remote.join_server import LAUNCHER_ROUTE
+from kvstore.server.launch.remote.takeover import takeover_command
+from kvstore.server.launch.remote.workers import round_trip_text
+from kvstore.server.process import STOPPED, caught_signals
+from kvstore.server.tables import remark
+from kvstore.terminal import show_messages, write_line
+
+if TYPE_CHECKING:
+    from kvstore.checkpoint.local_disk import LocalDisk
+
+LAUNCHER = "launcher"
+SILENT = 3.0  # seconds without an answer after which the cause is shown
+UNEXPLAINED = 10.0  # the same, if the link shows no fault
+DEPARTURE = 1.0  # seconds for the launcher of an elastic job to confirm that this worker leaves
+FLUSH = 2.0  # seconds for the last message to reach the launcher
+LEAVING = 4.0  # seconds for the launcher to confirm that this process leaves, at the end of the job
+
+
+def join(command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | None = None) -> int:
+    """Run a worker until its job is over; when this returns or raises, no process of it is left.
+
+    Returns the launcher's exit code if that stopped the job, 128 + n if signal n stopped this process, else the
+    worker's. Raises JoinError: the launcher cannot be reached. ConfigError: the worker cannot run here.
+    """
+    show_messages()
+    with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as client:
+        return client.run()
+
+
+def gossip_warning(config: Config) -> str:
+    """Return a warning if a gossip worker behind a tunnel or proxy has no address to give to its peers; else ''."""
+    if config.num_servers or config.node_host or config.interface or not (config.proxy or is_loopback(config.root_uri)):
+        return ""
+    return (
+        "gossip workers connect to each other directly, not through a tunnel or proxy. Unless all run on this machine, "
+        "set DMLC_NODE_HOST to an address at which the others reach it"
+    )
+
+
+def launcher_timeout(config: Config, has_answered: bool, has_finished: bool) -> tuple[float, str]:
+    """Return the seconds to wait for a silent launcher, and the variable that sets them.
+
+    The wait is long if the launcher may still restart the worker: after an outage, or after a reboot of its machine.
+    """
+    if not has_answered:
+        return config.timeout, "KVSTORE_TIMEOUT"
+    tolerates_lost_workers = config.min_workers > 0 or not config.num_servers
+    may_restart = (tolerates_lost_workers or bool(config.snapshot_dir)) and not has_finished
+    if may_restart and config.join_timeout and config.join_timeout > silence_limit(config):
+        return config.join_timeout, "KVSTORE_JOIN_TIMEOUT"
+    return silence_limit(config), "KVSTORE_DEAD_AFTER"
+
+
+class _Join:
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], signals: list[int], gpus: Gpus) -> None:
+        self.gpus, self.machine = gpus, this_machine()
+        self.command, self.environment, self.signals = command, environment, signals
+        self.config = read_config(environment, required=REQUIRED_FOR_GOSSIP)
+        self.address = join_address(self.config.root_uri, self.config.root_port)
+        self.transport, self.wire = ZmqTransport(self.config), Wire()
+        self.transport.connect(LAUNCHER, join_gateway(self.config.root_uri, self.config.root_port, LAUNCHER_ROUTE))
+        self.assignment = JoinAssignment()
+        self.last_rank: int | None = None  # of the latest worker
+        self.last_local_rank: int | None = None
+        self.child: subprocess.Popen[bytes] | None = None
+        self.command_file = command_file.CommandFile()  # of that child
+        self.terminated: subprocess.Popen[bytes] | None = None  # the latest child that was told to stop by SIGTERM
+        self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
+        self.disk: LocalDisk | None = None  # of the latest worker's job, if that has checkpoints
+        self.survivors = 0  # that job's remote workers
+        self.display = TransferDisplay(self.config.progress)
+        self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
+        self.guard: guard.Guard | None = None
+        self.answered_at = self.sent_at = time.monotonic()
+        self.has_answered = self.interrupted = False
+        self.outage_messages: set[str] = set()  # those that were shown for the current outage
+        self.advice = ""  # the last that was shown for it
+
+    def run(self) -> int:
+        if text := gossip_warning(self.config):
+            self._say(text)
+        while self.assignment.code is None and not self.signals:
+            interval = TICK
+            if self.outage_messages:  # heartbeats queue up during an outage
+                interval = SILENT
+            is_due = time.monotonic() >= self.sent_at + interval
+            # The first heartbeat waits for the connection, because it reports the round-trip time.
+            if is_due and (self.has_answered or self.transport.link(LAUNCHER).connected):
+                self._send_heartbeat()
+            if answers := self._receive():
+                self._note_answer()
+                self._follow(answers[-1])
+                self.answered_at = time.monotonic()
+            elif time.monotonic() > self.answered_at + SILENT and not self._waits_for_launcher():
+                break
+        if self.assignment.code is not None:
+            self._leave()
+        while self._runs and not self.assignment.code and not self.signals:  # a script may continue after its training
+            time.sleep(TICK)
+        if self.signals:
+            return self._stop(self.signals.pop(0))
+        if self.assignment.code:
+            if self.assignment.code == STOPPED + signal.SIGTERM and (advice := self._takeover_advice()):
+                self._say(f"the first machine has been shut down. {advice}")
+            return self.assignment.code
+        if not self.assignment.run:
+            return 0
+        is_over_ssh = self.config.worker_id is not None  # then its output is the launcher's, which has a closing line
+        if self._worker_code == 0 and self.command_file.read() is CommandState.FINISHED and not is_over_ssh:
+            self._say(self.assignment.outcome or "this worker has finished; `gradkv launch` reports the job's result")
+        return shell_code(self._worker_code or 0)
+
+    def close(self) -> None:
+        self._end_worker(Plan.kill_after)
+        if self.assignment.code is None:
+            self._send_heartbeat(leaves=True)
+        if self.assignment.code is None and self.has_answered and not self.outage_messages:
+            self.transport.close(flush=FLUSH)
+        else:
+            self.transport.close(flush=0.0)
+
+    def _leave(self) -> None:
+        """Repeat the last heartbeat until it is confirmed. Otherwise the launcher would wait for it until `dead_after`.
+
+        After an outage, the last assignment can arrive on a connection that the launcher has closed meanwhile.
+        """
+        deadline = time.monotonic() + LEAVING
+        while True:
+            self._send_heartbeat(leaves=True)
+            has_left = any(answer.has_left for answer in self._receive())
+            if has_left or self.signals or time.monotonic() > deadline:
+                return
+
+    @property
+    def _worker_code(self) -> int | None:
+        if self.child is None:
+            return None
+        code = exit_code(self.child)
+        if code is not None and self.child is self.terminated and guard.group_runs(self.child.pid):
+            return None  # SIGTERM kills a shell script at once, while the program that it has started may be saving
+        return code
+
+    @property
+    def _runs(self) -> bool:
+        return self.child is not None and self._worker_code is None
+
+    def _send_heartbeat(self, leaves: bool = False) -> None:
+        self.sent_at = time.monotonic()
+        pieces = []
+        if self.download and not self.interrupted:
+            pieces = self.download.take_requests(self.sent_at)
+        code = self._worker_code
+        if self.interrupted and not leaves:
+            code = None  # reported with `leaves`, or else the launcher would ask for a replacement
+        message = JoinHeartbeat(
+            run=self.assignment.run,
+            code=code,
+            state=self.command_file.read(),
+            leaves=leaves,
+            machine=self.machine,
+            round_trip=self.transport.link(LAUNCHER).round_trip,
+            interrupted=self.interrupted,
+            rank=self.config.worker_id,
+            local_rank=self.config.local_rank,
+            last_rank=self.last_rank,
+            last_local_rank=self.last_local_rank,
+            pieces=pieces,
+        )
+        self.transport.send(LAUNCHER, self.wire.encode(message))
+
+    def _receive(self) -> list[JoinAssignment]:
+        """Wait briefly for the launcher's answers, and store the pieces of a checkpoint that come with them."""
+        answers = []
+        for _, frames in self.transport.receive(TICK):
+            answer, data = self.wire.decode(frames)
+            if isinstance(answer, JoinAssignment):
+                answers.append(answer)
+                if self.download and data and answer.piece is not None and answer.run == self.assignment.run:
+                    self.download.add(answer.piece, data[0], time.monotonic())
+        return answers
+
+    def _follow(self, assignment: JoinAssignment) -> None:
+        before, self.assignment = self.assignment, assignment
+        if assignment.signal and not before.signal:
+            self._signal(assignment.signal)
+        if assignment.text and (assignment.text, assignment.run) != (before.text, before.run):
+            self._say(assignment.text)
+        if assignment.run != before.run:
+            self._end_worker(0.0)  # it has no job any more
+        if not assignment.run or assignment.signal or assignment.code is not None:
+            return
+        if assignment.run == before.run:
+            if self.download and self.child is None:
+                self._follow_download(self.download)
+        elif assignment.files and not are_here(assignment.resume, assignment.files):
+            self._say(f"downloading the job's checkpoint, {sum(size for _, size in assignment.files) / 1e6:.1f} MB")
+            self.child, self.download = (
+                None,
+                Download(assignment.resume, assignment.files, self.config.dead_after, time.monotonic()),
+            )
+        else:
+            self._start_worker(assignment, assignment.resume)
+
+    def _follow_download(self, download: Download) -> None:
+        transfer = Transfer("downloading the checkpoint", download.started, download.share)
+        self.display.show(transfer if download.share < 1 else None, "worker 0", time.monotonic())
+        if download.share == 1:
+            self._start_worker(self.assignment, download.resume)
+
+    def _note_answer(self) -> None:
+        if self.outage_messages or not self.has_answered:
+            verb = "reconnected" if self.has_answered else "connected"
+            self._say(
+                f"{verb} to the launcher at {self.address}; {round_trip_text(self.transport.link(LAUNCHER).round_trip)}"
+            )
+        self.has_answered = True
+        self.outage_messages.clear()
+
+    def _waits_for_launcher(self) -> bool:
+        """Say why the launcher is silent. Return False if the worker has finished without it, or raise JoinError.
+
+        A refused connection does not mean that the launcher has ended: routers and tunnels refuse during an outage.
+        """
+        link, silence = self.transport.link(LAUNCHER), time.monotonic() - self.answered_at
+        cause = link.problem and link.problem + self._address_hint
+        has_finished = self._worker_code == 0 and self.assignment.run > 0 and not self.assignment.signal
+        if link.is_rejected and not self._runs and not has_finished:
+            raise JoinError(
+                f"cannot reach the launcher at {link.problem}. Ask for the `join` command of its current run"
+            )
+        problem = cause or f"{self.address}: it does not respond, and may be suspended or overloaded"
+        timeout, setting = launcher_timeout(self.config, self.has_answered, has_finished)
+        limit = "" if self._runs else f" for up to {timeout:g} s"
+        text = f"cannot reach the launcher at {problem}; retrying{limit}"
+        if text not in self.outage_messages and (cause or (not self.outage_messages and silence > UNEXPLAINED)):
+            self.outage_messages.add(text)
+            self._say(text)
+            self.advice = ""  # a worker that has failed meanwhile has printed much
+        is_interrupted_job = self.outage_messages and self.has_answered and not has_finished
+        if is_interrupted_job and (advice := self._outage_advice(timeout, setting)) != self.advice:
+            self.advice = advice
+            self._say(advice)
+        if self._runs or silence <= timeout:
+            return True
+        if has_finished:
+            return False
+        raise JoinError(
+            f"giving up after {timeout:g} s: cannot reach the launcher at {problem} ({setting} allows more time)"
+        )
+
+    def _outage_advice(self, timeout: float, setting: str) -> str:
+        if not self.config.snapshot_dir:
+            return ""
+        return (
+            f"this machine waits up to {timeout:g} s for the first machine ({setting}). If that has restarted, run the "
+            "same `gradkv launch` there: the job resumes from its checkpoint. "
+        ) + (self._takeover_advice() or "This machine has no copy of that checkpoint, so it cannot take over")
+
+    def _takeover_advice(self) -> str:
+        copy = self.disk.latest_copy() if self.disk else None
+        if copy is None:
+            return ""
+        command = takeover_command(
+            self.config, self.environment, self.command, copy, self.survivors, self.gpus.per_worker
+        )
+        return (
+            f"If it is gone for good, end every `join` with Ctrl-C, and take over on one machine that the others can "
+            f"reach. This one continues from round {copy.round} with\n  {command}\nThat prints the new `join` command. "
+            "Add --host if the others reach this machine by another address than its own"
+        )
+
+    @property
+    def _address_hint(self) -> str:
+        if self.config.proxy:
+            return ""
+        if is_loopback(self.config.root_uri):
+            return " (if this is the end of an ssh tunnel, check that the tunnel is up)"
+        if is_private(self.config.root_uri) and not self.has_answered:
+            return " (this address is private: from another network, pass the public one as --address)"
+        return ""
+
+    def _stop(self, number: int) -> int:
+        """Pass a signal on, and give the worker the grace period to save. Only Ctrl-C ends that early."""
+        self.interrupted = True
+        self._send_heartbeat()  # before the worker's end makes the launcher look for a cause
+        leaves = bool(self.config.max_workers) and self.assignment.code is None and self.assignment.rank is not None
+        if leaves:
+            leaves = self._await_departure()
+        self._signal(number)
+        deadline = time.monotonic() + self.config.signal_grace
+        while self._runs and not self._hurries() and time.monotonic() < deadline:
+            if time.monotonic() >= self.sent_at + self.config.heartbeat:
+                self._send_heartbeat()  # a launcher that is being stopped too waits only for those that respond
+            self._receive()
+        text = f"stopped by {signal.Signals(number).name}"
+        if leaves:
+            text = f"worker {self.assignment.rank} has left the job; {text}"
+        self._say(text)
+        return STOPPED + number
+
+    def _hurries(self) -> bool:
+        return signal.SIGINT in self.signals
+
+    def _await_departure(self) -> bool:
+        """The job must learn of it first: a script that closes its store on a signal would seem to have finished.
+
+        Returns False if the whole job is being stopped, in which case the worker stays in it to save.
+        """
+        deadline = time.monotonic() + DEPARTURE
+        while time.monotonic() < deadline:
+            for answer in self._receive():
+                if answer.code is not None or answer.signal:
+                    return answer.code is not None
+        return True
+
+    def _signal(self, number: int) -> None:
+        if number != signal.SIGINT:
+            self.terminated = self.child
+        if self.child is not None and self._runs:
+            guard.send(-self.child.pid, signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
+
+    def _start_worker(self, assignment: JoinAssignment, resume: str) -> None:
+        if self.config.snapshot_dir:
+            from kvstore.checkpoint.local_disk import disk_of  # needs NumPy
+
+            self.disk = disk_of(self.config.snapshot_dir, assignment.job, resume)
+            self.disk.claim()
+        self.survivors = assignment.remote_workers
+        self.last_rank, self.last_local_rank = assignment.rank, assignment.local_rank
+        variables = environment_of(worker_id=assignment.rank, local_rank=assignment.local_rank, resume=resume)
+        variables |= {**self.gpus.of_worker(assignment.local_rank), guard.REMOTE_MARK: self.mark}
+        if assignment.rank is None:
+            self._say("starting an additional worker")
+        elif self.config.max_workers:
+            self._say(f"starting worker {assignment.rank} of up to {self.config.num_workers}")
+        else:
+            self._say(f"starting worker {assignment.rank} of {self.config.num_workers}")
+        if self.child is None and (text := self.gpus.remark(assignment.local_rank + 1)):
+            self._say(text)
+        try:
+            directory = tempfile.mkdtemp(prefix="kv-")
+            self.command_file = command_file.CommandFile(Path(directory, "command"))
+            variables[command_file.VARIABLE] = str(self.command_file.path)
+            self.child = subprocess.Popen(self.command, env={**self.environment, **variables}, start_new_session=True)
+        except (OSError, ValueError) as error:  # ValueError: a NUL in the assignment
+            raise ConfigError(f"cannot run {self.command[0]!r}: {error}") from error
+        self.guard = guard.Guard(self.mark, directory)
+        self.guard.watch(self.child.pid)
+
+    def _end_worker(self, kill_after: float) -> None:
+        if self.child is not None and self.child.returncode is None:
+            guard.end(self.mark, [self.child.pid], kill_after, hurries=self._hurries)
+            self.child.poll()
+        self.terminated = None
+        if self.command_file.path is not None:
+            shutil.rmtree(self.command_file.path.parent, ignore_errors=True)
+            self.command_file = command_file.CommandFile()
+        if self.guard is not None:
+            self.guard.dismiss()
+            self.guard = None
+        if self.download is not None:
+            self.download.remove()
+            self.download = None
+
+    def _say(self, text: str) -> None:
+        # The worker writes to the same file, where its Trainer's progress bar leaves the line open.
+        follows_bar = self.config.local_steps and self.child is not None and not sys.stderr.isatty()
+        write_line(f"\n{remark(text)}" if follows_bar else remark(text))

@@ -1,0 +1,255 @@
+"""`LocalSteps.share_data` in jobs of threads: the samples, the end of the job and the learning rate."""
+
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+
+import pytest
+
+import kvstore
+from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.errors import ConfigError, MismatchError, ParameterError
+from kvstore.local_steps.rounds.round import Stopwatch
+from kvstore.local_steps.sampling.plan import Planner
+from kvstore.local_steps.timing.auto_length import LengthRule
+from kvstore.local_steps.timing.balance import Balancer
+from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.local_steps.resume.test_catch_up import replace
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from torch.optim import lr_scheduler  # noqa: E402
+from torch.utils.data import DataLoader, RandomSampler  # noqa: E402
+
+from kvstore.bindings.torch import LocalSteps  # noqa: E402
+
+pytestmark = pytest.mark.slow
+
+SIZE, EVERY = 512, 4
+
+
+class Script:
+    """`seen` and `rates` are by step. The schedule computes each rate from the last one, and ends at 0."""
+
+    def __init__(self, store, batch_size=4, epochs=2, accumulation=1, every=EVERY, **settings):
+        self.net, self.epochs, self.accumulation = torch.nn.Linear(1, 1), epochs, accumulation
+        self.seen, self.rates, self.epoch_ends = {}, {}, []
+        self.optimizer = torch.optim.SGD(self.net.parameters(), 1.0)
+        loader = DataLoader(range(SIZE), batch_size, shuffle=True)
+        self.schedule = lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, epochs * len(loader) // accumulation)
+        self.local = LocalSteps(self.net, every, store, None, optimizer=self.optimizer, **settings)
+        self.loader = self.local.share_data(
+            loader, epochs=epochs, scheduler=self.schedule, accumulation_steps=accumulation
+        )
+
+    def train(self, until=None):
+        for _ in range(self.epochs):
+            for number, batch in enumerate(self.loader, 1):
+                self.seen.setdefault(self.local.steps, []).extend(batch.tolist())
+                if number % self.accumulation == 0:
+                    self.step()
+                    if self.local.steps == until:
+                        return self
+            self.epoch_ends.append(self.local.steps)
+        self.local.finish()
+        return self
+
+    def step(self):
+        self.net.bias.grad = torch.ones(1)
+        self.optimizer.step()
+        self.rates[self.local.steps] = self.optimizer.param_groups[0]["lr"]
+        self.schedule.step()
+        self.local.step()
+        if self.local.kvstore.checkpoints.periodic:
+            wait_for_snapshot(self.local.kvstore)
+
+
+def counts(*steps):
+    return Counter(index for some in steps for step in some for index in step)
+
+
+def before(step, by_step):
+    return [value for number, value in by_step.items() if number < step]
+
+
+def test_replicas_of_different_sizes_see_each_sample_once_per_epoch(make_job):
+    small, large = make_job(2).parallel(lambda store: Script(store, 2, accumulation=1 + 2 * store.rank).train())
+    assert counts(small.seen.values(), large.seen.values()) == dict.fromkeys(range(SIZE), 2)
+    assert small.epoch_ends == large.epoch_ends == [64, 128]
+
+
+@pytest.mark.parametrize("balance", [False, True])
+@pytest.mark.parametrize("lengths", [(3, 12, 48, 24), (30, 15, 9, 60), (6, 6, 6, 90)])
+def test_every_sample_is_seen_while_the_rounds_change_their_length(make_job, monkeypatch, lengths, balance):
+    def decide(_, current, costs):
+        return current._replace(after=lengths[current.pivot // 20 % 4], split_at=current.split_at or current.pivot)
+
+    def half_speed_on_rank_0(balancer):
+        balancer.own[balancer._rank] = 1 + balancer._rank
+        return balancer.own
+
+    monkeypatch.setattr(LengthRule, "decide", decide)
+    monkeypatch.setattr(Balancer, "before_round", half_speed_on_rank_0)
+    job = make_job(2)
+    small, large = job.parallel(lambda kv: Script(kv, 2 + 4 * kv.rank, every="auto", balance=balance).train())
+    seen = counts(small.seen.values(), large.seen.values())
+    assert len(seen) == SIZE and min(seen.values()) >= 2
+    assert small.local.steps == large.local.steps and small.net.bias == large.net.bias
+    if balance:  # the job ends only with a round's result, so it may overshoot by that round and its delay
+        assert seen.total() <= 2 * SIZE + (2 + 6) * (max(lengths) * 4 // 3 + 1)
+    else:
+        assert min(seen.values()) == 2
+        assert small.rates == pytest.approx(large.rates, abs=1 / 170), "a step of the shorter schedule"
+        assert seen.total() < 2.3 * SIZE
+
+
+def test_the_schedule_is_stretched_over_the_job(make_job):
+    for script in make_job(2).parallel(lambda store: Script(store).train()):
+        assert list(script.rates.values()) == pytest.approx([1 - step / 128 for step in range(128)])
+
+
+@pytest.mark.parametrize("settings", [{}, {"delay": 2, "fragments": 2}])
+def test_the_others_take_more_steps_for_a_lost_worker(make_job, settings):
+    def train(store):
+        script = Script(store, **settings).train(until=22 if store.rank == 0 else None)
+        if store.rank == 0:
+            store._leave(failed=True)
+        return script
+
+    lost, one, other = make_job(3, min_workers=1).parallel(train)
+    seen = counts(before(20, lost.seen), one.seen.values(), other.seen.values())
+    assert len(seen) == SIZE and min(seen.values()) == 2 and seen.total() < 2 * SIZE + 8 * EVERY
+    assert one.rates == other.rates and one.loader.initial_steps == 86 < one.local.steps
+    rates = list(one.rates.values())
+    assert rates == sorted(rates, reverse=True) and 0 < rates[-1] < 0.02
+
+
+@pytest.mark.parametrize("settings", [{}, {"delay": 2}, {"delay": "auto", "every": 8}])
+def test_a_joiner_skips_the_past_epochs_and_has_the_rates_of_the_others(make_job, monkeypatch, settings):
+    monkeypatch.setattr(Stopwatch, "seconds", 1e-9)  # the automatic delay is then shorter than the plan assumes
+    job = make_job(2, min_workers=2)
+    first, _ = job.parallel(lambda store: Script(store, **settings).train(until=82))
+    joiner = Script(replace(job, 1), **settings)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(Script.train, [first, joiner]))
+    counted = dict(islice(joiner.rates.items(), 1, None))  # its first step only catches up
+    assert len(counted) > 30 and counted == pytest.approx({step: first.rates[step] for step in counted})
+    assert joiner.epoch_ends == [first.local.steps] * 2
+    assert joiner.net.bias.tolist() == first.net.bias.tolist()
+
+
+def test_a_job_resumes_with_fewer_workers_at_its_rate(make_job, tmp_path):
+    def job(workers, **resume):
+        settings = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 5, "min_workers": 1}
+        return make_job(3, max_workers=3, initial_workers=workers, **settings, **resume)
+
+    earlier = job(2).parallel(lambda store: Script(store).train(until=90))
+    for file in tmp_path.glob("*.worker-*"):
+        file.unlink()
+    (resumed,) = job(1, resume=resume_text(latest_whole(tmp_path))).parallel(lambda store: Script(store).train())
+    assert min(resumed.rates) == 80 and resumed.rates[80] == pytest.approx(earlier[0].rates[80])
+    seen = counts(*(before(80, script.seen) for script in earlier), resumed.seen.values())
+    assert seen == dict.fromkeys(range(SIZE), 2)
+    assert 0 < resumed.rates[resumed.local.steps - 1] < 0.01
+
+
+def test_a_checkpoint_continues_with_the_same_batches_and_rates(make_job, tmp_path):
+    def save(store):
+        script = Script(store).train(until=70)
+        script.local.save_checkpoint(tmp_path)
+        return script.train()
+
+    def load(store):
+        script = Script(store)
+        script.local.load_checkpoint(tmp_path)
+        return script.train()
+
+    for whole, resumed in zip(make_job(2).parallel(save), make_job(2).parallel(load), strict=True):
+        assert resumed.seen == {step: whole.seen[step] for step in range(70, 128)}
+        assert resumed.rates == {step: whole.rates[step] for step in range(70, 128)}
+
+
+def test_with_balance_the_job_still_ends_when_the_data_has_been_seen(make_job):
+    scripts = make_job(2).parallel(lambda store: Script(store, balance=True).train())
+    assert len(counts(*(script.seen.values() for script in scripts))) == SIZE
+    assert scripts[0].net.bias.tolist() == scripts[1].net.bias.tolist()
+
+
+def test_stragglers_of_different_speeds_have_the_same_rates(make_job, monkeypatch):
+    """The fastest worker is lost, so no other's step precedes a round directly."""
+
+    def fixed_speeds(self):
+        self.own[self._rank] = (4, 2, 1)[self._rank]
+        return self.own
+
+    def train(store):
+        script = Script(store, balance=True).train(until=10 if store.rank == 0 else None)
+        if store.rank == 0:
+            store._leave(failed=True)
+        return script
+
+    monkeypatch.setattr(Balancer, "before_round", fixed_speeds)
+    starts = []
+    after_round = Planner.after_round
+
+    def record_start(*arguments):
+        ledger = after_round(*arguments)
+        starts.append(ledger.plan.start)
+        return ledger
+
+    monkeypatch.setattr(Planner, "after_round", record_start)
+    _, one, other = make_job(3, min_workers=1).parallel(train)
+    assert 12 in starts and all(start % EVERY == 0 for start in starts)
+    assert other.rates == pytest.approx({step: one.rates[step] for step in other.rates})
+
+
+def alone():
+    return LocalSteps(torch.nn.Linear(1, 1), EVERY, kvstore.create("device"), optimizer=())
+
+
+def test_with_steps_one_pass_lasts_until_that_step():
+    local = alone()
+    loader = local.share_data(DataLoader(range(10), 2), steps=13)
+    assert len(loader) == 13
+    for _ in loader:
+        local.step()
+    assert (local.steps, loader.epoch, loader.is_done, list(loader)) == (13, 2.6, True, [])
+
+
+DATA = range(20)
+
+
+@pytest.mark.parametrize(
+    ("loader", "arguments", "text"),
+    [
+        (DataLoader(DATA), {}, "epochs"),
+        (DataLoader(DATA), {"epochs": 1, "steps": 1}, "epochs"),
+        (DataLoader(DATA), {"epochs": 0}, "epochs"),
+        (DataLoader(DATA), {"steps": 1, "accumulation_steps": 0}, "accumulation_steps"),
+        (DataLoader(DATA), {"steps": 1, "scheduler": 0.1}, "scheduler"),
+        (DATA, {"steps": 1}, "a torch.utils.data.DataLoader"),
+        (DataLoader(DATA, sampler=RandomSampler(DATA, num_samples=40)), {"steps": 1}, "repeat every sample"),
+        (DataLoader(DATA, batch_size=None), {"steps": 1}, "give the loader a batch_size"),
+        (DataLoader(range(1)), {"steps": 1}, "share_data.* at least 2 samples.* use more data, or lower --max-workers"),
+    ],
+)
+def test_bad_arguments_are_refused_before_anything_changes(loader, arguments, text):
+    local = alone()
+    with pytest.raises(ParameterError, match=text):
+        local.share_data(loader, **arguments)
+    assert len(local.share_data(DataLoader(DATA, 2), epochs=1)) == 10
+
+
+def test_training_on_the_original_loader_is_an_error():
+    local = alone()
+    local.share_data(DataLoader(DATA), epochs=1)
+    with pytest.raises(ConfigError, match="train on the loader that it returns"):
+        local.step()
+
+
+def test_workers_must_agree_on_the_epochs(make_job):
+    def start(store):
+        with pytest.raises(MismatchError, match="epochs"):
+            Script(store, epochs=1 + store.rank)
+
+    make_job(2).parallel(start)

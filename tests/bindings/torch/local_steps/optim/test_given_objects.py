@@ -1,0 +1,162 @@
+"""`LocalSteps` with its optimizers given: what it hooks, and which code a step runs. machines.py covers DDP."""
+
+import gc
+import weakref
+
+import pytest
+
+import kvstore
+from kvstore.errors import MismatchError, ParameterError
+from tests.bindings.torch.local_steps.optim.calls import recorded_calls
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from torch import nn  # noqa: E402
+
+from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from tests.bindings.torch.saving.edited import RATE, Run, assert_same, load, model, warnings_in  # noqa: E402
+
+pytestmark = pytest.mark.slow
+
+
+def start(store, how="argument", **settings):
+    run = Run()
+    run.rank = store.rank
+    given = {"argument": run.optimizer, "sequence": [run.optimizer], "later": (), "search": None}[how]
+    run.local = LocalSteps(run.net, 4, store, optimizer=given, **settings)
+    if how == "later":
+        run.local.add_optimizer(run.optimizer)
+    return run
+
+
+def test_given_optimizers_give_the_bits_of_the_search_without_it(make_job, tmp_path):
+    def train(store, how):
+        with recorded_calls() as calls:
+            run = start(store, how, outer_momentum=0.9).train(5, own_data=True)
+            load(run)
+            run.train(6, own_data=True).local.save_checkpoint(tmp_path)
+            run.local.finish()
+            run.local.close()
+        assert bool(calls.searches()) == (how == "search")
+        return run.weights()
+
+    searched = make_job(2, 1).parallel(lambda store: train(store, "search"))
+    for how in ("argument", "sequence", "later"):
+        assert_same(make_job(2, 1).parallel(lambda store, how=how: train(store, how)), searched)
+
+
+def test_an_embedding_with_max_norm_is_found_in_the_module():
+    table = nn.Embedding.from_pretrained(torch.full((2, 1), 5.0), freeze=False, max_norm=1.0)
+    optimizer, store = torch.optim.SGD(table.parameters(), 0.01), kvstore.create("device")
+    with recorded_calls() as calls:
+        local = LocalSteps(table, 1, store, None, optimizer=optimizer)
+        table(torch.tensor([0])).sum().backward()
+        optimizer.step()
+        local.step()
+    assert calls.depths_of("pushpull_async") and not calls.depths_of("set_value")
+    assert not calls.searches()
+
+
+def test_a_step_between_rounds_runs_no_checkpoint_code_and_a_round_is_shallow(make_job, tmp_path):
+    def train(store):
+        run = start(store)
+        run.local.register_state(run.optimizer, torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9))
+        for _ in range(2):
+            run.train(1)  # the step after a checkpoint's own starts to write it
+            with recorded_calls() as between_rounds:
+                run.train(2)
+            with recorded_calls() as in_round:
+                run.local.step()
+            assert between_rounds.within("local_steps/worker.py") and not between_rounds.within("/checkpoint/")
+            assert 0 < min(in_round.depths_of("pushpull_async")) <= 6
+
+    make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1).parallel(train)
+
+
+class Wrapper(torch.optim.Optimizer):
+    """As accelerate's, it does not call the constructor of its base class."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+
+    def step(self):
+        self.optimizer.step()
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # PyTorch's compiler imports it
+@pytest.mark.parametrize("kind", ["wrapped", "compiled"])
+def test_loaded_weights_are_noticed_through_a_wrapper_and_a_compiled_step(kind):
+    net = model()
+    optimizer = Wrapper(torch.optim.SGD(net.parameters(), 0.0))
+    local = LocalSteps(net, 2, kvstore.create("device"), optimizer=optimizer, outer_momentum=0.9)
+    step = torch.compile(optimizer.optimizer.step, backend="eager") if kind == "compiled" else optimizer.step
+    net.load_state_dict(model(1).state_dict())
+    for _ in range(2):
+        net(torch.ones(5)).backward()
+        step()
+        local.step()
+    assert_same(net.state_dict(), model(1).state_dict())
+
+
+@pytest.mark.parametrize("how", ["argument", "search"])
+def test_after_close_an_optimizer_step_runs_no_observer(how):
+    run = start(kvstore.create("device"), how).train(1)
+    with recorded_calls() as before:
+        run.optimizer.step()
+    run.local.close()
+    with recorded_calls() as after:
+        run.optimizer.step()
+    assert before.within("torch/edits/") and not after.within("torch/edits/")
+
+
+def test_a_replaced_optimizer_is_freed():
+    run = start(kvstore.create("device")).train(1)
+    replaced = weakref.ref(run.optimizer)
+    run.new_optimizer()
+    gc.collect()
+    assert replaced() is None
+
+
+def test_an_optimizer_that_was_not_given_still_trains_and_gets_a_warning(make_job, caplog):
+    def train(store, is_given):
+        run = start(store, compression_params=None).train(4, own_data=True)
+        run.optimizer = torch.optim.SGD(run.net.parameters(), RATE)
+        if is_given:
+            run.local.add_optimizer(run.optimizer)
+        return run.train(36, own_data=True).weights()
+
+    expected = make_job(2, 1).parallel(lambda store: train(store, True))
+    assert warnings_in(caplog) == []
+    assert_same(make_job(2, 1).parallel(lambda store: train(store, False)), expected)
+    assert ["Call local.add_optimizer" in text for text in warnings_in(caplog)] == [True, True]
+
+
+@pytest.mark.parametrize("detect_edits", [True, False])
+def test_a_forgotten_add_optimizer_gets_a_warning(caplog, detect_edits):
+    run = Run()
+    run.local = LocalSteps(run.net, 100, kvstore.create("device"), optimizer=(), detect_edits=detect_edits)
+    run.train(40)
+    assert sum("Call local.add_optimizer" in text for text in warnings_in(caplog)) == detect_edits
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ({"optimizer": torch.optim.SGD}, "optimizer: got type, expected a torch.optim.Optimizer"),
+        ({"every": torch.optim.SGD([torch.zeros(1)])}, r"got SGD.*LocalSteps\(model, optimizer="),
+        ({"optimizer": [None]}, "optimizer: got NoneType"),
+        ({"ddp": nn.Linear(1, 1)}, "ddp: got Linear, expected a DistributedDataParallel"),
+    ],
+)
+def test_other_objects_are_refused(arguments, text):
+    with pytest.raises(ParameterError, match=text):
+        LocalSteps(model(), kvstore=kvstore.create("device"), **arguments)
+
+
+def test_a_wrapper_on_only_some_workers_is_refused_with_the_remedy(make_job):
+    def start_with_wrapper_on_rank_0(store):
+        net = model()
+        with pytest.raises(MismatchError, match="pass the module inside it, and the wrapper as ddp="):
+            LocalSteps(net if store.rank else nn.ModuleDict({"module": net}), 4, store, optimizer=())
+
+    make_job(2, 1).parallel(start_with_wrapper_on_rank_0)

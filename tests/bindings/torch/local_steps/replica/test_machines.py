@@ -1,0 +1,67 @@
+"""`LocalSteps` with DDP or FSDP2 within machines. machines.py has the checks."""
+
+from pathlib import Path
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from kvstore.bindings.torch.local_steps.replica.layout import _check_sharded, split  # noqa: E402
+from kvstore.compat.discovery import instances_of  # noqa: E402
+from kvstore.errors import ConfigError, ParameterError  # noqa: E402
+from tests.launched import GRADKV, run_to_end  # noqa: E402
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = str(Path(__file__).with_name("machines.py"))
+
+
+@pytest.mark.parametrize("launcher", [[], [*GRADKV, "launch", "-n", "2", "--"]])
+def test_two_machines_with_two_processes_each(tmp_path, preloaded, launcher):
+    output = run_to_end(*launcher, *preloaded, PROGRAM, tmp_path, *(["nested"] if launcher else []))
+    assert len(list(tmp_path.glob("done*"))) == 4, output
+
+
+def test_replicas_are_machines_unless_there_is_one_or_a_size_is_given():
+    assert split("abab", None) == [[0, 2], [1, 3]]
+    assert split("aab", None) == [[0, 1], [2]]
+    assert split("aa", None) == split("ab", None) == [[0], [1]]
+    assert split("aaaa", 2) == [[0, 1], [2, 3]]
+    for size in 3, 4:
+        with pytest.raises(ParameterError, match="a divisor of the 4 processes"):
+            split("aabb", size)
+
+
+def test_instances_of_subclasses_are_found():
+    class Wrapper:
+        pass
+
+    class Subclass(Wrapper):
+        pass
+
+    wrappers = [Wrapper(), Subclass()]
+    assert instances_of(Wrapper) == wrappers
+
+
+def test_replicas_with_different_numbers_of_shards_are_refused():
+    with pytest.raises(ConfigError, match=r"sharded over \[2, 3\] processes"):
+        _check_sharded([[0, 1], [2, 3, 4]], None)
+
+
+@pytest.mark.filterwarnings("ignore:FSDP is switching to use `NO_SHARD`")
+def test_fsdp1_is_refused(process_group):
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    process_group(1)
+    net = FullyShardedDataParallel(torch.nn.Linear(2, 2), device_id=torch.device("cpu"))
+    with pytest.raises(ConfigError, match="but not FullyShardedDataParallel"):
+        LocalSteps(net, kvstore="device", optimizer=(), ddp=())
+
+
+def test_a_wrapper_whose_group_was_destroyed_is_ignored(process_group):
+    process_group(1)
+    group = torch.distributed.new_group([0])
+    ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2), process_group=group)
+    torch.distributed.destroy_process_group(group)
+    assert list(LocalSteps(ddp, kvstore="device", optimizer=(), exclude="*bias").excluded) == ["module.bias"]

@@ -1,0 +1,159 @@
+"""The rule that divides the accumulation, the gradient diversity that it follows, and both in a simulated job."""
+
+from itertools import groupby
+
+import numpy as np
+import pytest
+
+from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
+from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.rule import scaling_for
+from kvstore.local_steps.settings import Timing
+from kvstore.local_steps.time_split import Flight
+from kvstore.local_steps.timing.advice import Advisor
+from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.values.contribution import PseudoGradient
+
+SLOTS, STEP_SECONDS, EXCHANGE_SECONDS = 8, 12.0, 7.2
+
+
+@pytest.mark.parametrize(
+    ("machines", "accumulation", "batches"), [(1, 8, 8), (1.4, 8, 8), (2, 8, 4), (3, 8, 3), (8, 8, 1), (8, 4, 1)]
+)
+def test_a_job_begins_with_at_least_the_scripts_batch(machines, accumulation, batches):
+    assert batches_per_step(accumulation, next_division(Division(), machines, accumulation).parts) == batches
+
+
+@pytest.mark.parametrize(
+    ("parts", "diversity", "following"), [(4, 4.4, 8), (4, 4.6, 4), (4, 6.2, 4), (4, 6.3, 2), (8, 1, 8), (1, 8, 1)]
+)
+def test_the_parts_follow_the_diversity(parts, diversity, following):
+    assert next_division(Division(parts, 8), 8, 8, diversity) == (following, 8)
+
+
+def test_the_jobs_batch_stays_when_machines_come_or_go():
+    assert next_division(Division(4, 8), 4, 8, 1.0) == (2, 4)
+    assert next_division(Division(2, 4), 8, 8, 8.0) == (4, 8)
+    assert next_division(Division(4, 8), 1, 8, 1.0) == (1, 1)
+
+
+def test_equal_updates_are_not_lengthened_and_divided_ones_trade_rate_for_momentum():
+    assert scaling_for(8, 3, diversity=1)[1:] == (1, 1, 0)
+    assert scaling_for(8, 3, diversity=3)[1:] == pytest.approx((1.232, 2, 0.188), abs=1e-3)
+    assert scaling_for(8, 3, diversity=4.5) == scaling_for(8, 3)
+    assert scaling_for(3, 3, diversity=3) == scaling_for(3, 3)
+    assert scaling_for(8, 15, diversity=3, parts=8)[1:] == pytest.approx((0.354, 8, 0.464), abs=1e-3)
+
+
+@pytest.mark.parametrize("shared", [0, 0.3, 1, 10])
+def test_the_diversity_is_measured_from_a_sample(shared):
+    rng = np.random.default_rng(0)
+    shapes = {"matrix": (300, 256), "bias": (7,), "wide": (16, 1000), "empty": (0,)}
+    common = {key: shared * rng.standard_normal(shape) for key, shape in shapes.items()}
+    changes = [{key: 1e-5 * (one + rng.standard_normal(one.shape)) for key, one in common.items()} for _ in range(8)]
+    workers = [Diversity(rank, 8) for rank in range(8)]
+    for rank, (worker, change) in enumerate(zip(workers, changes, strict=True)):
+        keys = list(change)[:: (-1) ** rank]  # a joiner may have another order
+        worker.sample({key: PseudoGradient(change[key], np.zeros(shapes[key])) for key in keys}, step=30)
+    workers[0].result = sum(worker.before_round() for worker in workers)
+    assert workers[0].value(8) == pytest.approx((1 + shared**2) / (1 / 8 + shared**2), rel=0.15)
+
+
+def test_one_layer_on_which_all_agree_does_not_set_the_diversity():
+    workers, rng = [Diversity(rank, 8) for rank in range(8)], np.random.default_rng(0)
+    for worker in workers:
+        worker.set_coordinates(np.concatenate([rng.standard_normal(768), np.full(256, 3.0)]))
+    workers[0].result = sum(worker.before_round() for worker in workers)
+    assert workers[0].value(8) == pytest.approx(0.75 * 8 + 0.25, rel=0.1)
+
+
+def test_weights_that_have_not_moved_have_no_diversity():
+    diversity = Diversity(0, 2)
+    diversity.set_coordinates(np.array([0, np.nan]))
+    diversity.result = diversity.before_round()
+    assert diversity.value(2) is None
+
+
+class Job:
+    """Equal machines, whose updates are equal or orthogonal. Rounds block, so that a test needs no clock of its own."""
+
+    def __init__(self, machines, accumulation=8):
+        self.accumulation, self.now, self.schedules = accumulation, 0.0, []
+        for _ in range(machines):
+            self.join()
+        for schedule in self.schedules:
+            schedule.auto_scale.machines = machines
+            schedule.auto.start_division(machines, accumulation)
+
+    def join(self):
+        rank = len(self.schedules)
+        schedule = Schedule(Timing("auto", "auto"), rank, SLOTS, self.now)
+        schedule.scale_by(AutoScale(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
+        schedule.auto.accumulation = self.accumulation
+        if self.schedules and self.schedules[0].steps:
+            schedule.move_to(self.schedules[0].steps)
+            self.receive(schedule, [piggyback.table for piggyback in self.piggybacks(self.schedules[0])])
+        self.schedules.append(schedule)
+
+    def piggybacks(self, schedule):
+        return schedule.auto_scale, schedule.diversity, schedule.auto
+
+    def receive(self, schedule, tables):
+        for piggyback, table in zip(self.piggybacks(schedule), tables, strict=True):
+            piggyback.table[:] = table
+            piggyback.after_round()
+
+    def round(self, agree):
+        """Return the parts and the length of the round that has ended."""
+        ((parts, length),) = {(one.parts_at(one.steps), one.length) for one in self.schedules}
+        self.now += length * STEP_SECONDS / parts
+        for rank, schedule in enumerate(self.schedules):
+            for _ in range(length):
+                schedule.count_step()
+            schedule.time.block(self.now)
+            schedule.time.unblock(self.now)
+            schedule.diversity.set_coordinates(np.eye(SLOTS)[0 if agree else rank])
+        sent = [[piggyback.before_round() for piggyback in self.piggybacks(one)] for one in self.schedules]
+        for schedule in self.schedules:
+            self.receive(schedule, list(map(sum, zip(*sent, strict=True))))
+            schedule.note_round(Flight(EXCHANGE_SECONDS))
+        return parts, length
+
+    def run(self, rounds, agree):
+        return [choice for choice, _ in groupby(self.round(agree) for _ in range(rounds))]
+
+
+def test_rounds_last_three_exchanges_while_the_parts_change():
+    job = Job(8)
+    assert job.run(8, agree=True) == [(8, 3), (8, 15)]
+    assert job.run(10, agree=False) == [(8, 15), (4, 9), (2, 6), (2, 3), (1, 3)]
+    assert job.schedules[0].scaling == scaling_for(8, 3)
+    assert job.run(10, agree=True)[-1] in [(8, 15), (8, 18)]
+
+
+def test_a_round_with_other_parts_does_not_decide():
+    job = Job(8)
+    job.run(8, agree=True)
+    assert [job.round(agree)[0] for agree in (False, False, True, True)] == [8, 8, 4, 4]
+
+
+def test_joiners_get_the_parts_and_raise_them():
+    job = Job(2)
+    job.run(6, agree=True)
+    job.join()
+    job.join()
+    assert [parts for parts, _ in job.run(3, agree=True)] == [2, 4]
+    del job.schedules[1:]
+    assert job.run(6, agree=True)[-1] == (1, 3)
+    assert job.schedules[0].scaling == scaling_for(1, 3)
+
+
+@pytest.mark.parametrize(("accumulation", "agree", "times"), [(1, True, 1), (1, False, 0), (8, True, 0)])
+def test_machines_that_hardly_pay_are_reported_once(accumulation, agree, times):
+    job = Job(8, accumulation)
+    advisor, texts = Advisor(job.schedules[0]), []
+    for _ in range(30):
+        job.round(agree)
+        texts.append(advisor.after_round(8) or "")
+    assert sum("hardly pay" in text and "more gradient accumulation" in text for text in texts) == times

@@ -1,0 +1,219 @@
+"""`sync_every="auto"` with real stores, in threads: joins, fragments, balance and checkpoints."""
+
+import numpy as np
+import pytest
+
+import kvstore
+from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.errors import CheckpointError, MismatchError, ParameterError
+from kvstore.local_steps import diloco
+from kvstore.local_steps.rounds.round import Stopwatch
+from kvstore.local_steps.time_split import Flight
+from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.local_steps.resume.test_catch_up import replace, together
+from tests.kvstore.local_steps.timing.test_automatic_fragments import Trainer, assert_no_progress_is_lost
+from tests.kvstore.local_steps.timing.test_balance import Clock
+
+pytestmark = pytest.mark.slow
+
+each_setting = pytest.mark.parametrize("settings", [{}, {"fragments": 1}, {"fragments": 4}, {"delay": 0}], ids=str)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(diloco, "time", clock)
+    monkeypatch.setattr(Stopwatch, "flight", lambda _: Flight(getattr(clock, "flight", 0.0)))
+    return clock
+
+
+class Auto(Trainer):
+    """The link takes 9 s for the whole model until step 150, and then 0.3 s."""
+
+    def __init__(self, store, clock, **settings):
+        super().__init__(store, clock, sync_every="auto", **{"delay": None} | settings)
+        self.lengths = {}
+
+    def step(self):
+        self.clock.flight = (9 if self.local.steps < 150 else 0.3) / self.local._schedule.fragments
+        super().step()
+        self.lengths[self.local.steps] = self.local.sync_every
+
+
+def assert_agree(first, second):
+    assert second.lengths.items() <= first.lengths.items()
+    assert first.store.round == second.store.round
+    assert all(array.tobytes() == second.weights[name].tobytes() for name, array in first.weights.items())
+
+
+@each_setting
+def test_rounds_grow_and_shrink_on_all_ranks_and_lose_no_progress(make_job, clock, caplog, settings):
+    trainers = make_job(2, 2).parallel(lambda store: Auto(store, clock, **settings).finish(20).finish(37).finish(901))
+    assert_agree(*trainers)
+    assert_no_progress_is_lost(trainers, 901)
+    lengths = trainers[0].lengths
+    assert lengths[1] < lengths[100] > lengths[901]
+    assert caplog.text.count(f"chose rounds of {lengths[100]} steps") == 1
+
+
+def test_a_balanced_straggler_meets_the_others_at_every_round(make_job, clock):
+    def train(store):
+        trainer = Auto(store, clock, balance=True, fragments=1)
+        trainer.step_seconds = (1.0, 2.0)[store.rank]
+        return trainer.finish(402)
+
+    fast, slow = make_job(2, 1).parallel(train)
+    assert_agree(fast, slow)
+    assert fast.lengths[100] >= 3 * 9 and fast.lengths[400] == 3
+    assert [step for step in slow.lengths if step > 390] == [393, 396, 399, 402]
+    assert slow.now <= fast.now
+
+
+@each_setting
+@pytest.mark.parametrize("lost_at", [2, 3, 10, 11, 19, 23, 29, 190])
+def test_a_worker_that_joins_has_the_same_rounds(make_job, clock, settings, lost_at):
+    job = make_job(2, 2, min_workers=2)
+    other, _ = job.parallel(lambda store: Auto(store, clock, **settings).train(lost_at))
+    joiner = Auto(replace(job, 1), clock, **settings)
+    together(lambda: other.finish(300), lambda: joiner.finish(300))
+    assert_agree(other, joiner)
+
+
+@each_setting
+@pytest.mark.parametrize("workers", [2, 3])
+def test_a_resumed_job_begins_with_its_rounds(make_job, clock, tmp_path, settings, workers):
+    def train(store):
+        trainer = Auto(store, clock, **settings)
+        while trainer.local.steps < 90:
+            trainer.step()
+            wait_for_snapshot(store)
+        return trainer.lengths[90]
+
+    length, _ = make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=1).parallel(train)
+    resumed = make_job(workers, 1, resume=resume_text(latest_whole(tmp_path)))
+    trainers = resumed.parallel(lambda store: Auto(store, clock, **settings).finish(140))
+    assert length > 6 and set(trainers[-1].lengths.values()) == {length}
+    assert_agree(trainers[0], trainers[-1])
+    if workers == 2:
+        assert_no_progress_is_lost(trainers, 140)
+
+
+@pytest.mark.parametrize("saved_at", [2, 10, 19, 23, 49])
+@pytest.mark.parametrize("is_new_job", [False, True])
+def test_a_saved_job_continues_with_its_rounds(make_job, clock, tmp_path, saved_at, is_new_job):
+    def save(store):
+        trainer = Auto(store, clock).train(saved_at)
+        saved = trainer.local.state_dict(), {name: array.copy() for name, array in trainer.weights.items()}
+        store.save(tmp_path / "store")
+        return trainer.finish(230), saved
+
+    def load(store):
+        before, (state, weights) = earlier[store.rank]
+        trainer = Auto(store, clock) if is_new_job else before
+        store.load(tmp_path / "store")
+        trainer.local.load_state_dict(state)
+        trainer.weights = weights
+        assert trainer.local.sync_every == before.lengths[saved_at]
+        return trainer.finish(100)
+
+    job = make_job(2, 1)
+    earlier = job.parallel(save)
+    assert_no_progress_is_lost((make_job(2, 1) if is_new_job else job).parallel(load), 100)
+
+
+def test_a_large_model_overlaps_even_its_first_round(make_job, clock, large_model):
+    def train(store):
+        trainer = Auto(store, clock)
+        trainer.step_seconds = 50.0  # the first step compiles
+        trainer.train(1).step_seconds = (0.5, 1.0)[store.rank]
+        trainer.train(3)
+        assert (trainer.local.sync_every, trainer.local.delay) == (39, 13), "by the slower worker's steps"
+        assert not trainer.train(14).local.writes_next and trainer.train(15).local.writes_next
+        return trainer.finish(500)
+
+    trainers = make_job(2, 1).parallel(train)
+    assert_agree(*trainers)
+    assert_no_progress_is_lost(trainers, 500)
+    assert trainers[0].lengths[500] == 3
+
+
+def test_a_large_model_that_restarts_at_a_later_step_gets_the_estimate_too(make_job, clock, large_model):
+    def train(store):
+        trainer = Auto(store, clock)
+        trainer.local.restart(trainer.weights, 99)
+        return trainer.finish(200).lengths[102]
+
+    assert make_job(2, 1).parallel(train) == [39, 39]
+
+
+@each_setting
+@pytest.mark.parametrize("lost_at", [1, 3, 8])
+def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, clock, large_model, settings, lost_at):
+    test_a_worker_that_joins_has_the_same_rounds(make_job, clock, settings, lost_at)
+
+
+@pytest.mark.parametrize("saved_at", [2, 3, 8])
+def test_a_large_model_is_saved_in_its_first_round(make_job, clock, large_model, tmp_path, saved_at):
+    test_a_saved_job_continues_with_its_rounds(make_job, clock, tmp_path, saved_at, is_new_job=True)
+
+
+def alone(**settings):
+    return kvstore.LocalSteps(kvstore.create("device"), {"w": np.zeros(3, "f4")}, **{"sync_every": "auto"} | settings)
+
+
+def loaded(saved, path):
+    writer, local = alone(), alone()
+    writer.kvstore.checkpoints.user_state["gradkv/round length"] = saved
+    writer.kvstore.save(path)
+    local.kvstore.load(path)
+    return local
+
+
+def test_a_second_run_measures_its_own_rounds(make_job, clock):
+    def train(store):
+        return Auto(store, clock).finish(50).lengths, Auto(store, clock).finish(50).lengths
+
+    for first, second in make_job(2, 1).parallel(train):
+        assert first == second
+
+
+def test_format_1_of_the_saved_state_is_read(tmp_path):
+    local = loaded('{"format":1,"agreement":[36,12,21,24,0,0,2]}', tmp_path / "store")
+    local.steps = 36
+    assert (local.sync_every, local._schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
+    assert not local._schedule.auto.agreement.follows_diversity
+
+
+def test_format_2_of_the_saved_state_is_read(tmp_path):
+    local = loaded('{"format":2,"agreement":[36,12,21,0,0,0,2,1,3500,8000,4000,8000]}', tmp_path / "store")
+    assert [local._schedule.parts_at(step) for step in (35, 36)] == [8, 4]
+    assert local._schedule.auto.agreement.diversity == 3500
+    with pytest.raises(CheckpointError, match="sync_every"):
+        loaded('{"format":3,"agreement":[36,12,21]}', tmp_path / "store")
+
+
+def test_wrong_settings_are_refused(make_job):
+    with pytest.raises(ParameterError, match=r"'sync_every'.*'often'.*'auto'"):
+        alone(sync_every="often")
+    with pytest.raises(ParameterError, match=r"'delay'.*'auto' or 0"):
+        alone(delay=2)
+    with pytest.raises(MismatchError, match="sync_every"):
+        make_job(2, 1).parallel(lambda kv: kvstore.LocalSteps(kv, {"w": np.zeros(3)}, ("auto", 6)[kv.rank]))
+
+
+@pytest.mark.parametrize(("sync_every", "delay"), [(10, 10), (10, -1), (10, "auto"), ("auto", 1)])
+def test_a_wrong_delay_cannot_be_set_later(sync_every, delay):
+    local = alone(sync_every=sync_every)
+    with pytest.raises(ParameterError, match="'delay'"):
+        local.delay = delay
+
+
+def test_checkpoints_are_announced_a_round_ahead_once_a_delay_is_set(make_job, clock, tmp_path, monkeypatch):
+    def train(store):
+        trainer, announced = Trainer(store, clock, delay=0), []
+        monkeypatch.setattr(store.checkpoints.steps, "announce", lambda _, step, rounds_ahead: announced.append(step))
+        trainer.train(9).local.delay = 2
+        trainer.train(20)
+        return announced
+
+    assert make_job(1, 1, snapshot_dir=str(tmp_path)).parallel(train) == [[9, 27]]

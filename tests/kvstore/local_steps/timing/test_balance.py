@@ -1,0 +1,106 @@
+"""Workers of different speed come to the rounds of `LocalSteps` at the same time. Each test has a clock of its own."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import numpy as np
+import pytest
+
+import kvstore
+from kvstore.local_steps import diloco
+from kvstore.local_steps.settings import Timing
+from kvstore.local_steps.time_split import TimeSplit
+from kvstore.local_steps.timing import balance
+from kvstore.local_steps.timing.grid import Grid
+from kvstore.local_steps.timing.schedule import Schedule
+from tests.kvstore.conftest import make_job
+
+__all__ = ["make_job"]
+
+SECONDS = (1.0, 1.0, 2.0, 4.0)
+"""What a step takes on each worker."""
+
+
+class Clock(threading.local):
+    """Every thread, which is a worker, has its own time."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(diloco, "time", clock)
+    return clock
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{}, {"delay": 8}, {"fragments": 2, "delay": 3}, {"compression_params": None}])
+def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, settings: dict[str, Any]) -> None:
+    every, rounds = 20, 6
+
+    def train(store: Any) -> tuple[list[float], float]:
+        weights = {"w": np.zeros(1000, np.float32), "b": np.zeros(3, np.float32)}
+        local = kvstore.LocalSteps(store, weights, every, learning_rate=1.0, momentum=0.0, balance=True, **settings)
+        computed = [0.0] * rounds
+        while local.steps < rounds * every:
+            clock.now += SECONDS[store.rank]
+            computed[local.steps // every] += SECONDS[store.rank]
+            for array in weights.values():
+                array += 1.0
+            local.step(weights)
+        return computed, float(weights["w"].mean())
+
+    found = make_job(4, 1).parallel(train)
+    for (computed, _), seconds in zip(found, SECONDS, strict=True):
+        assert computed[0] == every * seconds, "nobody knows the others yet"
+        assert computed[2:] == pytest.approx([every] * (rounds - 2), abs=SECONDS[-1])
+    if settings == {"compression_params": None}:  # each step of any worker counts equally
+        steps = sum(sum(computed) / seconds for (computed, _), seconds in zip(found, SECONDS, strict=True))
+        assert [mean for _, mean in found] == pytest.approx([steps / 4] * 4)
+
+
+def test_a_step_that_reaches_the_split_begins_no_round_from_before_it():
+    schedule = Schedule(Timing("auto", "auto", may_split=True, balance=True), 0, 2, 0.0)
+    schedule.auto.agreement = schedule.auto.agreement._replace(before=6, after=6, split_at=6)
+    schedule.balancer.table[:] = 1, 6
+    schedule.balancer.after_round()
+    assert schedule.update_fragments()
+    assert [schedule.due(fragment, False)[0] for fragment in range(3)] == [True, False, False]
+
+
+def test_speeds_that_come_late_count_at_once() -> None:
+    balancer = balance.Balancer(0, 2, TimeSplit(0.0))
+    assert balancer.next_step(0, Grid.regular(10)) == 1
+    balancer.table[:] = 20, 100
+    balancer.after_round()  # two steps to a round
+    for steps, following in ((1, 10), (5, 10), (9, 10), (10, 15)):
+        assert balancer.next_step(steps, Grid.regular(10)) == following
+
+
+def test_steps_add_up_to_rounds_at_any_pace() -> None:
+    for speeds in ([7, 100], [100, 100], [1, 1000], [99, 100], [0, 5]):
+        balancer = balance.Balancer(0, 2, TimeSplit(0.0))
+        balancer.table[:] = speeds
+        balancer.after_round()
+        steps, passed = 0, [0]
+        while steps < 90:
+            steps = balancer.next_step(steps, Grid.regular(30))
+            passed.append(steps)
+        assert {30, 60, 90} <= set(passed), "it meets the others at every round"
+        assert len(passed) - 1 == 3 * max(round(30 * (speeds[0] or 5) / max(speeds)), 1)
+
+
+def test_a_joiners_first_step_that_counts_has_its_duration():
+    """Otherwise a round of only that step would put all other workers on standby."""
+    time = TimeSplit(0.0)
+    balancer = balance.Balancer(1, 2, time)
+    time.block(2.0)
+    balancer.after_catch_up(keeps_step=True)
+    time.count_own_step()
+    assert balancer.before_round().tolist() == [0, balance.SPEED_SCALE / 2]
