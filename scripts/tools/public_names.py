@@ -4,14 +4,19 @@
 
 Run it after adding a public name, with the frameworks installed, and commit the result. It only adds lines. A function
 or class gets a line for each signature that it has had, in which `name=` is an optional parameter.
+
+Public are the names of `MODULES`, and those that README.md and docs/ present: by an autodoc directive, an import
+statement, a full path in backticks, or a link from the name to its source file.
 """
 
 from __future__ import annotations
 
 import importlib
 import inspect
+import pkgutil
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from inspect import Parameter
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,7 +31,8 @@ from kvstore.gossip.settings import GossipSettings
 from kvstore.optimizer import spec
 from kvstore.server.cli import cli
 
-RECORD = Path(__file__).resolve().parents[2] / "tests" / "kvstore" / "old_files" / "public_names.txt"
+ROOT = Path(__file__).resolve().parents[2]
+RECORD = ROOT / "tests" / "kvstore" / "old_files" / "public_names.txt"
 MODULES = {
     "kvstore": (), "kvstore.optimizer": (), "kvstore.gossip.store": ("GossipStore",),
     "kvstore.compression.codec": ("Codec", "Context", "FusedFeedback", "Params", "Payload", "parameter_error"),
@@ -36,10 +42,17 @@ MODULES = {
     **{f"kvstore.bindings.{name}": () for name in ("flat", "huggingface", "jax", "mxnet_like", "ray", "torch")},
 }  # fmt: skip
 """The public names of each module. () stands for its `__all__`, or else all that it defines."""
-NOT_CALLED_BY_USERS = ("CompressionType", "GossipStore", "Handle", "KVStoreBackend")
-"""Only the stores and Ray make these, so their constructors are not public. That of an enum varies with Python."""
+CLASSES_OF_ATTRIBUTES = {"store.checkpoints": "Checkpoints"}
+"""For a link whose text is an attribute, the class that it leads to."""
+NOT_CALLED_BY_USERS = (
+    "BaseStore", "Checkpoints", "CompressionType", "GossipStore", "Group", "Handle", "KVStoreBackend", "Scaling",
+    "SharedLoader",
+)  # fmt: skip
+"""Only this package and Ray make these, so their constructors are not public. An enum's varies with Python."""
 PLUMBING = "for the framework bindings"
 """A member whose docstring says so is not recorded. Lines of earlier releases stay. Give new ones private names."""
+DIRECTIVE = re.compile(r"^\.\. (currentmodule|auto\w+):: ([\w.]+).*((?:\n +:.*)*)", re.MULTILINE)
+IMPORT = re.compile(r"^[ >]*from (?:kvstore|gradkv)([\w.]*) import (\([^)]*|[^#\n]*)", re.MULTILINE)
 
 
 def parameters_of(thing: Any) -> list[str] | None:
@@ -74,15 +87,69 @@ def python_lines(path: str, thing: Any) -> Iterator[str]:
             yield from python_lines(f"{path}.{name}", member)
 
 
-def module_lines(name: str) -> Iterator[str]:
+def exported(name: str) -> list[str]:
+    """Return a module's `__all__`, or else all that it defines."""
     module = importlib.import_module(name)
     defined = [
         key
         for key, value in vars(module).items()
         if not key.startswith("_") and (getattr(value, "__module__", "") == name or isinstance(value, SimpleNamespace))
     ]
-    for member in MODULES[name] or getattr(module, "__all__", defined):
-        yield from python_lines(f"{name}:{member}", getattr(module, member))
+    return getattr(module, "__all__", defined)
+
+
+def module_lines(name: str) -> Iterator[str]:
+    for member in MODULES[name] or exported(name):
+        yield from python_lines(f"{name}:{member}", pkgutil.resolve_name(f"{name}:{member}"))
+
+
+def autodoc_names(text: str) -> Iterator[tuple[str, bool]]:
+    """Yield the path of each object that a page's directives show, and whether they show all its members."""
+    current = ""
+    for kind, target, rest in DIRECTIVE.findall(text):
+        options = {name: re.findall(r"\w+", value) for name, value in re.findall(r":([\w-]+):(.*)", rest)}
+        if kind == "currentmodule":
+            current = target
+        elif kind == "automodule":
+            names = {*(options.get("members") or exported(target))} - {*options.get("exclude-members", ())}
+            paths = (f"{target}:{name}" for name in names)
+            yield from ((path, True) for path in paths if callable(pkgutil.resolve_name(path)))  # no type variables
+        else:
+            module, _, name = target.rpartition(".")
+            yield f"{module or current}:{name}", options.get("members") == []
+
+
+def mentioned_names(text: str) -> Iterator[str]:
+    """Yield the path of each object that a page imports, links to its source, or names in full."""
+    for module, names in IMPORT.findall(text):
+        yield from (f"kvstore{module}:{name}" for name in re.findall(r"(\w+)(?: as \w+)?", names))
+    # Such text may also be a file's name, or an attribute of a store.
+    candidates = re.findall(r"`(kvstore[\w.]*)\.(\w+)[`(]", text)
+    for name, file in re.findall(r"\[`([\w.]+)`\]\([./]*(?:kvstore/)?([\w/]+)\.py\)", text):
+        candidates.append((f"kvstore.{file.replace('/', '.')}", CLASSES_OF_ATTRIBUTES.get(name, name)))
+    for module, name in candidates:
+        with suppress(ImportError):
+            if name in exported(module):
+                yield f"{module}:{name}"
+
+
+def page_lines(text: str) -> Iterator[str]:
+    """Yield the lines of what a page documents. A class's members count if they are shown, or named as code."""
+    code = re.findall(r"\w+", " ".join(re.findall(r"`[^`\n]+`|:members:.*", text)))
+    shown = dict(autodoc_names(text))
+    for path in {*shown, *mentioned_names(text)}:
+        thing = pkgutil.resolve_name(path)
+        own, *members = python_lines(path, thing)
+        attributes = re.findall(r"^ +(\w+):", inspect.getdoc(thing) or "", re.MULTILINE) if path in shown else []
+        yield own
+        for line in members:
+            if shown.get(path) or line.partition("(")[0].rpartition(".")[2] in (*code, *attributes):
+                yield line
+
+
+def documented_lines() -> Iterator[str]:
+    for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
+        yield from page_lines(page.read_text())
 
 
 def other_lines() -> Iterator[str]:
@@ -106,7 +173,7 @@ def other_lines() -> Iterator[str]:
 
 
 def current_lines() -> set[str]:
-    return {*other_lines(), *(line for name in MODULES for line in module_lines(name))}
+    return {*other_lines(), *documented_lines(), *(line for name in MODULES for line in module_lines(name))}
 
 
 def main() -> None:

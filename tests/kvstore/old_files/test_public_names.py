@@ -16,7 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from scripts.tools.public_names import RECORD, other_lines, parameters_of
+from scripts.tools.public_names import RECORD, other_lines, page_lines, parameters_of
 
 LINES = RECORD.read_text().splitlines()
 PYTHON = [line for line in LINES if line.startswith("python ")]
@@ -99,6 +99,26 @@ def test_the_record_is_current(request):
     )
     assert "command launch --local-steps" in lines
     assert sorted({*lines.splitlines()} - {*LINES}) == [], "run python scripts/tools/public_names.py"
+
+
+@pytest.mark.parametrize(
+    ("page", "names"),
+    [
+        (".. currentmodule:: kvstore\n.. autofunction:: create", ["kvstore:create"]),
+        (".. autoclass:: kvstore.Handle\n   :members: wait", ["kvstore:Handle", "kvstore:Handle.wait"]),
+        (".. automodule:: kvstore.errors\n   :members: is_aborted", ["kvstore.errors:is_aborted"]),
+        ("from gradkv import create as make, JoinError  # added", ["kvstore:JoinError", "kvstore:create"]),
+        ("from kvstore import (\n    create,\n    JoinError,\n)", ["kvstore:JoinError", "kvstore:create"]),
+        ("Pass a `kvstore.checkpoint.layouts.OuterFile`.", ["kvstore.checkpoint.layouts:OuterFile"]),
+        (
+            "A [`Group`](../kvstore/group/group.py) can transfer, and has `find_hosts(name)`.",
+            ["kvstore.group.group:Group", "kvstore.group.group:Group.find_hosts"],
+        ),
+        ("`kvstore.h`, `kvstore.joined`, `local.kvstore.rank`, `kvstore.errors` and [`demo`](../scripts/demo.py)", []),
+    ],
+)
+def test_the_names_that_a_page_documents_are_found(page, names):
+    assert sorted({line.split()[1].partition("(")[0] for line in page_lines(page)}) == names
 
 
 def test_commands_flags_parameters_and_variables():
