@@ -9,9 +9,14 @@ permissions:
   contents: read
 
 jobs:
-  test:
+  stage:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [check, quick, slow-torch, slow-frameworks, slow-scripts, slow-rest, cuda, wheel] # .ci/run --list
+    name: ${{ matrix.stage }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
@@ -21,6 +26,7 @@ jobs:
             3.14
             3.11
       # As root, because the tests create network namespaces and start daemons.
-      - run: sudo env PATH="$PATH" PYTHON="$PYTHON" .ci/run
+      - run: sudo env PATH="$PATH" PYTHON="$PYTHON" .ci/run "$STAGE"
         env:
+          STAGE: ${{ matrix.stage }}
           PYTHON: ${{ steps.python.outputs.python-path }}

@@ -1,0 +1,25 @@
+# The binding uses private members of transformers, whose version has no upper bound.
+name: Newest transformers
+
+on:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  stage:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        id: python
+        with:
+          python-version: "3.11"
+      # As root, because the tests create network namespaces.
+      - run: sudo env PATH="$PATH" PYTHON="$PYTHON" .ci/run newest-transformers
+        env:
+          PYTHON: ${{ steps.python.outputs.python-path }}
