@@ -11,6 +11,7 @@ An optimizer's metadata may also name its kind, which readers need not know.
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 from collections import Counter, OrderedDict
@@ -41,6 +42,7 @@ from kvstore.bindings.torch.model.parameters import (
 )
 from kvstore.checkpoint.format import replaced
 from kvstore.checkpoint.memory import ReusedMemory
+from kvstore.compat.optimizer_state import FORMAT_1, TAGS_1, saved_shapes
 from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.values.arrays import describe, host_view
 from kvstore.values.dtypes import NDArray
@@ -48,7 +50,7 @@ from kvstore.values.dtypes import NDArray
 log = logging.getLogger("kvstore")
 
 FORMAT, FORMAT_3, FORMAT_4 = (f"gradkv torch optimizer {version}" for version in (2, 3, 4))
-_TAGS = {FORMAT: frozenset({"tensor", "stored tensor", "counted", "tuple"})}
+_TAGS = {FORMAT_1: TAGS_1, FORMAT: frozenset({"tensor", "stored tensor", "counted", "tuple"})}
 _TAGS[FORMAT_3] = _TAGS[FORMAT] | {"items", "counter", "set", "bytes", "array", "dtype", "device"}
 _TAGS[FORMAT_4] = _TAGS[FORMAT_3] | {
     "tensor subclass", "tensor parts", "tensor shard", "safe object", "enum member", "ordered items", "torch.Size",
@@ -114,10 +116,13 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
             return
         raise CheckpointError(f"{source} is not the state of a {name} {kind}", path=source)
     try:
+        decoder = _Decoder(tensors, _TAGS[metadata["format"]], stateful)
+        if metadata["format"] == FORMAT_1:
+            plain["shapes"] = saved_shapes(decoder.decode(copy.deepcopy(plain)), _shapes(stateful))
         for place, (before, now) in enumerate(zip(plain.pop("shapes"), _shapes(stateful), strict=True)):
             if before != now:  # torch would load it, and fail only at the next step
                 raise ValueError(f"parameter {place} had shape {tuple(before)}, but now has {tuple(now)}")
-        state = _Decoder(tensors, _TAGS[metadata["format"]], stateful).decode(plain)
+        state = decoder.decode(plain)
         load_state_dict(stateful, state if kind == "optimizer" else state["state"])
         _match_single_shards(stateful)
         for group, settings in zip(_scheduled_groups(stateful), state.get("settings", ()), strict=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,8 @@ import kvstore
 from kvstore.errors import CheckpointError, ParameterError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from safetensors.torch import save_file  # noqa: E402
 
 from kvstore.bindings.torch import (  # noqa: E402
     DistributedOptimizer,
@@ -206,3 +209,17 @@ def test_broadcast_gives_all_ranks_the_values_of_the_first(make_job: Any) -> Non
     assert first[1].num_batches_tracked == second[1].num_batches_tracked == 5
     for parameter, other in zip(first.parameters(), second.parameters(), strict=True):
         assert torch.equal(parameter, other)
+
+
+def test_the_first_format_loads_and_is_refused_for_other_shapes(tmp_path):
+    """tests/resume has a file that the first release wrote. That format has no list of the parameters' shapes."""
+    group = {"lr": 0.5, "momentum": 0.9, "dampening": 0, "weight_decay": 0, "nesterov": False, "params": [0]}
+    plain = {"name": "SGD", "state": {"0": {"momentum_buffer": {"tensor": "m"}}}, "param_groups": [group]}
+    metadata = {"format": "gradkv torch optimizer 1", "plain": json.dumps(plain)}
+    save_file({"m": torch.tensor([1.0, 2.0])}, tmp_path / "states", metadata)
+    fitting, other = (torch.optim.SGD([torch.nn.Parameter(torch.zeros(size))]) for size in (2, 3))
+    load_states(fitting, tmp_path / "states")
+    assert fitting.state_dict()["state"][0]["momentum_buffer"].tolist() == [1, 2]
+    assert fitting.param_groups[0]["lr"] == 0.5
+    with pytest.raises(CheckpointError, match=r"parameter 0 had shape \(2,\), but now has \(3,\)"):
+        load_states(other, tmp_path / "states")

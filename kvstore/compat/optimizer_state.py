@@ -1,0 +1,19 @@
+"""The first format of a torch optimizer's state, which `Trainer.save_states` of gradkv 0.1.0 wrote."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+FORMAT_1 = "gradkv torch optimizer 1"
+TAGS_1 = frozenset({"tensor"})
+
+
+def saved_shapes(state: Mapping[str, Any], current: list[list[int]]) -> list[list[int]]:
+    """Return the parameters' shapes, which this format lacks, as far as the optimizer's tensors show them."""
+    places = [place for group in state["param_groups"] for place in group["params"]]
+    shapes = []
+    for place, shape in zip(places, current, strict=True):
+        found = (list(getattr(value, "shape", ())) for value in state["state"].get(place, {}).values())
+        shapes.append(next((other for other in found if other not in ([], shape)), shape))
+    return shapes
