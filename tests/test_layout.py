@@ -306,6 +306,21 @@ def test_bindings_and_local_steps_use_no_private_member_of_a_store() -> None:
     assert found == []
 
 
+def test_frameworks_reach_local_steps_through_public_members_and_the_handle() -> None:
+    earlier = next(module for module in product() if module.path == "kvstore/compat/framework_members.py")
+    members = "|".join(node.name for node in ast.walk(earlier.tree) if isinstance(node, ast.FunctionDef))
+    forbidden = re.compile(rf"(.*\.)?_?(local\.({members})|(local|handle)\._\w+)")
+    folders = tuple(f"bindings/{name}/" for name in ("frameworks", "huggingface", "accelerate", "lightning"))
+    found = [
+        f"{module.path}:{node.lineno} {ast.unparse(node)}"
+        for module in product()
+        if module.path.startswith(folders)
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Attribute) and forbidden.fullmatch(ast.unparse(node))
+    ]
+    assert found == []
+
+
 def is_private(name: str) -> bool:
     return re.fullmatch(r"_[a-zA-Z]\w*", name) is not None and name not in NOT_OF_FRAMEWORKS
 

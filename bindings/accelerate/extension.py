@@ -119,7 +119,7 @@ class Extension:
         if not isinstance(cycle, LocalTraining) or cycle.loader is None:
             return 0
         states = (state for one in internals.prepared(self._accelerator).optimizers for state in one.state.values())
-        counts = [int(state["step"]) for state in states if "step" in state] or cycle.local.schedules.positions()
+        counts = [int(state["step"]) for state in states if "step" in state] or cycle.handle.schedules.positions()
         steps = max(counts, default=0)
         return steps if cycle.loader.ends_after(steps) else 0  # otherwise another training is this one's starting point
 

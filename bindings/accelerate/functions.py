@@ -142,10 +142,10 @@ def use_local_steps(
             as `kvstore.bindings.torch.LocalSteps`.
     """
     _check_arguments(accelerator, model)
-    checks.check_local_steps(accelerator, model, settings.get("replica_size"))
+    cycle = LocalTraining(settings | {"sync_every": sync_every})
+    checks.check_local_steps(accelerator, model, cycle.settings.replica_size)
     if not any(optimizer is prepared for prepared in internals.prepared(accelerator).optimizers):
         raise refused("optimizer", type(optimizer).__name__, "an optimizer that accelerator.prepare returned")
-    cycle = LocalTraining(settings | {"sync_every": sync_every})
     extension, module = Extension.of(accelerator), unwrapped(model)
     if extension.count(LocalTraining):
         raise ConfigError(
@@ -265,7 +265,7 @@ class LocalStepsHandle(FixedSettings):
             position = partial(_accelerated_position, cycle.local, accelerator.num_processes)
         for prepared in internals.prepared(accelerator).schedulers:
             if prepared.step_with_optimizer and is_schedule(prepared.scheduler):
-                cycle.local.schedules.drive(prepared.scheduler, position)
+                cycle.handle.schedules.drive(prepared.scheduler, position)
         self._loader = JobLoader(accelerator, shared, self._extension.before_training, cycle)
         return self._loader
 
@@ -283,7 +283,7 @@ class LocalStepsHandle(FixedSettings):
             self._cycle.begin_step()  # without a `JobLoader`, this is the first sign of the next step
             if self._cycle.uneven_settings and self._cycle.local.group_spans_replicas:
                 self._decouple_loader(self._cycle.uneven_settings[0])
-            self._cycle.local.schedules.before_update()
+            self._cycle.handle.schedules.before_update()
 
     def _decouple_loader(self, setting: str) -> None:
         """Replicas reach a batch at different steps, so a loader that waits for all of them would block a round."""
@@ -313,7 +313,7 @@ def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -
         if prepared.step_with_optimizer and not prepared.split_batches:
             stride = accelerator.num_processes
         # The rounds run within `optimizer.step`, and the script steps the scheduler afterwards.
-        cycle.local.schedules.describe(prepared.scheduler, stride, steps_later=True)
+        cycle.handle.schedules.describe(prepared.scheduler, stride, steps_later=True)
     cycle.register([prepared.scheduler])
 
 

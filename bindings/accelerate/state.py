@@ -32,7 +32,7 @@ def _objects(accelerator: Any, cycle: LocalTraining) -> dict[str, Any]:
     objects = {}
     for number, stateful in enumerate(internals.custom_objects(accelerator)):
         is_prepared = any(stateful is other for other in (*prepared.models, *prepared.schedulers))
-        if not (is_prepared or cycle.is_registered(stateful)):
+        if not (is_prepared or cycle.handle.is_registered(stateful)):
             objects[f"{type(stateful).__name__} {number}"] = stateful
     if accelerator.use_stateful_dataloader:
         objects |= {f"loader {number}": loader for number, loader in enumerate(prepared.loaders)}

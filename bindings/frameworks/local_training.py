@@ -16,39 +16,35 @@ From then on it copies `local.steps` into the framework's counter, since the job
 
 from __future__ import annotations
 
-import inspect
 import logging
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
 from kvstore import joined, store_name
-from kvstore.bindings.frameworks.framework_state import FrameworkState
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.randomness import OwnRandomness
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.gather import gather_states
-from kvstore.bindings.torch.communication.store import open_store
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.checkpoint.files import PATTERN, VERSION
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
+from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.model.parameters import Exclusion
 from kvstore.bindings.torch.model.sharding import independent_replicas
-from kvstore.errors import ConfigError, ParameterError, nearest_first
-from kvstore.local_steps.settings import sync_interval
-from kvstore.store import KVStore
+from kvstore.errors import ConfigError, ParameterError
+from kvstore.local_steps.settings import STANDARD_NAMES, Interface, Settings, names_of
 from kvstore.wording import is_unchanged_command, setting
 
 log = logging.getLogger("kvstore")
-
-Result = TypeVar("Result")
 
 _using_job: list[LocalSteps] = []
 """The job's servers serve one `LocalSteps`. The next run closes it, since a program may save after training."""
@@ -68,35 +64,31 @@ class _Found(NamedTuple):
 
 
 class LocalTraining(LifeCycle):
-    """Attributes:
+    """Starts, steps, saves and finishes local steps for a framework.
+
+    Attributes:
+        settings: validated, and complete with their defaults. `given` names those that the user has passed.
         local: the `LocalSteps` of the current or last run.
         loader: that run's result of `share_data`, if any.
         notes: those of the last `finish`, by replica.
         unfinished: whether the replicas' models may differ.
         has_caught_up: whether this replica joined the rounds in the last step, or was late for one.
-    """  # fmt: skip
+    """
 
     local: LocalSteps
 
-    def __init__(self, settings: Mapping[str, Any]) -> None:
-        """`settings`: keyword arguments of `LocalSteps`. Raises ParameterError for a name that it does not take."""
+    def __init__(self, arguments: Mapping[str, Any], interface: Interface = Interface.TORCH) -> None:
+        """`arguments`: the settings that the user has given to this `interface`. Raises ParameterError."""
         for name in _FROM_FRAMEWORK:
-            if name in settings:
+            if name in arguments:
                 text = f"{name} is not a setting here, because the binding takes it from the framework: remove it"
                 raise ParameterError(text, parameter=name)
-        known = [name for name in inspect.signature(LocalSteps).parameters if name not in ("model", *_FROM_FRAMEWORK)]
-        for name in settings.keys() - set(known):
-            listed = ", ".join(nearest_first(name, known))
-            text = f"LocalSteps has no setting {name!r}; available, closest first: {listed}"
-            raise ParameterError(text, parameter=name)
-        self._settings: dict[str, Any] = {
-            name: dict(one) if isinstance(one, Mapping) else one for name, one in settings.items()
-        }
-        if isinstance(settings.get("exclude"), Iterator):  # such as `head.parameters()`; it is read more than once
-            self._settings["exclude"] = list(settings["exclude"])
-        self.sync_every = sync_interval(settings.get("sync_every"), self._settings.pop("every", None))
-        self._settings["sync_every"] = self.sync_every
-        self.replica_size: int | None = settings.get("replica_size")
+        arguments = {name: dict(one) if isinstance(one, Mapping) else one for name, one in arguments.items()}
+        if isinstance(arguments.get("exclude"), Iterator):  # such as `head.parameters()`; it is read more than once
+            arguments["exclude"] = list(arguments["exclude"])
+        self.settings = Settings.parse(arguments, interface)
+        self.given = {STANDARD_NAMES[name] for name in arguments}
+        self._interface = interface
         self.loader: SharedLoader | None = None
         self._randomness: OwnRandomness | None = None
         self.unfinished = self.has_caught_up = False
@@ -107,7 +99,12 @@ class LocalTraining(LifeCycle):
         """Holds `local` until another run closes it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return LocalTraining, (self._settings,)
+        return LocalTraining, (self.settings.values_of(self.given), self._interface)
+
+    @property
+    def handle(self) -> FrameworkHandle:
+        """That of `local`."""
+        return handle_of(self.local)
 
     @property
     def has_store(self) -> bool:
@@ -118,13 +115,13 @@ class LocalTraining(LifeCycle):
     @property
     def _job_store_name(self) -> str | None:
         """None if the user has passed a store, or has named a local one."""
-        store = self._settings.get("kvstore", "dist_sync")
+        store = self.settings.kvstore
         if isinstance(store, str) and store_name(store).startswith("dist_"):
             return store
         return None
 
     def own_tensors(self, module: torch.nn.Module) -> set[int]:
-        return Exclusion(self._settings.get("exclude")).select(module)
+        return Exclusion(self.settings.exclude).select(module)
 
     def start(self, training: Training, **defaults: Any) -> bool:
         """`defaults`: settings that depend on the run. Raises as `LocalSteps`."""
@@ -137,6 +134,7 @@ class LocalTraining(LifeCycle):
             self._open = _using_job
         while self._open:
             self._open.pop().close()
+        defaults = {name: value for name, value in defaults.items() if name not in self.given}
         with ExitStack() as stack:
             stack.enter_context(independent_replicas(training.model))
             # The keys are named after the inner module, so that checkpoints do not depend on the wrappers.
@@ -144,7 +142,7 @@ class LocalTraining(LifeCycle):
                 unwrapped(training.model),
                 optimizer=_inner_optimizers(training),
                 ddp=training.ddp,
-                **defaults | self._settings,
+                **self.settings.values_of(names_of(Interface.TORCH)) | defaults,
             )
             training.cleanup.push(stack.pop_all())
         self._open.append(self.local)
@@ -153,18 +151,12 @@ class LocalTraining(LifeCycle):
 
     def register(self, stateful_objects: Iterable[Any]) -> None:
         """Include the framework's optimizers and schedulers in periodic checkpoints, and load their state from one."""
-        self.local.register_missing_state(*stateful_objects)
-
-    def is_registered(self, stateful: Any) -> bool:
-        return self.local._is_registered(stateful)
-
-    def add_hyperparameters(self, settings: Mapping[str, Any]) -> None:
-        """Warn at the first step if these settings of the framework differ from the job's."""
-        self.local._steps.hyperparameters.add_settings(settings)
+        for stateful in self.handle.unregistered(stateful_objects):
+            self.local.register_state(stateful)
 
     def include_framework_state(self, parts: Callable[[], Mapping[str, Any]]) -> dict[str, Any]:
         """Put the result of `parts` into periodic checkpoints. Return that of the one which this replica continues."""
-        self._framework_state = FrameworkState(self.local._link, self.local.replica_group, parts)
+        self._framework_state = self.handle.framework_state(parts)
         return self._framework_state.register()
 
     def share_data(self, loader: Any, **arguments: Any) -> SharedLoader:
@@ -203,7 +195,7 @@ class LocalTraining(LifeCycle):
             return False
         if self.local.group_spans_replicas:
             return checkpoint is not None
-        if self.local.first_replica_value(checkpoint, "the checkpoint to resume from") is not None:
+        if self.handle.first_replica_value(checkpoint, "the checkpoint to resume from") is not None:
             return True
         if checkpoint is not None:
             text = "the job's first worker resumes from no checkpoint, so %s is not used: the job is at step %d"
@@ -229,25 +221,15 @@ class LocalTraining(LifeCycle):
     @property
     def uneven_settings(self) -> list[str]:
         """The settings in use with which replicas take different numbers of steps."""
-        return [name for name in ("balance", "round_deadline") if self._settings.get(name)]
+        return [name for name in ("balance", "round_deadline") if getattr(self.settings, name)]
 
     def check_settings(self, settings: Mapping[str, object]) -> None:
         """Raise MismatchError unless the frameworks of all replicas have these settings. Every process calls it."""
-        self._in_worker(lambda store: store.group.check_settings("Trainer", settings))
+        self.handle.in_leader(lambda store: store.group.check_settings("Trainer", settings))
 
     def holds_on_any_replica(self, condition: bool, topic: str) -> bool:
         """A collective of all processes, in a job that no worker joins."""
-        return self._in_worker(lambda store: any(store.group.all_gather(condition, topic, bool).values()))
-
-    def _in_worker(self, action: Callable[[KVStore], Result]) -> Result:
-        """Call `action` in the replica's first process. All of its processes get the result, or the error."""
-        replica, store = self.local.replica_group, None
-        if replica.size == 1:
-            store = self.local.kvstore
-        elif replica.position == 0:  # `local.kvstore` is only a view here
-            store = open_store(self._settings.get("kvstore", "dist_sync"))
-        result: Result = replica.run_on_all_ranks(lambda: None if store is None else action(store))[0]
-        return result
+        return self.handle.in_leader(lambda store: any(store.group.all_gather(condition, topic, bool).values()))
 
     def update_optimizers(self) -> None:
         """Pass on the optimizers that the framework has gained during the run. Call it before their first step."""
@@ -265,14 +247,9 @@ class LocalTraining(LifeCycle):
         """The framework is done with the last step. Further calls within one step do nothing."""
         follows_round, self._follows_round = self._follows_round, False
         self._framework_state.begin_step(follows_round)
-        self.local._steps.settings.agree()
+        self.handle.agree_on_optimizer_settings()
         if self._randomness is not None:
             self._randomness.before("training", self.local.steps)
-
-    @property
-    def next_step(self) -> int:
-        """The step count after the next step, unless this replica catches up in it or goes on standby."""
-        return self.local._link.status.next_step
 
     def record_loss(self, loss: Any) -> None:
         """Take what the framework has of a batch's loss. In manual optimization that may be anything."""
@@ -281,9 +258,9 @@ class LocalTraining(LifeCycle):
 
     def step(self) -> None:
         self.unfinished = True
-        jumps = self.local._link.status.step_jumps
+        jumps = self.handle.step_jumps
         self.local.step()
-        self.has_caught_up = self.local._link.status.step_jumps > jumps
+        self.has_caught_up = self.handle.step_jumps > jumps
         self._follows_round = self.is_at_round
 
     def finish(self, is_asked: bool = True, note: Any = None) -> None:
@@ -299,10 +276,10 @@ class LocalTraining(LifeCycle):
                 "asked it to stop. This machine's framework does not follow the job's data: check that its libraries "
                 "have the versions that gradkv needs, and that its trainer has no loop of its own"
             )
-        local.set_final_note([note, self._randomness and self._randomness.final_note()])
+        self.handle.set_final_note([note, self._randomness and self._randomness.final_note()])
         local.finish(stop_others=is_asked or loader is not None)
         # A worker with a loop of its own sends no note.
-        received = {replica: pair for replica, pair in local.final_notes().items() if pair}
+        received = {replica: pair for replica, pair in self.handle.final_notes().items() if pair}
         self.notes = {replica: pair[0] for replica, pair in received.items()}
         if self._randomness is not None:
             self._randomness.after_training(received[0][1] if 0 in received else None)
@@ -313,7 +290,7 @@ class LocalTraining(LifeCycle):
 
     @property
     def process_name(self) -> str:
-        return f"{self.local.replica}.{self.local.replica_group.position}"
+        return f"{self.local.replica}.{self.handle.replica_group.position}"
 
     def save(self, directory: Path) -> None:
         """All processes of a replica call it together, but no replica waits for another.
@@ -334,9 +311,9 @@ class LocalTraining(LifeCycle):
         if dist.is_initialized():  # also a machine that lacks its files has to take part
             dist.all_reduce(found)
         name = "" if directory is None else directory.name
-        own = first = _Found(name, bool(found), steps, epoch, self.local.schedules.positions())
+        own = first = _Found(name, bool(found), steps, epoch, self.handle.schedules.positions())
         if not self.local.group_spans_replicas:
-            first = _Found(*self.local.first_replica_value(own, "the checkpoint") or own)
+            first = _Found(*self.handle.first_replica_value(own, "the checkpoint") or own)
             strict = False
         if first.has_state:
             directory = directory or Path(first.name)  # for the message about this replica's missing file
@@ -344,12 +321,7 @@ class LocalTraining(LifeCycle):
         else:
             self._restart(str(directory or f"worker 0's {first.name}"), first.steps, first.epoch)
         if own.name != first.name:  # the framework has not loaded the schedulers of that step
-            self.adopt_schedules(first.scheduler_positions)
-
-    def adopt_schedules(self, positions: Sequence[int]) -> None:
-        """Take the first replica's schedulers, since this one's framework has not loaded the same checkpoint."""
-        self.local.schedules.adopt(positions)
-        self.local._steps.settings.lack_checkpoint = True
+            self.handle.adopt_schedules(first.scheduler_positions)
 
     def save_dict(self, collective: bool) -> dict[str, Any] | None:
         """A replica that is a process group of its own saves only its own part, and waits for no other."""
@@ -373,7 +345,7 @@ class LocalTraining(LifeCycle):
         if not self.local.group_spans_replicas:
             state = state or {"version": VERSION, "files": {}}
             has_state = bool(state.get("files"))
-            has_state, steps = self.local.first_replica_value([has_state, steps], "the checkpoint") or (False, steps)
+            has_state, steps = self.handle.first_replica_value([has_state, steps], "the checkpoint") or (False, steps)
         if state is not None and has_state:
             self.local.load_checkpoint_dict(state, *self._training.replica_state(), strict=strict)
             self.unfinished = True

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Mapping
 from typing import Any
 
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.errors import ConfigError
-from kvstore.local_steps.settings import Interval
+from kvstore.local_steps.settings import Interval, Settings
 
 log = logging.getLogger("kvstore")
 
 
-def check_common_steps(args: Any, state: Any, settings: Mapping[str, Any], sync_every: Interval) -> None:
+def check_common_steps(args: Any, state: Any, settings: Settings) -> None:
     """Refuse settings with which one replica would skip a step at which the Trainer waits for all of its processes."""
     remedy = "or make each machine a Trainer of its own: gradkv launch (or join) ... -- torchrun --standalone ..."
-    if settings.get("round_deadline") is not None:
+    if settings.round_deadline is not None:
         allowed = f"None where one Trainer spans several replicas, since a late one skips steps; {remedy}"
-        raise refused("round_deadline", settings["round_deadline"], allowed)
-    if not settings.get("balance"):
+        raise refused("round_deadline", settings.round_deadline, allowed)
+    if not settings.balance:
         return
+    sync_every = settings.sync_every
     if sync_every == "auto":
         allowed = f"a number of steps with balance=True, since one Trainer has to log and save at rounds; {remedy}"
         raise refused("sync_every", sync_every, allowed)

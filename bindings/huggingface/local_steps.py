@@ -38,11 +38,10 @@ from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.model.parameters import named_tensors, refused
+from kvstore.bindings.torch.model.parameters import named_tensors
 from kvstore.errors import ConfigError, PeerLostError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
-from kvstore.local_steps.settings import FixedSettings, Interval, check_division
-from kvstore.validation import convert_value
+from kvstore.local_steps.settings import FixedSettings, Interface, Interval, settings_among
 
 log = logging.getLogger("kvstore")
 
@@ -84,17 +83,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         gather_within_replica: bool = False,
         **settings: Any,
     ) -> None:
-        for name, switch in (("share_data", share_data), ("gather_within_replica", gather_within_replica)):
-            if not isinstance(switch, bool):
-                raise refused(name, repr(switch), "True or False")
-        self._divides = convert_value(divide_accumulation, bool | None, "divide_accumulation", "LocalStepsCallback")
-        if self._divides:
-            check_division("LocalStepsCallback", share_data)
-        super().__init__(LocalTraining(settings | {"every": every, "sync_every": sync_every}))
-        self._gather_within_replica = gather_within_replica
-        self._share_data = share_data
+        super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.TRAINER))
+        self._share_data, self._divides = self._cycle.settings.share_data, self._cycle.settings.divide_accumulation
+        self._gather_within_replica = self._cycle.settings.gather_within_replica
         self._data: SharedData | None = None
-        self._settings = settings
         self._started = False
         self._is_in_step = self._is_epoch_empty = False
         self._collectives: DeferredCollectives | None = None
@@ -149,11 +141,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def _prepare(self, trainer: Any) -> None:
         super()._prepare(trainer)
-        choose_mesh(trainer.accelerator, self._cycle.replica_size)
+        choose_mesh(trainer.accelerator, self._cycle.settings.replica_size)
 
     def _own_tensors(self, module: torch.nn.Module) -> set[int]:
         own = super()._own_tensors(module)
-        if self._settings.get("sync_frozen") is False:
+        if self._cycle.settings.sync_frozen is False:
             own |= {id(tensor) for _, tensor in named_tensors(module) if not tensor.requires_grad}
         return own
 
@@ -176,7 +168,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
             training = Training(model, torch.device("cpu"), checks.LAUNCH)
         else:
-            checks.check_local_steps(run.trainer.accelerator, model, self._cycle.replica_size)
+            checks.check_local_steps(run.trainer.accelerator, model, self._cycle.settings.replica_size)
             training = Training(
                 model,
                 args.device,
@@ -196,11 +188,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         elif first:
             warn_of_shared_gpus(args, local)
         if local.group_spans_replicas:
-            check_common_steps(args, state, self._settings, self._cycle.sync_every)
+            check_common_steps(args, state, self._cycle.settings)
         else:
             self._register_buffers(args, model)
-        self._cycle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
-        self._cycle.add_hyperparameters({f"args.{name}": getattr(args, name, None) for name in _OF_OPTIMIZER})
+        self._cycle.handle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
+        self._cycle.handle.add_hyperparameters({f"args.{name}": getattr(args, name, None) for name in _OF_OPTIMIZER})
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
         if run is not None:
             self._flow = StepFlow(run, self._cycle, self._data, self)
@@ -214,13 +206,17 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             if local.group_spans_replicas:
                 loader = others.get("train_dataloader")
                 self._collectives = DeferredCollectives(
-                    run, loader, self._cycle.sync_every, local.replica_group, self._gather_within_replica
+                    run,
+                    loader,
+                    self._cycle.settings.sync_every,
+                    self._cycle.handle.replica_group,
+                    self._gather_within_replica,
                 )
-            warn_of_evaluation(args, state, self._cycle.sync_every)
+            warn_of_evaluation(args, state, self._cycle.settings.sync_every)
 
     def _register_buffers(self, args: Any, model: Any) -> None:
         """Include them in periodic checkpoints, as `sync_frozen=True` would."""
-        if "sync_frozen" in self._settings or not persistent_buffers(model):
+        if "sync_frozen" in self._cycle.given or not persistent_buffers(model):
             return
         # The entries of a checkpoint are numbered, and those of a released script of one process have no buffers.
         if self._share_data or args.world_size > 1:
@@ -284,7 +280,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if self._run is not None and self._flow is not None:
             self._flow.after_step(control)
             # Automatic rounds may be only a few steps apart, and a collective in each would make the replicas wait.
-            if control.should_log or (self._cycle.is_at_round and self._cycle.sync_every != "auto"):
+            if control.should_log or (self._cycle.is_at_round and self._cycle.settings.sync_every != "auto"):
                 self._flush()
             if control.should_training_stop:
                 self._finish_resumably(self._run)

@@ -105,7 +105,7 @@ class SharedData:
             internals.replace_scheduler(trainer, steps)
         cycle.register([trainer.lr_scheduler])
         if is_schedule(trainer.lr_scheduler):
-            cycle.local.schedules.drive(trainer.lr_scheduler, self.loader.position_in(steps))
+            cycle.handle.schedules.drive(trainer.lr_scheduler, self.loader.position_in(steps))
         state.compute_steps(trainer.args, steps)
         self._completed_epochs = math.floor(self.loader.epoch)
         self.update(trainer.control)

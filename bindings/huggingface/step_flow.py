@@ -23,12 +23,12 @@ class StepFlow:
     def __init__(self, run: TrainerRun, cycle: LocalTraining, data: SharedData | None, callback: Any) -> None:
         self._run = run
         self._cycle = cycle
-        self._local = local = cycle.local
+        self._local = cycle.local
         self._data = data
         self._skipped = SkippedSteps(run, data, callback)
         self._own_step: int = run.trainer.state.global_step + 1
         """The count that the current step would reach if none were skipped."""
-        local.allow_skipping()
+        cycle.handle.allow_skipping()
         self._counters: dict[str, Callable[[], int]] = {}
         """For each interval that is a share, such as 'eval_steps'."""
         args, state = run.trainer.args, run.trainer.state
@@ -43,13 +43,13 @@ class StepFlow:
                 share = data.loader.share_of(int(getattr(state, name)))
                 self._counters[name] = data.loader.count_intervals(share, is_common)
             elif is_common:
-                local.visit_multiples(int(getattr(state, name)))
+                cycle.handle.visit_multiples(int(getattr(state, name)))
         self._counts = {name: count() for name, count in self._counters.items()}
         run.show_default_flow(self._state_before_round)
 
     def before_step(self) -> None:
         self._own_step = self._run.trainer.state.global_step + 1
-        self._skipped.before_training(until=self._cycle.next_step - 1)
+        self._skipped.before_training(until=self._cycle.handle.next_step - 1)
 
     def after_step(self, control: Any) -> None:
         """The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step."""

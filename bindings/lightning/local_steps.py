@@ -28,8 +28,7 @@ from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.outer.optimizer import Merge
-from kvstore.local_steps.settings import Delay, FixedSettings, Interval, check_division
-from kvstore.validation import convert_value
+from kvstore.local_steps.settings import Delay, FixedSettings, Interface, Interval, settings_among
 
 log = logging.getLogger("kvstore")
 
@@ -78,16 +77,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     ) -> None:
         if "kvstore" in settings:
             raise refused("kvstore", repr(settings["kvstore"]), "no value under Lightning: the callback joins the job")
-        self._shares_data = convert_value(share_data, bool, "share_data", "LocalStepsCallback")
-        self._divides = convert_value(divide_accumulation, bool | None, "divide_accumulation", "LocalStepsCallback")
-        if self._divides:
-            check_division("LocalStepsCallback", self._shares_data)
-        settings |= {
-            "sync_every": sync_every, "replica_size": replica_size, "compression_params": compression_params,
-            "outer_lr": outer_lr, "outer_momentum": outer_momentum, "outer_merge": outer_merge, "delay": delay,
-            "fragments": fragments,
-        }  # fmt: skip
-        super().__init__(LocalTraining(settings))
+        super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.LIGHTNING))
+        self._shares_data, self._divides = self._cycle.settings.share_data, self._cycle.settings.divide_accumulation
 
     @property
     def state_key(self) -> str:
@@ -164,7 +155,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                     "and its collectives need all at the same step: remove it, or give each machine a process group "
                     "of its own with gradkv launch -- torchrun --standalone"
                 )
-        cycle.add_hyperparameters({"gradient_clip_val": trainer.gradient_clip_val or 0})
+        cycle.handle.add_hyperparameters({"gradient_clip_val": trainer.gradient_clip_val or 0})
         if self._has_separate_replicas and not self._shares_data:
             check_same_end(trainer, cycle)
         self._enter_job(trainer)
@@ -198,7 +189,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if cycle.resumes_from_framework(None if loaded is None else str(trainer.ckpt_path)):
             step = own_step = trainer.global_step // batch_steps(trainer)
             if not local.group_spans_replicas:
-                step, positions = local.first_replica_value([step, positions], "the checkpoint's step")
+                step, positions = cycle.handle.first_replica_value([step, positions], "the checkpoint's step")
             is_at_jobs_step = step == own_step
             if is_at_jobs_step:
                 restored_state.restore()
@@ -207,7 +198,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             cycle.restore_dict(None if loaded is None else loaded["state"], step if needs_step else 0)
             if not is_at_jobs_step:  # the optimizers have the first replica's rates now, and the schedulers do not
                 initial_state.restore_schedules()
-                cycle.adopt_schedules(positions)
+                cycle.handle.adopt_schedules(positions)
         else:
             if not self._shares_data and (last_step := last_step_of(trainer)) is not None:
                 cycle.check_last_step(last_step)

@@ -12,6 +12,7 @@ from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.intervals import fixed_intervals, follow_one_machine
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.errors import ConfigError
 
@@ -39,7 +40,7 @@ class JobProgress:
             follow_one_machine(patches, trainer, local, loader)
         else:
             for interval in fixed_intervals(trainer, self._batch_steps):
-                local.visit_multiples(interval)
+                handle_of(local).visit_multiples(interval)
         self._val_check_batch = trainer.val_check_batch
         self._moves_max_steps = loader is not None and loader.ends_by_data and trainer.max_steps >= 0
         if self._moves_max_steps:
@@ -146,7 +147,7 @@ class JobProgress:
 
     def _set_schedulers(self) -> None:
         for scheduler, position in self._positions.items():
-            self._local.schedules.drive(scheduler, position)
+            handle_of(self._local).schedules.drive(scheduler, position)
 
 
 def batch_steps(trainer: Any) -> int:

@@ -10,29 +10,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvstore.config import ENVIRONMENT
-from kvstore.errors import ConfigError, nearest_first
-from kvstore.local_steps.outer.optimizer import Merge, outer_optimizer, with_auto_scale
-from kvstore.local_steps.settings import (
-    check_delay,
-    check_division,
-    check_outlier_factor,
-    deadline_seconds,
-    follows_diversity,
-    sync_interval,
-)
-from kvstore.validation import convert_value
+from kvstore.errors import ConfigError
+from kvstore.local_steps.settings import Interface, Settings, check_division
 from kvstore.wording import OPTION
 
 DEFAULTS = {"sync_every": "auto", "delay": "auto", "share_data": True}
-_TYPES: dict[str, Any] = {
-    **dict.fromkeys(("sync_every", "delay", "round_deadline", "compression_params", "exclude", "weight_copies"), Any),
-    **dict.fromkeys(("share_data", "auto_scale", "balance", "cpu_offload", "detect_edits", "sync_frozen"), bool),
-    "divide_accumulation": bool,
-    **dict.fromkeys(("outer_lr", "outer_momentum", "outlier_factor"), float | None),
-    "outer_merge": Merge,
-    "fragments": int,
-}
-"""The callback's other settings take objects, or mean nothing where each machine has a Trainer of its own."""
 
 
 def encode_options(options: Iterable[str]) -> str:
@@ -68,20 +50,9 @@ def _read_value(text: str) -> Any:
 
 def _checked(given: Mapping[str, Any]) -> dict[str, Any]:
     """A tool may take minutes to reach its Trainer, so check now what does not depend on the model."""
-    settings: dict[str, Any] = dict(DEFAULTS)
-    for name, value in given.items():
-        if name not in _TYPES:
-            listed = ", ".join(nearest_first(name, _TYPES))
-            raise ConfigError(f"{OPTION} has no setting {name!r}; available, closest first: {listed}")
-        settings[name] = value if _TYPES[name] is Any else convert_value(value, _TYPES[name], name, OPTION)
-    interval, compression = sync_interval(settings["sync_every"], None), settings.get("compression_params")
-    check_delay(settings["delay"], interval)
-    check_outlier_factor(settings.get("outlier_factor"))
-    deadline_seconds(settings.get("round_deadline"), compression)
-    outer = outer_optimizer(
-        settings.get("outer_lr"), settings.get("outer_momentum"), interval, compression, settings.get("outer_merge")
-    )
-    outer = with_auto_scale(outer, settings.get("auto_scale"), is_on_by_default=settings.get("auto_scale") is None)
-    if settings.get("divide_accumulation"):
-        check_division(OPTION, settings["share_data"] and follows_diversity(interval, outer))
-    return settings
+    arguments = {**DEFAULTS, **given}
+    settings = Settings.parse(arguments, Interface.LAUNCH, OPTION)
+    settings.check_codec()
+    if settings.divide_accumulation:
+        check_division(OPTION, settings.follows_diversity)
+    return settings.values_of(arguments)

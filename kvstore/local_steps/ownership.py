@@ -16,6 +16,17 @@ _OWNERS: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
 """For each store, the token of its owner. The owner itself would keep the store alive."""
 
 
+def check_store(kv: object) -> None:
+    """Raise ConfigError unless it is a synchronous store that can run the outer optimizer."""
+    if not isinstance(kv, KVStore):
+        name = type(kv).__name__
+    elif not kv.is_capable("optimizer") or kv.type.endswith("_async"):
+        name = kv.type
+    else:
+        return
+    raise ConfigError(f"LocalSteps requires a synchronous store such as 'dist_sync', got {name!r}")
+
+
 def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str, Any] | str | None) -> object:
     """Set the store's optimizer and compression, and return the token of its new owner."""
     kv.set_optimizer(outer)

@@ -1,142 +1,359 @@
-"""Validates the arguments of `LocalSteps`, and checks that all workers pass the same settings."""
+"""`Settings`: the one declaration of the settings of local steps.
+
+Parsing, the launcher's check, the comparison among workers, the guard against assignment and the table in the reference
+follow from it. To add a setting, declare it here, add it to the signatures that spell out theirs, and run
+`scripts/tools/settings_table.py`. A test holds the signatures against the declaration.
+"""
 
 from __future__ import annotations
 
 import json
+import logging
 import zlib
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from enum import Flag, auto
+from functools import cached_property
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias, get_type_hints
 
 from msgspec import Meta
 
-from kvstore.compression.policy import RAW, CompressionPolicy
+from kvstore.compression.policy import AUTO, RAW, CompressionPolicy
 from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
-from kvstore.errors import ConfigError, ParameterError
-from kvstore.local_steps.outer.optimizer import AUTO_SCALED_DEFAULT
+from kvstore.errors import ParameterError, nearest_first
+from kvstore.local_steps.outer.optimizer import (
+    AUTO_SCALED_DEFAULT,
+    Merge,
+    is_auto_scaled,
+    outer_optimizer,
+    with_auto_scale,
+)
+from kvstore.optimizer.rules import Decay
+from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.shared_types import Key
-from kvstore.store import KVStore
 from kvstore.units import SECONDS
 from kvstore.validation import convert_value, wrong_parameter
+
+log = logging.getLogger("kvstore")
 
 OUTLIER_FACTOR = 30.0
 """Healthy workers' norms differ far less; `scripts/tools/pseudo_gradient_norms.py` measures them."""
 
 Delay: TypeAlias = int | Literal["auto"]
 Interval: TypeAlias = int | Literal["auto"]
+_Positive: TypeAlias = Annotated[int, Meta(ge=1)]
+
+
+class Interface(Flag):
+    """The places where a user gives settings."""
+
+    ARRAYS = auto()
+    """`kvstore.LocalSteps`."""
+    TORCH = auto()
+    """PyTorch's `LocalSteps`, and accelerate's `use_local_steps`."""
+    TRAINER = auto()
+    LIGHTNING = auto()
+    LAUNCH = auto()
+    """`--local-steps-option`. Its values reach other machines in the join token, so they must be plain data."""
+
+    CALLBACKS = TRAINER | LIGHTNING
+    BINDINGS = TORCH | CALLBACKS
+    ALL = ARRAYS | BINDINGS | LAUNCH
 
 
 @dataclass(frozen=True)
-class Timing:
-    """The settings of a `Schedule`. `may_split`: it chooses the number of fragments."""
+class Declaration:
+    """Describes one setting.
 
-    sync_every: Interval
-    delay: Delay = 0
-    fragments: int = 1
-    may_split: bool = False
-    balance: bool = False
+    Attributes:
+        meaning: its row in docs/reference/local_steps.md.
+        must_match: whether all workers need the same value.
+        alias: another name. Under either name, None then stands for the default.
+        allowed: words its values in errors, where its type would do so poorly.
+        is_converted: whether its annotation validates it. Otherwise the code that uses it does.
+        takes_any_truth: releases took any value for its truth, so one that is no switch only gets a warning.
+    """
+
+    default: Any
+    meaning: str
+    interfaces: Interface = Interface.ALL
+    must_match: bool = False
+    alias: str | None = None
+    allowed: str | None = None
+    is_converted: bool = True
+    takes_any_truth: bool = False
+
+
+def _setting(default: Any, meaning: str, interfaces: Interface = Interface.ALL, **options: Any) -> Any:
+    declaration = Declaration(default, meaning, interfaces, **options)
+    return field(default_factory=lambda: default, metadata={"declaration": declaration})
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The validated arguments of `LocalSteps`."""
+    """The validated settings of one `LocalSteps`. Create it with `parse`."""
 
-    timing: Timing
-    outer: OptimizerSpec
-    compression_params: Mapping[str, Any] | str | None
-    round_deadline: float | None
-    outlier_factor: float | None
-    cpu_offload: bool
-    auto_scale: bool
-    """Whether it was asked for or is the default, even if `outer` rules it out."""
+    sync_every: _Positive | Literal["auto"] = _setting(
+        100,
+        'optimizer steps between rounds, or [`"auto"`](#automatic-round-length)',
+        must_match=True,
+        alias="every",
+        allowed="an integer >= 1, or 'auto'",
+    )
+    delay: Delay = _setting(
+        None,
+        'steps that [overlap with a round](#overlapping-rounds-with-training), or `"auto"`. `None` means 0, or '
+        '`"auto"` with `sync_every="auto"`',
+        must_match=True,
+        is_converted=False,
+    )
+    fragments: _Positive | None = _setting(
+        None,
+        'groups of parameters that synchronize in turn. `None` means 1, or 3 if `delay="auto"` needs them',
+        must_match=True,
+    )
+    outer_lr: Rate | None = _setting(
+        None, "the learning rate of the [outer optimizer](#the-outer-optimizer)", must_match=True, alias="learning_rate"
+    )
+    outer_momentum: Decay | None = _setting(
+        None, "the outer optimizer's Nesterov momentum", must_match=True, alias="momentum"
+    )
+    outer_merge: Merge | None = _setting(
+        None, 'the [merge](#the-scaled-merge): `"scaled"`, `"spectral"` or `"mean"`', must_match=True
+    )
+    auto_scale: bool | None = _setting(
+        None,
+        '[scales the job to its machines](#scaling-to-the-machines). `None` means on with `sync_every="auto"` under '
+        "PyTorch, unless an `outer_*` setting is given",
+        must_match=True,
+    )
+    compression_params: Mapping[str, Any] | str | None = _setting(
+        AUTO,
+        "the [codec](../measured/codecs.md), or `None`. For a slow upload, consider "
+        "[SparseLoCo](../measured/codecs.md#sparseloco)",
+        must_match=True,
+        is_converted=False,
+    )
+    balance: bool | None = _setting(
+        None,
+        'lets [slower workers](#stragglers) take fewer steps. `None` means on with `sync_every="auto"` and '
+        "`share_data`, under the Trainer or after `add_interval`",
+        must_match=True,
+        takes_any_truth=True,
+    )
+    round_deadline: Annotated[float, Meta(gt=0, le=1e9), SECONDS.meta] | None = _setting(
+        None, "how long a round waits for [late workers](elastic.md#late-workers)", must_match=True
+    )
+    outlier_factor: Annotated[float, Meta(gt=1)] | None = _setting(
+        OUTLIER_FACTOR, "the threshold for [faulty workers](elastic.md#faulty-workers), or `None`", must_match=True
+    )
+    cpu_offload: bool = _setting(False, "keeps rounds [off the GPU](gpus.md#local-steps)")
+    run_name: str | None = _setting(
+        None,
+        "identifies one of [several training runs in a script](checkpoints.md#several-training-runs-in-one-script)",
+        Interface.ARRAYS | Interface.BINDINGS,
+    )
+    kvstore: Any = _setting(
+        "dist_sync", "a synchronous store, or the name of one", Interface.TORCH | Interface.TRAINER, is_converted=False
+    )
+    replica_size: _Positive | None = _setting(
+        None,
+        "the [processes per replica](#ddp-within-a-machine-local-steps-between-machines). `None` means those of one "
+        "machine, or 1 in a job of one machine",
+        Interface.BINDINGS,
+    )
+    auto_resume: bool = _setting(
+        True,
+        "`False` refuses to train from a periodic checkpoint, for a framework that resumes from its own",
+        Interface.BINDINGS,
+        takes_any_truth=True,
+    )
+    exclude: Any = _setting(
+        None,
+        "[parameters that belong to one rank](#parameters-that-belong-to-one-rank)",
+        Interface.BINDINGS | Interface.LAUNCH,
+        is_converted=False,
+    )
+    weight_copies: Any = _setting(
+        None,
+        "the [optimizer's copies of the weights](#optimizers-that-copy-the-weights)",
+        Interface.BINDINGS | Interface.LAUNCH,
+        is_converted=False,
+    )
+    sync_frozen: bool | None = _setting(
+        True,
+        "`False` skips the initial broadcast of frozen parameters and buffers. Periodic checkpoints then lack the "
+        "buffers, unless you register the model. `None`, the Trainer's default, broadcasts them only if one process "
+        "group spans the replicas",
+        Interface.BINDINGS | Interface.LAUNCH,
+        takes_any_truth=True,
+    )
+    detect_edits: bool = _setting(
+        True,
+        "`False` turns off [edit detection](model_changes.md#how-edits-are-detected)",
+        Interface.BINDINGS | Interface.LAUNCH,
+    )
+    share_data: bool = _setting(
+        False,
+        "[divides the data](elastic.md#sharing-the-data) among the machines. Other loops call the method of this name",
+        Interface.CALLBACKS | Interface.LAUNCH,
+    )
+    divide_accumulation: bool | None = _setting(
+        None,
+        "lets the machines [divide the gradient accumulation](#dividing-the-accumulation). `None` means on with "
+        '`share_data` and `sync_every="auto"`, in a job that ends by epochs',
+        Interface.CALLBACKS | Interface.LAUNCH,
+    )
+    gather_within_replica: bool = _setting(
+        False, "limits the accelerator's collectives within a training step to the replica", Interface.TRAINER
+    )
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "delay", check_delay(self.delay, self.sync_every))
+
+    @classmethod
+    def parse(cls, given: Mapping[str, Any], interface: Interface, owner: str = "LocalSteps") -> Settings:
+        """Return the settings that a user has `given`, as values or as text. Raises ParameterError.
+
+        A codec may be registered later than a callback is created, so `check_codec` is separate.
+        """
+        takes = names_of(interface)
+        for name in given:
+            if name not in takes:
+                listed = ", ".join(nearest_first(name, takes))
+                text = f"{owner} has no setting {name!r}; available, closest first: {listed}"
+                raise ParameterError(text, parameter=name)
+        values = {}
+        for name, declaration in DECLARATIONS.items():
+            used = [one for one in (name, declaration.alias) if one is not None and one in given]
+            if declaration.alias is not None:
+                used = [one for one in used if given[one] is not None]
+            if len(used) > 1:
+                allowed = f"only one of {name!r} and its alias {used[1]!r}"
+                raise wrong_parameter(owner, used[1], given[used[1]], allowed)
+            if used:
+                values[name] = _converted(name, used[0], given[used[0]], owner, interface)
+        settings = cls(**values)
+        settings.check_fragments()
+        if settings.divide_accumulation:
+            check_division(owner, settings.share_data)
+        return settings
+
+    def changed(self, name: str, value: object) -> Settings:
+        """Return a copy with another value of one setting. Raises ParameterError."""
+        settings = replace(self, **{name: _converted(name, name, value, "LocalSteps", Interface.ARRAYS)})
+        settings.check_codec()
+        return settings
+
+    def values_of(self, names: Iterable[str]) -> dict[str, Any]:
+        """Return the settings with these names or aliases, under their standard names."""
+        return {STANDARD_NAMES[name]: getattr(self, STANDARD_NAMES[name]) for name in names}
+
+    def check_fragments(self, arrays: int | None = None) -> None:
+        """Raise ParameterError unless each fragment has a step of its own, and one of so many `arrays`."""
+        limits = [limit for limit in (self.sync_every, arrays) if isinstance(limit, int)]
+        if limits:
+            convert_value(self.fragments or 1, Annotated[int, Meta(ge=1, le=min(limits))], "fragments", "LocalSteps")
+
+    def check_codec(self) -> None:
+        """Raise ParameterError if the codec is invalid, or does not suit the outer optimizer or the deadline."""
+        _ = self.outer
+        if self.round_deadline is None or self.compression_params is None:
+            return
+        for params in CompressionPolicy.parse(self.compression_params).all_params():
+            if codec_class(params.type).accumulates:
+                allowed = f"None with the codec {params.type}, which needs the push of every worker in every round"
+                raise wrong_parameter("LocalSteps", "round_deadline", self.round_deadline, allowed)
+
+    @cached_property
+    def outer(self) -> OptimizerSpec:
+        """The outer optimizer. Raises ParameterError."""
+        outer = outer_optimizer(
+            self.outer_lr, self.outer_momentum, self.sync_every, self.compression_params, self.outer_merge
+        )
+        return with_auto_scale(outer, self.auto_scale, self._scales_by_default)
+
+    @property
+    def _scales_by_default(self) -> bool:
+        return self.auto_scale is None and self.sync_every == "auto"
+
+    @property
+    def wants_auto_scale(self) -> bool:
+        """Whether it was asked for or is the default, even if the outer optimizer rules it out."""
+        return self._scales_by_default or is_auto_scaled(self.outer)
 
     @property
     def follows_diversity(self) -> bool:
-        return follows_diversity(self.timing.sync_every, self.outer)
+        """Whether the scaling follows the gradient diversity. Only then can the job divide its accumulation."""
+        return self.sync_every == "auto" and self.outer == AUTO_SCALED_DEFAULT
+
+    @property
+    def may_split(self) -> bool:
+        """Whether the schedule chooses the number of fragments."""
+        return self.fragments is None and self.delay == "auto"
+
+    def compared(self, keys: Sequence[Key] = ()) -> dict[str, object]:
+        """Return what must be equal on all workers of a model with these `keys`. A default counts by its effect."""
+        values = {name: getattr(self, name) for name, declaration in DECLARATIONS.items() if declaration.must_match}
+        outer = self.outer.params
+        codec = RAW if self.compression_params is None else parse_params(self.compression_params)
+        values |= {
+            "fragments": "auto" if self.may_split else self.fragments or 1,
+            "balance": bool(self.balance),
+            "outer_lr": outer["learning_rate"],
+            "outer_momentum": outer["momentum"],
+            "outer momentum warm-up": outer.get("momentum_warmup"),
+            "outer_merge": outer.get("merge") or "mean",
+            "auto_scale": self.wants_auto_scale,
+            "compression_params": params_to_strings(codec) | {"type": type_name(codec)},
+        }
+        if keys and (self.fragments or 1) > 1:  # arrays are assigned to fragments by position
+            values["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
+        return values
 
 
-_NAMES = frozenset({
-    "sync_every", "every", "delay", "fragments", "balance", "round_deadline", "outlier_factor", "compression_params",
-    "outer_lr", "learning_rate", "outer_momentum", "momentum", "outer_merge", "auto_scale", "cpu_offload",
-    "auto_resume", "exclude", "sync_frozen", "detect_edits", "weight_copies", "run_name",
-})  # fmt: skip
+DECLARATIONS: dict[str, Declaration] = {one.name: one.metadata["declaration"] for one in fields(Settings)}
+STANDARD_NAMES = {
+    given: name for name, declaration in DECLARATIONS.items() for given in (name, declaration.alias) if given
+}
+"""For each name and each alias."""
+_TYPES = get_type_hints(Settings, include_extras=True)
 
 
-class FixedSettings:
-    """Refuses the assignment of a setting that has no setter, which would only create an unused attribute."""
-
-    if not TYPE_CHECKING:  # a type checker would accept the assignment of any name
-
-        def __setattr__(self, name: str, value: object) -> None:
-            # A script's subclass may keep attributes of its own under these names.
-            if name in _NAMES and type(self).__module__.partition(".")[0] == "kvstore":
-                has_setter = getattr(getattr(type(self), name, None), "fset", None) is not None
-                if not has_setter:
-                    owner = type(self).__name__
-                    raise AttributeError(f"{owner}.{name} cannot be assigned: pass {name}={value!r} when you create it")
-            super().__setattr__(name, value)
+def names_of(interface: Interface) -> list[str]:
+    """Return the names and aliases of the settings that it takes."""
+    names = [name for name, declaration in DECLARATIONS.items() if interface in declaration.interfaces]
+    if interface is Interface.LAUNCH:  # on a command line, `learning_rate` would be taken for the Trainer's
+        return names
+    return [given for given, name in STANDARD_NAMES.items() if name in names]
 
 
-def check_timing(sync_every: Interval, delay: object, fragments: object, balance: object, arrays: int) -> Timing:
-    """Return these arguments for a model of so many `arrays`. Raises ParameterError."""
-    checked_delay = check_delay(delay, sync_every)
-    most = arrays if sync_every == "auto" else min(sync_every, arrays)
-    given = 1 if fragments is None else fragments
-    count = convert_value(given, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
-    return Timing(sync_every, checked_delay, count, fragments is None and checked_delay == "auto", bool(balance))
+def settings_among(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings among the `locals()` of a constructor, so that it need not list them a second time."""
+    return {name: value for name, value in arguments.items() if name in STANDARD_NAMES}
 
 
-def follows_diversity(sync_every: Interval, outer: OptimizerSpec) -> bool:
-    """Return whether a job's scaling follows the gradient diversity. Only then can it divide its accumulation."""
-    return sync_every == "auto" and outer == AUTO_SCALED_DEFAULT
-
-
-def check_division(owner: str, is_possible: bool) -> None:
-    """Raise ParameterError for a `divide_accumulation=True` that cannot hold."""
-    if not is_possible:
-        allowed = "False, unless the job has share_data, sync_every='auto', auto_scale and no outer_* setting"
-        raise wrong_parameter(owner, "divide_accumulation", True, allowed)
-
-
-def check_store(kv: object) -> None:
-    """Raise ConfigError unless it is a synchronous store that can run the outer optimizer."""
-    if not isinstance(kv, KVStore):
-        name = type(kv).__name__
-    elif not kv.is_capable("optimizer") or kv.type.endswith("_async"):
-        name = kv.type
-    else:
-        return
-    raise ConfigError(f"LocalSteps requires a synchronous store such as 'dist_sync', got {name!r}")
-
-
-def check_outlier_factor(value: object) -> float | None:
-    """Return the argument of this name. Raises ParameterError."""
-    factor: float | None = convert_value(value, Annotated[float, Meta(gt=1)] | None, "outlier_factor", "LocalSteps")
-    return factor
-
-
-def _is_auto(value: object) -> bool:
-    return isinstance(value, str) and value.strip().lower() == "auto"
-
-
-def sync_interval(sync_every: object, every: object) -> Interval:
-    """Return the number of steps between rounds, given by either name. Raises ParameterError."""
-    given = aliased(Any, sync_every=sync_every, every=every)
-    if _is_auto(given):
-        return "auto"
+def _converted(name: str, given_as: str, value: object, owner: str, interface: Interface) -> Any:
+    declaration = DECLARATIONS[name]
+    if not declaration.is_converted:
+        return value
     try:
-        return aliased(Annotated[int, Meta(ge=1)], sync_every=sync_every, every=every) or 100
+        return convert_value(value, _TYPES[name], given_as, owner)
     except ParameterError:
-        name = "every" if sync_every is None else "sync_every"
-        raise wrong_parameter("LocalSteps", name, given, "an integer >= 1, or 'auto'") from None
+        if declaration.takes_any_truth and interface is not Interface.LAUNCH:
+            log.warning("%s: %s=%r counts as %s. Write True or False", owner, given_as, value, bool(value))
+            return bool(value)
+        if declaration.allowed is None:
+            raise
+        raise wrong_parameter(owner, given_as, value, declaration.allowed) from None
 
 
 def check_delay(delay: object, sync_every: Interval) -> Delay:
-    """Return the argument of this name. Raises ParameterError."""
+    """Return the setting of this name, whose values depend on `sync_every`. Raises ParameterError."""
     if delay is None:
         return "auto" if sync_every == "auto" else 0
-    if _is_auto(delay):
+    if isinstance(delay, str) and delay.strip().lower() == "auto":
         return "auto"
     if sync_every == "auto":
         if delay not in (0, "0"):
@@ -150,46 +367,24 @@ def check_delay(delay: object, sync_every: Interval) -> Delay:
     return steps
 
 
-def deadline_seconds(round_deadline: object, compression_params: Mapping[str, Any] | str | None) -> float | None:
-    """Return the seconds for which a round stays open, None for no limit. Raises ParameterError."""
-    if round_deadline is None:
-        return None
-    for params in () if compression_params is None else CompressionPolicy.parse(compression_params).all_params():
-        if codec_class(params.type).accumulates:
-            allowed = f"None with the codec {params.type}, which needs the push of every worker in every round"
-            raise wrong_parameter("LocalSteps", "round_deadline", round_deadline, allowed)
-    duration = Annotated[float, Meta(gt=0, le=1e9), SECONDS.meta]
-    return float(convert_value(round_deadline, duration, "round_deadline", "LocalSteps"))
+def check_division(owner: str, is_possible: bool) -> None:
+    """Raise ParameterError for a `divide_accumulation=True` that cannot hold."""
+    if not is_possible:
+        allowed = "False, unless the job has share_data, sync_every='auto', auto_scale and no outer_* setting"
+        raise wrong_parameter(owner, "divide_accumulation", True, allowed)
 
 
-def aliased(annotation: Any, **values: object) -> Any:
-    """Return the validated value of a parameter with two names, the standard one first; None if neither was given."""
-    given = [name for name, value in values.items() if value is not None]
-    if len(given) > 1:
-        name, alias = given
-        allowed = f"only one of {name!r} and its alias {alias!r}"
-        raise wrong_parameter("LocalSteps", alias, values[alias], allowed)
-    return convert_value(values[given[0]], annotation, given[0], "LocalSteps") if given else None
+class FixedSettings:
+    """Refuses the assignment of a setting that has no setter, which would only create an unused attribute."""
 
+    if not TYPE_CHECKING:  # a type checker would accept the assignment of any name
 
-def check_equal_on_all_ranks(kv: KVStore, given: Settings, keys: Sequence[Key]) -> None:
-    """Raise MismatchError unless all workers have these settings. Defaults are compared by their effective values."""
-    timing, outer, compression_params = given.timing, given.outer, given.compression_params
-    settings: dict[str, object] = {
-        "round_deadline": given.round_deadline,
-        "outlier_factor": given.outlier_factor,
-        "sync_every": timing.sync_every,
-        "delay": timing.delay,
-        "fragments": "auto" if timing.may_split else timing.fragments,
-        "balance": timing.balance,
-        "outer_lr": outer.params["learning_rate"],
-        "outer_momentum": outer.params["momentum"],
-        "outer momentum warm-up": outer.params.get("momentum_warmup"),
-        "outer_merge": outer.params.get("merge") or "mean",
-        "auto_scale": given.auto_scale,
-    }
-    if timing.fragments > 1:  # arrays are assigned to fragments by position
-        settings["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
-    codec = RAW if compression_params is None else parse_params(compression_params)
-    settings["compression_params"] = params_to_strings(codec) | {"type": type_name(codec)}
-    kv.group.check_settings("LocalSteps", settings)
+        def __setattr__(self, name: str, value: object) -> None:
+            # A script's subclass may keep attributes of its own under these names.
+            if name in STANDARD_NAMES and type(self).__module__.partition(".")[0] == "kvstore":
+                member = getattr(type(self), name, None)
+                is_method = callable(member)  # such as `share_data`, which a test or a profiler may wrap
+                if not is_method and getattr(member, "fset", None) is None:
+                    owner = type(self).__name__
+                    raise AttributeError(f"{owner}.{name} cannot be assigned: pass {name}={value!r} when you create it")
+            super().__setattr__(name, value)

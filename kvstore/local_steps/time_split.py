@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 
@@ -78,6 +80,22 @@ class TimeSplit:
         if seconds > 0:
             self.shortest_step = min(self.shortest_step, seconds)
         self._trained_at_step_end += seconds
+
+    @contextmanager
+    def blocking(self, clock: Callable[[], float]) -> Iterator[None]:
+        self.block(clock())
+        try:
+            yield
+        finally:
+            self.unblock(clock())
+
+    @contextmanager
+    def waiting(self, clock: Callable[[], float]) -> Iterator[None]:
+        began = clock()
+        try:
+            yield
+        finally:
+            self.note_wait(clock() - began)
 
     def block(self, now: float) -> None:
         self._depth += 1

@@ -1,4 +1,4 @@
-"""Rewrites the table in docs/reference/variables.md from the docstring and the defaults of `kvstore.Config`.
+"""Rewrites the reference's tables of settings from `kvstore.Config` and from the `Settings` of local steps.
 
 python scripts/tools/settings_table.py
 """
@@ -6,16 +6,24 @@ python scripts/tools/settings_table.py
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from inspect import cleandoc
 from pathlib import Path
 
 from kvstore.config import ENVIRONMENT, KEYWORDS, Config
+from kvstore.local_steps.settings import DECLARATIONS, Interface
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/reference/variables.md"
-HEADER = "| variable | keyword | default | meaning |\n|---|---|---|---|\n"
+REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
+INTERFACES = {
+    Interface.ARRAYS: "arrays",
+    Interface.TORCH: "PyTorch",
+    Interface.TRAINER: "Trainer",
+    Interface.LIGHTNING: "Lightning",
+    Interface.LAUNCH: "launch",
+}
 
 
-def table() -> str:
+def job_settings() -> list[str]:
     defaults = dict(zip(Config.__struct_fields__, Config.__struct_defaults__, strict=True))
     keyword_of = {field: keyword for keyword, field in KEYWORDS.items()}
     attributes = cleandoc(Config.__doc__ or "").partition("\n\n")[2]
@@ -27,15 +35,40 @@ def table() -> str:
         shown = ["none" if defaults[field] in ("", None) else f"`{defaults[field]}`" for field in fields]
         values = "" if set(shown) == {"none"} else ", ".join(shown)
         rows.append(f"| {variables} | {keywords} | {values} | {' '.join(meaning.split())} |\n")
-    return HEADER + "".join(rows)
+    return rows
 
 
-def updated(page: str) -> str:
-    before, header, rest = page.partition(HEADER)
-    if not header:
-        raise SystemExit(f"{PAGE} has no table that begins with\n{HEADER}")
-    return before + table() + re.sub(r"\A(\|.*\n)*", "", rest)
+def local_steps_settings() -> list[str]:
+    rows = []
+    for name, declared in DECLARATIONS.items():
+        alias = f" (alias `{declared.alias}`)" if declared.alias else ""
+        default = dict(declared.default) if isinstance(declared.default, Mapping) else declared.default
+        shown = repr(default).replace("'", '"')
+        takers = ", ".join(word for interface, word in INTERFACES.items() if interface in declared.interfaces)
+        if declared.interfaces is Interface.ALL:
+            takers = "all"
+        must_match = "yes" if declared.must_match else ""
+        rows.append(f"| `{name}`{alias} | `{shown}` | {declared.meaning} | {takers} | {must_match} |\n")
+    return rows
+
+
+TABLES = {
+    REFERENCE / "variables.md": ("| variable | keyword | default | meaning |\n|---|---|---|---|\n", job_settings),
+    REFERENCE / "local_steps.md": (
+        "| setting | default | meaning | taken by | must match |\n|---|---|---|---|---|\n",
+        local_steps_settings,
+    ),
+}
+
+
+def updated(page: Path) -> str:
+    header, rows = TABLES[page]
+    before, found, rest = page.read_text().partition(header)
+    if not found:
+        raise SystemExit(f"{page} has no table that begins with\n{header}")
+    return before + header + "".join(rows()) + re.sub(r"\A(\|.*\n)*", "", rest)
 
 
 if __name__ == "__main__":
-    PAGE.write_text(updated(PAGE.read_text()))
+    for path in TABLES:
+        path.write_text(updated(path))

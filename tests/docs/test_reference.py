@@ -4,15 +4,21 @@ import re
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from kvstore.config import ENVIRONMENT
 from scripts.tools import settings_table
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_table_of_settings_is_current_and_complete():
-    page = settings_table.PAGE.read_text()
-    assert page == settings_table.updated(page), "run python scripts/tools/settings_table.py"
+@pytest.mark.parametrize("page", settings_table.TABLES, ids=lambda page: page.name)
+def test_the_table_of_settings_is_current(page):
+    assert page.read_text() == settings_table.updated(page), "run python scripts/tools/settings_table.py"
+
+
+def test_each_variable_is_documented():
+    page = (ROOT / "docs/reference/variables.md").read_text()
     assert [variable for variable in ENVIRONMENT.values() if f"`{variable}`" not in page] == []
 
 

@@ -10,7 +10,7 @@
 | `hooks` | calls an observer around each step of the given optimizers |
 | `propagation` | gives an edit to all ranks, if the optimizer runs on every worker |
 
-`local_steps/edit_observer.py` and `mxnet_style/stored_weights.py` act on the findings too.
+`local_steps/edits/` and `mxnet_style/stored_weights.py` act on the findings too.
 """
 
 from kvstore.bindings.torch.edits.detector import Edits, check_switch

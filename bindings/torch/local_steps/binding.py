@@ -6,8 +6,8 @@ import contextlib
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from datetime import timedelta
-from fractions import Fraction
 from functools import partial
 from numbers import Real
 from os import PathLike
@@ -20,27 +20,22 @@ import torch
 from kvstore.bindings.torch.communication.store import Compression, Store
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_configuration
-from kvstore.bindings.torch.edits import check_switch
-from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.internals import local_part
+from kvstore.bindings.torch.local_steps.checkpoint.files import PATTERN
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
-from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import PATTERN
 from kvstore.bindings.torch.local_steps.data.batches import Batches
-from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import (
     DataSettings,
     SharedLoader,
     check_loader,
     check_schedulers,
 )
-from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batch_size, start_sharing
-from kvstore.bindings.torch.local_steps.data.stream import Stream
+from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batch_size
+from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
-from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
 from kvstore.bindings.torch.local_steps.replica.exclusion import check_late_wrapper, check_left_alone, parameters_of
-from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.bindings.torch.local_steps.replica.layout import Layout, has_job
 from kvstore.bindings.torch.local_steps.replica.shard_settings import settings_for_shards
 from kvstore.bindings.torch.local_steps.replica.wrappers import contained_in, reshard
@@ -50,14 +45,23 @@ from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
+from kvstore.compat.framework_members import EarlierFrameworkMembers
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ConfigError, ParameterError
+from kvstore.errors import ConfigError
 from kvstore.group.description import Subject
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.resume.run_order import begin_run
-from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, FixedSettings, Interval
+from kvstore.local_steps.settings import (
+    OUTLIER_FACTOR,
+    Delay,
+    FixedSettings,
+    Interface,
+    Interval,
+    Settings,
+    settings_among,
+)
 from kvstore.store import KVStore
 from kvstore.validation import convert_value, refuse_url
 from torch import Tensor, nn
@@ -66,7 +70,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 
-class LocalSteps(FixedSettings):
+class LocalSteps(FixedSettings, EarlierFrameworkMembers):
     """Trains replicas of a model independently, and synchronizes every `sync_every` steps (DiLoCo, arXiv 2311.08105)::
 
         inner = torch.optim.AdamW(model.parameters())
@@ -91,6 +95,8 @@ class LocalSteps(FixedSettings):
     `group_spans_replicas` says whether the default process group reaches other replicas. It does under `torchrun`, and
     does not under `gradkv launch -- torchrun --standalone`.
     """
+
+    replica_size: int
 
     def __init__(
         self,
@@ -158,16 +164,8 @@ class LocalSteps(FixedSettings):
         """  # fmt: skip
         if isinstance(every, Optimizer):
             raise refused("every", type(every).__name__, "a number of steps: write LocalSteps(model, optimizer=...)")
-        if replica_size is not None:
-            replica_size = convert_value(replica_size, Annotated[int, Meta(ge=1)], "replica_size", "LocalSteps")
-        settings = {
-            "every": every, "sync_every": sync_every, "outer_lr": outer_lr, "outer_momentum": outer_momentum,
-            "learning_rate": learning_rate, "momentum": momentum, "compression_params": compression_params,
-            "delay": delay, "fragments": fragments, "balance": balance, "outer_merge": outer_merge,
-            "round_deadline": round_deadline, "outlier_factor": outlier_factor, "cpu_offload": cpu_offload,
-            "auto_scale": auto_scale,
-        }  # fmt: skip
-        check_switch(detect_edits)
+        settings = Settings.parse(settings_among(locals()), Interface.TORCH)
+        settings.check_codec()
         reshard(model)
         if ddp is None and optimizer is not None and contained_in(model):
             # A script without `optimizer` may be older than `add_ddp`, so its later wrappers are still searched for.
@@ -175,40 +173,40 @@ class LocalSteps(FixedSettings):
         self._parameters, self._wrappers, ddps = parameters_of(model, exclude, ddp)
         self._copies = WeightCopies(self._parameters, weight_copies)
         self._optimizers = InnerOptimizers(optimizer, self._copies)
-        self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
+        self._layout = layout = Layout(self._parameters, ddps, kvstore, settings.replica_size)
         check_left_alone(self._parameters, ddps)
-        layout.replica.check_settings("LocalSteps", settings | {"sync_frozen": sync_frozen})
+        layout.replica.check_settings("LocalSteps", settings.compared() | {"sync_frozen": settings.sync_frozen})
         if layout.job_per_shard:
             settings = settings_for_shards(settings)
-        self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
+        self.replica, self.num_replicas = layout.index, layout.count
+        vars(self)["replica_size"] = layout.replica.size  # `FixedSettings` refuses the assignment
         _, group_size = rank_and_size() or (0, 1)
         self.group_spans_replicas = group_size > self.replica_size
-        if sync_frozen is None:
-            sync_frozen = self.group_spans_replicas
-        self._has_deadline = round_deadline is not None
+        if settings.sync_frozen is None:
+            settings = replace(settings, sync_frozen=self.group_spans_replicas)
+        self._has_deadline = settings.round_deadline is not None
         self._link = WorkerLink(layout, self._parameters)
         with self._copies.following(at_start=True), self._link.call():
             if layout.store is not None:
                 parameters = self._link.worker_parameters
-                begin_run(layout.store, run_name)
+                run = begin_run(layout.store, settings.run_name)
                 description = JobDescription(layout.store)
                 description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
-                self._link.worker = Worker(
-                    layout.store, parameters, self._optimizers, settings, sync_frozen, description
-                )
+                self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, run, description)
         self._copies.align()
-        interval = self.sync_every
+        interval, fragments = self.sync_every, settings.fragments
         self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, interval, fragments)
-        self._link.observe(self._optimizers, detect_edits)
+        self._link.observe(self._optimizers, settings.detect_edits)
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
+        self._handle = FrameworkHandle(layout, self._link, self._steps, self._checkpoints, self.group_spans_replicas)
         self._view: StoreView | None = None
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
             self._view = StoreView(layout, self._link, name, self._after_store_load)
         else:  # the script gets the store itself, whose `load` bypasses this class
             self.kvstore.checkpoints.after_load(self._after_new_weights)
-        self._unwanted_resume = not auto_resume and bool(self.kvstore.joined_at)
+        self._unwanted_resume = not settings.auto_resume and bool(self.kvstore.joined_at)
 
     @staticmethod
     def has_job() -> bool:
@@ -224,11 +222,6 @@ class LocalSteps(FixedSettings):
     def kvstore(self) -> KVStore:
         """The store. In a replica of several processes, a view of it whose `rank` and `num_workers` count processes."""
         return cast(KVStore, self._view or self._layout.store)
-
-    @property
-    def replica_group(self) -> Replica:
-        """Collectives among the processes of this replica, for the framework bindings."""
-        return self._layout.replica
 
     @property
     def steps(self) -> int:
@@ -254,11 +247,6 @@ class LocalSteps(FixedSettings):
     def should_stop(self) -> bool:
         """Whether another worker has ended its loop, and waits in `finish`. The loader of `share_data` then ends."""
         return self._link.status.should_stop
-
-    @property
-    def schedules(self) -> Schedules:
-        """Keeps the learning-rate schedulers at the job's step, for the framework bindings."""
-        return self._steps.schedules
 
     @property
     def times_left_out(self) -> int:
@@ -292,30 +280,6 @@ class LocalSteps(FixedSettings):
             },
         }
 
-    def first_replica_value(self, value: Any, topic: str) -> Any:
-        """Return the first replica's value, which must fit JSON, for the framework bindings. Every process calls it.
-
-        A worker that has joined a running job gets None.
-        """
-        values = self._link.run(lambda worker: worker.kvstore.group.all_gather(value, topic))
-        first = None
-        if values is not None and not values.is_late:
-            first = values[values.root]
-        return self._layout.replica.leader_value(first)
-
-    def set_final_note(self, note: Any) -> None:
-        """Have `finish` send this value, which must fit JSON, to all replicas. It is for the framework bindings."""
-        if self._link.worker is not None:
-            self._link.worker.final_state.note = note
-
-    def final_notes(self) -> dict[int, Any]:
-        """Return the notes of the last `finish` by replica, for the framework bindings. Every process calls it.
-
-        All replicas have the first one's model.
-        """
-        notes = {} if self._link.worker is None else self._link.worker.final_state.notes
-        return dict(self._layout.replica.leader_value(list(notes.items())))
-
     def add_optimizer(self, *optimizers: Optimizer) -> None:
         """Give inner optimizers that were created later, before their first step. Not a collective.
 
@@ -334,16 +298,9 @@ class LocalSteps(FixedSettings):
         Use it for an interval at which the script evaluates or saves. Each visit may cost the job a straggler's step.
         The call also says that the script needs no other values; see `balance`.
         """
-        self.visit_multiples(convert_value(steps, Annotated[int, Meta(ge=1)], "steps", "LocalSteps.add_interval"))
-        self.allow_skipping()
-
-    def visit_multiples(self, steps: int) -> None:
-        """The first half of `add_interval`, for the framework bindings: their intervals are not the script's."""
-        self._link.run(lambda worker: worker.add_interval(steps))
-
-    def allow_skipping(self) -> None:
-        """The second half of `add_interval`, for a framework binding that runs the skipped steps' callbacks."""
-        self._link.run(Worker.allow_skipping)
+        steps = convert_value(steps, Annotated[int, Meta(ge=1)], "steps", "LocalSteps.add_interval")
+        self._handle.visit_multiples(steps)
+        self._handle.allow_skipping()
 
     def record_loss(self, loss: Tensor | float) -> None:
         """Add to the training loss of the current step, so that `finish` can warn if it has risen. Not a collective.
@@ -381,22 +338,13 @@ class LocalSteps(FixedSettings):
         self._optimizers.follow_copies(stateful_objects)
         self._steps.hyperparameters.add(stateful_objects)
         self._steps.settings.add(stateful_objects)
-        with self.schedules.registering(stateful_objects), self._copies.loading():
+        with self._steps.schedules.registering(stateful_objects), self._copies.loading():
             self._checkpoints.register(stateful_objects)
         self._steps.settings.update_schedules()
         self._copies.align()
         self._steps.scale_optimizers()
 
     keep = register_state
-
-    def register_missing_state(self, *stateful_objects: Any) -> None:
-        """`register_state` for those of these objects that are not registered yet, for the framework bindings."""
-        for stateful in stateful_objects:
-            if not self._is_registered(stateful):
-                self.register_state(stateful)
-
-    def _is_registered(self, stateful: Any) -> bool:
-        return any(_inner(stateful) is _inner(registered) for registered in self._checkpoints.registered)
 
     def share_data(
         self,
@@ -450,23 +398,15 @@ class LocalSteps(FixedSettings):
         per_step = per_batch * settings.accumulation_steps
         compare_data(self._layout.replica, self._link, loader, data)
         size = data.size if isinstance(data, Batches) else data
-        samples = self.share_samples(size, settings.seed, per_step, settings)
+        samples = self._handle.share_samples(size, settings.seed, per_step, settings)
         shared = SharedLoader(loader, data, settings, samples, self._link)
         for one in schedulers:
-            self.register_missing_state(one.optimizer, one)
-            self.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
+            for stateful in self._handle.unregistered([one.optimizer, one]):
+                self.register_state(stateful)
+            self._steps.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
         if self._steps.has_registered_optimizer:  # so it has had its checkpoint
             self._steps.settings.agree()
         return shared
-
-    def share_samples(
-        self, size: int | Stream, seed: int, per_step: int | Fraction, settings: DataSettings | None = None
-    ) -> Samples:
-        """Let the rounds divide a stream, or so many samples, for the framework bindings. Scripts use `share_data`."""
-        replica = self._layout.replica
-        job_runs_loop = settings is not None and not self.group_spans_replicas
-        self._steps.samples = start_sharing(replica, self._link, size, seed, per_step, settings, job_runs_loop)
-        return self._steps.samples
 
     def step(self) -> None:
         """Call it after each optimizer step, also one that a GradScaler skipped. Every `sync_every`th call is a round.
@@ -537,7 +477,9 @@ class LocalSteps(FixedSettings):
             samples.copy_from_leader()
         if steps and not (self._steps.has_stepped or self._steps.has_finished):
             # Only rank 0 may have loaded a checkpoint.
-            self.schedules.adopt(self.first_replica_value(self.schedules.positions(), "the schedulers") or ())
+            self._steps.schedules.adopt(
+                self._handle.first_replica_value(self._steps.schedules.positions(), "the schedulers") or ()
+            )
             self._steps.settings.are_due = True
         self._unwanted_resume = False
 
@@ -552,7 +494,7 @@ class LocalSteps(FixedSettings):
         self._link.close()
         self._optimizers.close()
         self._steps.inner_scaling.close()
-        self.schedules.close()
+        self._steps.schedules.close()
         self._layout.close()
 
     def set_weights(self) -> None:
@@ -633,13 +575,13 @@ class LocalSteps(FixedSettings):
         """Return this process's step count and pending round; see `kvstore.LocalSteps.state_dict`."""
         if self._link.worker is None:
             return {"steps": self.steps, "sent": {}}
-        return self._link.worker.state_dict()
+        return self._link.worker.checkpoints.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state_dict`; see `kvstore.LocalSteps.load_state_dict`."""
         with self._link.call() as worker:
             if worker is not None:
-                worker.load_state_dict(state)
+                worker.engine.load_state_dict(state)
                 self._link.edits.expect_load()
         self._steps.after_load()
         self._unwanted_resume = False
@@ -684,9 +626,6 @@ class LocalSteps(FixedSettings):
             self._view.refresh()
 
 
-def _inner(stateful: Any) -> Any:
-    """Return the optimizer inside a framework's wrapper. Any other object is returned as it is."""
-    if isinstance(stateful, Optimizer):
-        with contextlib.suppress(ParameterError):
-            return unwrap(stateful)
-    return stateful
+def handle_of(local: LocalSteps) -> FrameworkHandle:
+    """Return what the binding of a framework needs besides the public members."""
+    return local._handle

@@ -96,20 +96,20 @@ class WorkerLink:
     def steps(self) -> int:
         if self.worker is None:
             return self.status.steps
-        return self.worker.steps
+        return self.worker.engine.steps
 
     @property
     def scaling(self) -> Scaling:
         """The factors of `auto_scale`, which are equal in all processes of the replica."""
         if self.worker is not None and self._layout.replica.size == 1:
-            return self.worker.scaling  # as in `syncs_next`
+            return self.worker.engine.schedule.scaling  # as in `syncs_next`
         return self.status.scaling or Scaling()
 
     @property
     def syncs_next(self) -> bool:
         """Whether the next step begins or ends a round. All processes of the replica get the same answer."""
         if self.worker is not None and self._layout.replica.size == 1:
-            return self.worker.syncs_next  # `status` is stale after the store's own `load`, and after Ctrl-C
+            return self.worker.engine.syncs_next  # `status` is stale after the store's own `load`, and after Ctrl-C
         return self.status.syncs_next
 
     @contextmanager

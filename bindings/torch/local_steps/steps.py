@@ -24,12 +24,16 @@ from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.errors import ParameterError
 from kvstore.group.description import Part, Subject
+from torch.profiler import record_function
 
 log = logging.getLogger("kvstore")
 
 
 class ReplicaSteps:
-    """`samples` is set if there is an `ElasticSampler`. `wait_seconds` is the time spent in rounds."""
+    """Runs the steps of one process, and keeps its schedulers and samples at the job's step.
+
+    `samples` is set if the data is shared. `wait_seconds` is the time spent in rounds.
+    """
 
     def __init__(
         self,
@@ -72,8 +76,8 @@ class ReplicaSteps:
     def note_obstacle(self) -> None:
         """Tell the worker whether `auto_scale` covers the optimizers that are known by now."""
         worker = self._link.worker
-        if worker is not None and worker.schedule.auto_scale is not None:
-            worker.schedule.auto_scale.inner_obstacle = self.inner_scaling.obstacle
+        if worker is not None and worker.engine.schedule.auto_scale is not None:
+            worker.engine.schedule.auto_scale.inner_obstacle = self.inner_scaling.obstacle
 
     def _count_step(self) -> None:
         self.steps_taken += 1
@@ -109,10 +113,10 @@ class ReplicaSteps:
                     continue
                 worker.schedule_reports.withdraw()
                 self._link.edits.detect()
-                with worker.schedule.idling():
+                with worker.engine.schedule.idling():
                     has_result = False
-                    while worker.schedule.stands_by and not has_result:
-                        has_result = worker.writes_next
+                    while worker.engine.schedule.stands_by and not has_result:
+                        has_result = worker.engine.writes_next
                         self._idle_step(worker)
         self.schedules.after_local_step(steps_before - 1, is_round=True)  # as one long step
 
@@ -146,7 +150,8 @@ class ReplicaSteps:
         if is_round:
             with self.round(steps_before + 1) as worker:
                 if worker is not None:
-                    link.edits.before_round()
+                    with record_function("gradkv::detect_edits"):
+                        link.edits.before_round()
                     with self._synchronizing(worker):
                         worker.step()
         else:
@@ -159,14 +164,14 @@ class ReplicaSteps:
     @contextmanager
     def _synchronizing(self, worker: Worker) -> Iterator[None]:
         """Around a step of the worker that begins or ends a round."""
-        writes = worker.writes_next
+        writes = worker.engine.writes_next
         yield
         self._link.edits.after_round(writes)
-        worker.settle_checkpoint()
+        worker.checkpoints.settle()
 
     def _idle_step(self, worker: Worker) -> None:
         """Count a step that only other workers have trained."""
-        if worker.syncs_next:
+        if worker.engine.syncs_next:
             self._link.edits.before_idle_round()
             with self._synchronizing(worker):
                 worker.step()
@@ -185,7 +190,11 @@ class ReplicaSteps:
                     warn_if_elastic(worker.kvstore)
 
     def _check_finished_job(self, worker: Worker) -> None:
-        if worker.kvstore.checkpoints.was_finished and worker.ledger is not None and worker.ledger.repeats_goal:
+        if (
+            worker.kvstore.checkpoints.was_finished
+            and worker.engine.ledger is not None
+            and worker.engine.ledger.repeats_goal
+        ):
             worker.description.refuse_changed_optimizer(self._describe_optimizer())
 
     def _describe_optimizer(self) -> Part:
@@ -201,11 +210,12 @@ class ReplicaSteps:
         times_left_out = self._link.status.times_left_out
         worker = self._link.worker
         if worker is not None:  # `sync_every="auto"` has to know the binding's overhead too
-            worker.schedule.time.block(began)
+            worker.engine.schedule.time.block(began)
         try:
             if self._layout.has_followers:
                 self._average_within_replica()
             with ExitStack() as stack:
+                stack.enter_context(record_function("gradkv::round"))
                 if self.samples is not None:
                     stack.enter_context(self.samples.round(step))
                 yield stack.enter_context(self._link.call())
@@ -218,7 +228,7 @@ class ReplicaSteps:
             now = time.monotonic()
             self.wait_seconds += now - began
             if worker is not None:
-                worker.schedule.time.unblock(now)
+                worker.engine.schedule.time.unblock(now)
 
     def _average_within_replica(self) -> None:
         """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""

@@ -294,6 +294,11 @@ def check_materialized(tensors: Mapping[str, Tensor]) -> None:
             )
 
 
+def trained_tensors(parameters: Parameters) -> dict[str, Tensor]:
+    """Return the weights by name, as a store takes them."""
+    return {name: as_stored(tensor) for name, tensor in parameters.tensors.items()}
+
+
 def as_stored(tensor: Tensor) -> Tensor:
     """Return a writable view of this process's elements, in a dtype that stores take.
 

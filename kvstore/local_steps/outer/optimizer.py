@@ -22,7 +22,7 @@ from kvstore.local_steps.outer.spectral_merge import flatten_spectra
 from kvstore.optimizer.rules import Decay, MomentumParams, MomentumRule, Rates
 from kvstore.optimizer.spec import Array, OptimizerSpec, State, make_spec
 from kvstore.shared_types import Key
-from kvstore.validation import convert_value, wrong_parameter
+from kvstore.validation import wrong_parameter
 from kvstore.values.work import ChunkPushes
 
 Merge: TypeAlias = Literal["scaled", "spectral", "mean"]
@@ -136,11 +136,9 @@ def outer_optimizer(
     Those rates are meant for the plain mean, so giving either makes it the default merge.
 
     Raises:
-        ParameterError: `merge` is unknown, or momentum or a merge other than the mean is combined with a codec that
-            carries part of a push over to later rounds.
+        ParameterError: momentum or a merge other than the mean is combined with a codec that carries
+            part of a push over to later rounds.
     """
-    if merge is not None:
-        merge = convert_value(merge, Merge, "outer_merge", "LocalSteps")
     if (codec := _codec_with_error_feedback(compression_params)) and momentum:
         allowed = (
             "'auto' or another codec without error feedback, or outer_momentum=0: this codec delays part of "
@@ -168,9 +166,8 @@ def outer_optimizer(
     return make_spec("diloco", learning_rate=lr, momentum=momentum, merge=merge)
 
 
-def with_auto_scale(outer: OptimizerSpec, auto_scale: object, is_on_by_default: bool) -> OptimizerSpec:
+def with_auto_scale(outer: OptimizerSpec, auto_scale: bool | None, is_on_by_default: bool) -> OptimizerSpec:
     """Return a result of `outer_optimizer` under the argument `auto_scale`. Raises ParameterError."""
-    auto_scale = convert_value(auto_scale, bool | None, "auto_scale", "LocalSteps")
     if auto_scale is None and is_on_by_default and outer is DEFAULT:
         return AUTO_SCALED_DEFAULT
     if not auto_scale:

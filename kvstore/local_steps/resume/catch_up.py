@@ -34,6 +34,7 @@ class CatchUp:
     Attributes:
         is_behind: the worker has to call `enter` before its next round.
         has_announced: the servers know the step from which this worker trains.
+        entered_at_finish: the worker has just caught up with others that have called `finish`.
     """
 
     def __init__(self, kv: KVStore, fragments: Partition, round_deadline: float | None) -> None:
@@ -42,6 +43,7 @@ class CatchUp:
         self.round_deadline = round_deadline
         self.is_behind = kv.participation.is_behind(())
         self.has_announced = False
+        self.entered_at_finish = False
 
     def announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
         """Announce that this worker is at `step`, and is about to push the fragments in `starting`."""

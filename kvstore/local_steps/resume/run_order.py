@@ -20,7 +20,6 @@ from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.resume.step_count import record_round
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
-from kvstore.validation import convert_value
 from kvstore.values.progress import LEDGER, SCHEDULERS, TRAINING_RUN
 
 log = logging.getLogger("kvstore")
@@ -73,7 +72,7 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
     Raises:
         MismatchError: the checkpoint belongs to another run. ConfigError: a joiner cannot take part in this run.
     """
-    name = convert_value(name, str | None, "run_name", "LocalSteps") or ""
+    name = name or ""
     if kv.replaces and has_trained(kv):  # it takes no part in the collectives that begin a run
         raise ConfigError(
             f"worker {kv.rank} has joined the running job, so it cannot begin a second training run. The workers "
@@ -95,10 +94,6 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
     kv.checkpoints.user_state[TRAINING_RUN] = msgspec.json.encode(record).decode()
     _CURRENT[kv] = CurrentRun(record)
     return _CURRENT[kv]
-
-
-def current_run(kv: KVStore) -> CurrentRun | None:
-    return _CURRENT.get(kv)
 
 
 def has_trained(kv: KVStore) -> bool:

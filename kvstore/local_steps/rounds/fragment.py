@@ -30,7 +30,8 @@ from kvstore.local_steps.rounds.external_updates import (
     override_tolerances,
     warn_if_overridden,
 )
-from kvstore.local_steps.rounds.precision import in_job_dtype, pseudo_gradient
+from kvstore.local_steps.rounds.precision import in_job_dtype
+from kvstore.local_steps.rounds.pseudo_gradient import pseudo_gradients
 from kvstore.local_steps.rounds.round import Round
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
@@ -38,7 +39,7 @@ from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view, is_immutable
-from kvstore.values.contribution import Contribution, DevicePseudoGradient, PseudoGradient
+from kvstore.values.contribution import Contribution
 from kvstore.values.dtypes import NDArray, rounded
 from kvstore.values.magnitude import MIN_WORKERS, Magnitude
 from kvstore.wording import remedy
@@ -99,7 +100,9 @@ class Fragment:
         round = Round(sent, borrowed=True)
         if not borrow:
             round.take_snapshot(self._spare)
-        gradients = self._pseudo_gradients(round, on_device)
+        origins = {key: self.origin(key) for key in sent}
+        chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)  # only a distributed store has its own
+        gradients = pseudo_gradients(round, origins, self.global_weights, self._device, on_device, chunk_elements)
         norms = {key: gradient.norm for key, gradient in gradients.items()}
         self._detector.observe(math.hypot(*norms.values()), steps, self._schedule.grid.length(steps - 1))
 
@@ -261,24 +264,6 @@ class Fragment:
         """Return the weights of those keys whose rounds run on a device."""
         selected = {} if self._device is None else self._device.select(weights)
         return {key: selected[key] for key in keys if key in selected}
-
-    def _pseudo_gradients(
-        self, round: Round, on_device: Mapping[Key, Any]
-    ) -> dict[Key, PseudoGradient | DevicePseudoGradient]:
-        origins = {key: self.origin(key) for key in round.sent}
-        chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)  # only a distributed store has its own
-        gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
-        if self._device is not None and on_device:
-            from_global = {key: on_device[key] for key in on_device if origins[key] is self.global_weights[key]}
-            origins |= self._device.global_weights(self.global_weights, from_global)
-            gradients |= self._device.pseudo_gradients(
-                origins, {key: round.sent[key] for key in on_device}, chunk_elements
-            )
-        for key, sent in round.sent.items():
-            if key not in on_device:
-                origin, job_dtype = host_view(origins[key], key), self.global_weights[key].dtype
-                gradients[key] = pseudo_gradient(origin, sent, job_dtype, not round.borrowed, chunk_elements)
-        return {key: gradients[key] for key in round.sent}  # all workers push in the same order
 
     def origin(self, key: Key) -> Any:
         """Return the weights from which the next pseudo-gradient counts."""

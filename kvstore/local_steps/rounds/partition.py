@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import is_aborted
-from kvstore.local_steps.arrays import broadcast, checksum
+from kvstore.local_steps.arrays import broadcast, checksum, read
 from kvstore.local_steps.rounds.fragment import Fragment
+from kvstore.local_steps.rounds.precision import in_job_dtype, with_same_progress
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import Key
@@ -19,12 +21,15 @@ from kvstore.values.dtypes import NDArray, rounded
 if TYPE_CHECKING:
     from kvstore.local_steps.rounds.device import DeviceWeights
 
+log = logging.getLogger("kvstore")
+
 
 class Partition:
     """Assigns the arrays round-robin to the schedule's fragments, whose rounds are evenly staggered.
 
     Attributes:
         first: fragment 0, which carries the piggybacks.
+        size: the number of parameters.
         templates: the shapes and dtypes of this worker's arrays. For other dtypes than the job's, see `precision`.
     """
 
@@ -50,11 +55,20 @@ class Partition:
 
     def _describe(self, arrays: Mapping[Key, Any]) -> None:
         self.templates: dict[Key, Template] = {key: describe(array, key) for key, array in arrays.items()}
+        self.size = sum(array.size for array in self.global_weights().values())
         if self._device is not None:
             self._device.note_dtypes(self.global_weights())
 
     def __iter__(self) -> Iterator[Fragment]:
         return iter(self._fragments)
+
+    def follow_schedule(self) -> None:
+        """Prepare the fragments that the schedule has chosen for the next step."""
+        schedule = self._schedule
+        if schedule.update_fragments():
+            text = "from step %d on, delay='auto' synchronizes %d fragments in turn"
+            log.info(text, schedule.steps + 1, schedule.fragments)
+            self.regroup(schedule.fragments)
 
     def regroup(self, count: int) -> None:
         """Assign the arrays to so many fragments. Unsent progress and results that are still to be applied are kept.
@@ -138,6 +152,10 @@ class Partition:
                 if key in weights:
                     fragment.external_updates[key] = host_view(weights[key], key).copy()
 
+    def renew_external_updates(self, weights: Mapping[Any, Any]) -> None:
+        """Another worker's weights may have replaced the external updates that this one has yet to send."""
+        self.add_external_updates({key: weights[key] for fragment in self for key in fragment.external_updates})
+
     def reset(self) -> Iterator[tuple[Key, NDArray]]:
         """Discard this worker's progress, and yield the weights to continue from. No round may be in flight."""
         for fragment in self:
@@ -173,6 +191,21 @@ class Partition:
             if new.shape == old.shape and new.dtype != old.dtype:
                 self.templates[key] = new
                 self.add_external_updates({key: arrays[key]})
+
+    def in_job_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, NDArray]:
+        """Return converted copies of the arrays whose dtype is not the job's. No round may be in flight."""
+        global_weights, own = self.global_weights(), self.templates
+        differing = {key: array for key, array in arrays.items() if own[key].dtype != global_weights[key].dtype}
+        return {key: in_job_dtype(array, global_weights[key]) for key, array in read(differing)}
+
+    def with_saved_progress(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
+        """Convert the `saved` weights that had another dtype than this worker's, and keep their pseudo-gradients."""
+        own, converted = self.templates, {}
+        for fragment in self:
+            for key, start in fragment.global_weights.items():
+                if fragment.origin(key) is start and describe(saved[key], key).dtype != own[key].dtype:
+                    converted[key] = with_same_progress(host_view(saved[key], key), start, own[key].dtype)
+        return converted
 
     def state(self, synced: bool) -> dict[str, Any]:
         """Wait for the rounds in flight, and return their part of `LocalSteps.state_dict`. Checkpoints store its names.

@@ -8,20 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvstore.values.contribution import PseudoGradient
 from kvstore.values.dtypes import DType, NDArray, rounded
-
-
-def pseudo_gradient(
-    origin: NDArray, weights: NDArray, job_dtype: DType, is_snapshot: bool, chunk_elements: int
-) -> PseudoGradient:
-    """Return `origin - weights` in the job's dtype."""
-    if weights.dtype == job_dtype:
-        return PseudoGradient(origin, weights, is_snapshot, chunk_elements)
-    # Rounding the weights first would lose steps below the job's precision, which the servers can add up.
-    with np.errstate(all="ignore"):
-        difference = rounded(np.asarray(rounded(origin, weights.dtype) - weights), job_dtype)
-    return PseudoGradient(difference, np.zeros(weights.shape, job_dtype), is_snapshot, chunk_elements)
 
 
 def in_job_dtype(weights: NDArray, global_weights: NDArray) -> NDArray:

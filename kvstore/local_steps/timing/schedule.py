@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.rule import Scaling
-from kvstore.local_steps.settings import Delay, Timing, check_delay
+from kvstore.local_steps.settings import Delay, Settings, check_delay
 from kvstore.local_steps.time_split import Flight, TimeSplit
 from kvstore.local_steps.timing.auto_delay import AutoDelay, longest_delay
 from kvstore.local_steps.timing.auto_length import AutoLength
@@ -27,32 +27,34 @@ AUTO_PERIOD = 6
 
 
 class Schedule:
-    """Attributes:
+    """Decides which rounds begin and end in each step.
+
+    Attributes:
         fragments: their current number.
         auto: the piggyback that adapts the rounds, if a setting is "auto".
         period: the steps over which a plan counts throughput: a fixed `sync_every`, or about `AUTO_PERIOD`.
         is_idle: whether the steps that are counted now are ones that only other workers train.
-    """  # fmt: skip
+    """
 
-    def __init__(self, timing: Timing, rank: int, workers: int, now: float) -> None:
+    def __init__(self, settings: Settings, rank: int, workers: int, now: float) -> None:
         self.steps = 0
-        self.fragments = timing.fragments
+        self.fragments = settings.fragments or 1
         self.time = TimeSplit(now)
         self.is_idle = False
         self.balancer: Balancer | None = None
         self.auto_scale: AutoScale | None = None
         self.diversity: Diversity | None = None
         self.auto: AutoLength | AutoDelay | None = None
-        self._delay = timing.delay
-        if timing.sync_every == "auto":
-            rule = LengthRule(timing.delay != 0, timing.fragments, timing.may_split)
+        self._delay = settings.delay
+        if settings.sync_every == "auto":
+            rule = LengthRule(settings.delay != 0, self.fragments, settings.may_split)
             self.auto = AutoLength(rule, rank, workers, self.time)
             self.period = rule.allowed(AUTO_PERIOD)
         else:
-            self.period = timing.sync_every
-            if timing.delay == "auto" and self.max_delay > 0:
-                self.auto = AutoDelay(timing.sync_every, rank, workers, self.time, timing.may_split)
-        if timing.balance:
+            self.period = settings.sync_every
+            if settings.delay == "auto" and self.max_delay > 0:
+                self.auto = AutoDelay(settings.sync_every, rank, workers, self.time, settings.may_split)
+        if settings.balance:
             self.balance_by(Balancer(rank, workers, self.time))
 
     def balance_by(self, balancer: Balancer) -> None:

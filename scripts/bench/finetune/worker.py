@@ -70,7 +70,9 @@ class Worker:
     def _train_round(self, local: LocalSteps) -> None:
         worker = local._link.worker
         assert worker is not None
-        clock = worker.schedule.time  # it stops with the driver's, or "auto" would take evaluations for slow steps
+        clock = (
+            worker.engine.schedule.time
+        )  # it stops with the driver's, or "auto" would take evaluations for slow steps
         if self._paused_at is not None:
             clock.block(self._paused_at)
             clock.note_wait(time.monotonic() - self._paused_at)
@@ -78,7 +80,7 @@ class Worker:
         has_result = False
         while not has_result:
             self._train_step()
-            has_result = worker.writes_next
+            has_result = worker.engine.writes_next
             local.step()
         self._paused_at = time.monotonic()
 

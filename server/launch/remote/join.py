@@ -1,4 +1,4 @@
-"""Runs a worker here, for a launcher on another machine: `gradkv join`. See `remote_workers`."""
+"""Runs a worker here, for a launcher on another machine: `gradkv join`. See `workers`."""
 
 from __future__ import annotations
 

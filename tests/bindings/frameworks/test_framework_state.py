@@ -159,7 +159,7 @@ def under_lightning(net, store, folder):
             return torch.optim.Adam(self.parameters(), 0.1)
 
     callback = LocalStepsCallback(share_data=True, **SETTINGS)
-    callback._cycle._settings["kvstore"] = store
+    callback._cycle.settings = dataclasses.replace(callback._cycle.settings, kvstore=store)
     callback._trains_alone = lambda trainer: False
     best = pl.callbacks.ModelCheckpoint(folder, monitor="score")
     others = [best, pl.callbacks.EarlyStopping("score", 50, patience=100), pl.callbacks.WeightAveraging(), Unsavable()]

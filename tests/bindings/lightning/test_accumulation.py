@@ -1,5 +1,6 @@
 """Lightning in a job of threads that divides its accumulation, against a plain Trainer."""
 
+import dataclasses
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from itertools import groupby
@@ -72,7 +73,7 @@ def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path
 
     def machine(store):
         callback = LocalStepsCallback("auto", share_data=True, divide_accumulation=divides)
-        callback._cycle._settings["kvstore"] = store
+        callback._cycle.settings = dataclasses.replace(callback._cycle.settings, kvstore=store)
         return fit(pl, tmp_path / str(store.rank), callback, end)
 
     steps_alone, alone = fit(pl, tmp_path, None, end)

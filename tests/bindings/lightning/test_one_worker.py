@@ -1,5 +1,6 @@
 """`LocalStepsCallback` in this process, as the one worker of a job of threads."""
 
+import dataclasses
 from datetime import timedelta
 from importlib.util import find_spec
 from types import SimpleNamespace
@@ -61,7 +62,9 @@ def make_callback(pl, make_job, monkeypatch):
 
     def make(job=None, **settings):
         callback = LocalStepsCallback(2, compression_params=None, **settings)
-        callback._cycle._settings["kvstore"] = make_job(**job or {}).stores[0]
+        callback._cycle.settings = dataclasses.replace(
+            callback._cycle.settings, kvstore=make_job(**job or {}).stores[0]
+        )
         return callback
 
     monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")

@@ -99,7 +99,7 @@ def test_no_setting_can_be_assigned_under_pytorch():
     from kvstore.bindings.torch import LocalSteps
 
     local = LocalSteps(torch.nn.Linear(2, 2), kvstore="device", optimizer=())
-    assert_fixed(local, {"model", "optimizer", "ddp", "kvstore", "replica_size"})
+    assert_fixed(local, {"model", "optimizer", "ddp"})
 
 
 def test_a_subclass_may_use_the_name_of_a_setting():

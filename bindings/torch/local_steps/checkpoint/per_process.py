@@ -174,4 +174,4 @@ def follow_handovers(link: WorkerLink, objects: list[Any], replica: Replica, par
 
     link.requests.add("distribute modules", distribute_modules)
     if link.worker is not None:
-        link.worker.after_handover = partial(link.requests.run, "distribute modules")
+        link.worker.untrained.after_handover = partial(link.requests.run, "distribute modules")

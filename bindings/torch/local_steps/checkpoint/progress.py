@@ -14,6 +14,8 @@ from kvstore.values.arrays import Template, host_view, like
 from kvstore.values.dtypes import NDArray
 from torch import Tensor
 
+PROGRESS = "local steps"
+"""Its entry in `Checkpoint.registered`."""
 _ARRAYS = ("sent", "loaded")
 
 

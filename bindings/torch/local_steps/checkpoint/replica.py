@@ -85,10 +85,10 @@ class ReplicaCheckpoints:
             objects = [self._for_leader(stateful) for stateful in objects]
         with self._link.call() as worker:
             if worker is not None:
-                worker.register_state(objects, is_excluded_state)
+                worker.checkpoints.register(objects, is_excluded_state)
         if self._layout.has_followers:
             equal = [stateful for stateful in objects if not isinstance(stateful, per_process.PerProcess)]
-            if replica.leader_value(worker is not None and worker.has_loaded_state):
+            if replica.leader_value(worker is not None and worker.checkpoints.has_loaded_state):
                 per_process.distribute(equal, replica, self._parameters)
             self._equal_in_replica += equal
 

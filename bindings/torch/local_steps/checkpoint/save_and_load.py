@@ -1,6 +1,6 @@
 """Writes and restores the checkpoints of `LocalSteps.save_checkpoint` and `checkpoint_dict`, at any step.
 
-`local_steps_files.py` describes the files.
+`files.py` describes the files.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize
 from kvstore.bindings.torch.local_steps.checkpoint.files import (
     METADATA,
     OUTER,
+    PATTERN,
     VERSION,
     Metadata,
     Retention,
@@ -34,13 +35,13 @@ from kvstore.bindings.torch.local_steps.checkpoint.files import (
     replicas_in,
     saved_by,
 )
-from kvstore.bindings.torch.local_steps.checkpoint.files import PATTERN as PATTERN
 from kvstore.bindings.torch.local_steps.checkpoint.per_process import (
     ExcludedState,
     PerProcess,
     is_equal_in_replica,
     shared_buffers,
 )
+from kvstore.bindings.torch.local_steps.checkpoint.progress import PROGRESS
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.checkpoint.format import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import OuterFile, staged
@@ -57,8 +58,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("kvstore")
 
-# Entries of `Checkpoint.registered`. Stateful objects are stored as "holder 0", "holder 1" and so on.
-PROGRESS = "local steps"
+# Entries of `Checkpoint.registered`, besides `PROGRESS`. Stateful objects are "holder 0", "holder 1" and so on.
 BUFFERS = "buffers"
 EXCLUDED = "excluded"
 
@@ -107,14 +107,14 @@ class CheckpointWriter(_Participant):
             self._write(directory)
         except Exception:
             if worker is not None and strict:
-                worker.announce_failed_checkpoint()
+                worker.checkpoints.completeness.note_failure()
             raise
         if worker is None:
             return
         retention.note_saved(self._own.save, worker.kvstore.round)
         when_known = partial(_settle, self._own.save, retention, directory, self._layout.index)
         if strict:
-            worker.announce_checkpoint(directory, when_known)
+            worker.checkpoints.announce(directory, when_known)
         else:
             when_known(True)
 
@@ -182,10 +182,10 @@ class CheckpointWriter(_Participant):
 
     def _save_worker_state(self, worker: Worker, outer: Path) -> str:
         """Write the outer file in replica 0, add the worker's state to `_own`, and return the checkpoint's id."""
-        progress = worker.progress()
+        progress = worker.checkpoints.progress()
         self._own = worker.kvstore.checkpoints.save_servers(outer)
         self._own.registered[PROGRESS] = serialize(progress)
-        return worker.checkpoint_id(progress)
+        return worker.checkpoints.checkpoint_id(progress)
 
     def _write_own_file(self, own: Path, outer: Path, checkpoint_id: str) -> None:
         layout, worker = self._layout, self._worker
@@ -381,7 +381,7 @@ class CheckpointReader(_Participant):
 
     def _validate(self, worker: Worker) -> None:
         file = self._own_file
-        if name := worker.find_mismatch(self._metadata.trained_names):
+        if name := worker.checkpoints.find_mismatch(self._metadata.trained_names):
             remedy = "Wrap and freeze the model as when saving"
             if name in self._parameters.excluded:
                 remedy = "It is excluded now. Pass the same `exclude` as when saving; exclude=() shares all parameters"
@@ -443,13 +443,13 @@ class CheckpointReader(_Participant):
         """Load the servers' state, and then the worker's weights and step count."""
         progress = deserialize(self._own.registered.pop(PROGRESS), str(self._directory))
         if not self._metadata.outer_summary:
-            worker.restart_from(progress, self._metadata.user_state)
+            worker.checkpoints.restart_from(progress, self._metadata.user_state, worker.restart)
             return
         store, retired = worker.kvstore, worker.release_keys()
         needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
         store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
-        worker.restore_user_state(self._metadata.user_state)
-        worker.restore(progress)
+        worker.checkpoints.restore_user_state(self._metadata.user_state)
+        worker.checkpoints.restore(progress)
 
 
 def _make_directory(directory: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from kvstore.bindings.torch.local_steps.binding import LocalSteps
+from kvstore.bindings.torch.local_steps.binding import LocalSteps, handle_of
 from kvstore.validation import convert_value, wrong_parameter
 from torch.utils.data import Sampler
 
@@ -47,7 +47,7 @@ class ElasticSampler(Sampler[int]):  # type: ignore[misc]  # torch is not read b
         if not isinstance(dataset, Sized):
             raise wrong_parameter(_OWNER, "dataset", type(dataset).__name__, "a dataset with a length")
         per_step = convert_value(samples_per_step, Annotated[int, Meta(ge=1)], "samples_per_step", _OWNER)
-        self._samples = local.share_samples(len(dataset), convert_value(seed, int, "seed", _OWNER), per_step)
+        self._samples = handle_of(local).share_samples(len(dataset), convert_value(seed, int, "seed", _OWNER), per_step)
 
     @property
     def epoch(self) -> int:

@@ -86,13 +86,13 @@ def start_sharing(
     with link.call() as worker:
         if worker is not None and replica.position == 0:
             if settings is not None and settings.divides:
-                check_division("share_data", worker.may_divide)
-            worker.share_samples(size, seed, job_runs_loop)
-            ledger = worker.ledger
+                check_division("share_data", worker.engine.settings.follows_diversity)
+            worker.engine.share_samples(size, seed, job_runs_loop)
+            ledger = worker.engine.ledger
             if ledger is not None and settings is not None:
                 parts = size.parts if isinstance(size, BatchCount) else 1  # throughputs are whole numbers
-                planner = Planner(settings.epochs, settings.steps, worker.schedule.period * parts)
-                ledger.step = worker.steps
+                planner = Planner(settings.epochs, settings.steps, worker.engine.schedule.period * parts)
+                ledger.step = worker.engine.steps
                 throughput = int(per_step * replica.size * planner.period)
                 offered = settings.accumulation_steps if settings.may_divide else 1
                 ledger.start_planning(planner, throughput, offered, settings.ends_by_data)

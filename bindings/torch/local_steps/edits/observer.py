@@ -54,7 +54,7 @@ class EditObserver:
         self._gathered = gathered
         self._frozen = _FrozenObserver(worker, parameters, edits, self._in_every_shard)
         # The script may call the store's own `save` and `load`, which bypass `LocalSteps`.
-        worker.register_state_dict_pre_hook(self.detect)
+        worker.checkpoints.register_state_dict_pre_hook(self.detect)
         worker.kvstore.checkpoints.after_load(self.after_load)
 
     def detect(self) -> None:
@@ -90,7 +90,7 @@ class EditObserver:
         """Raises ConfigError if frozen parameters were edited on some workers only."""
         if has_written:
             self.accept()
-        if self._worker.schedule.is_at_round:
+        if self._worker.engine.schedule.is_at_round:
             self._in_every_shard(self._edits.end_window)
         self._frozen.after_round()
 
@@ -151,13 +151,13 @@ class _FrozenObserver:
         self._forget_edit()
 
     def before_round(self) -> None:
-        is_stale = self._worker.check_stale()
+        is_stale = self._worker.untrained.check_stale()
         # Reading the frozen weights is most of a round's cost under LoRA, so only a step that sends the facts does it.
-        sends_facts, _ = self._worker.schedule.due(fragment=0, is_pending=False)
+        sends_facts, _ = self._worker.engine.schedule.due(fragment=0, is_pending=False)
         if self._edited or not sends_facts:
             return
         edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
-        edited -= self._worker.take_settled_frozen()
+        edited -= self._worker.untrained.take_settled()
         was_restored, self._was_restored = self._was_restored, False
         if not self._abstains and (is_stale or was_restored):  # it cannot tell a new edit from a teacher's changes
             self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)
@@ -184,7 +184,7 @@ class _FrozenObserver:
         self._forget_edit()
         if len(set(edits.values())) == 1 and all(edits.values()):
             self._equalize(edited)
-        elif store.rank in edits and not (self._abstains or self._worker.is_stale):
+        elif store.rank in edits and not (self._abstains or self._worker.untrained.is_stale):
             other = next(rank for rank in edits if edits[rank] != edits[store.rank])
             raise ConfigError(
                 f"worker {store.rank} changed the frozen parameter {edited[0]!r}, but worker {other} did not "
@@ -202,7 +202,7 @@ class _FrozenObserver:
 
     def accept_restored(self) -> bool:
         """Take the values that a checkpoint or another worker has set as known. Return whether there are any."""
-        names = self._worker.take_restored_frozen()
+        names = self._worker.untrained.take_restored()
         if names:
             self._in_every_shard(self._edits.accept_frozen, names)
         return bool(names)

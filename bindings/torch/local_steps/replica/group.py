@@ -64,7 +64,7 @@ class Replica(Group):
         return received
 
     def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:
-        """These are the user's arguments before validation, which need not fit JSON. So their texts are compared."""
+        """The values need not fit JSON, so their texts are compared."""
         texts = {name: _as_text(value) for name, value in settings.items()}
         super().check_settings(f"{owner} within one replica", texts)
 

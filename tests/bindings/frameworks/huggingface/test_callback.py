@@ -78,10 +78,10 @@ def test_a_wrong_setting_is_refused_at_once(callback):
 def test_wrong_arguments_are_refused(callback):
     with pytest.raises(ParameterError, match=r"trainer: got Linear, expected an instance of transformers\.Trainer"):
         callback().attach(torch.nn.Linear(1, 1))
-    with pytest.raises(ParameterError, match="gather_within_replica: got 'no', expected True or False"):
-        callback(gather_within_replica="no")
-    with pytest.raises(ParameterError, match="share_data: got 1, expected True or False"):
-        callback(share_data=1)
+    with pytest.raises(ParameterError, match="'gather_within_replica' is 'perhaps', allowed: true or false"):
+        callback(gather_within_replica="perhaps")
+    with pytest.raises(ParameterError, match="'share_data' is 2, allowed: true or false"):
+        callback(share_data=2)
 
 
 @pytest.mark.parametrize("name", ["optimizer", "ddp"])

@@ -21,6 +21,6 @@ def test_a_load_of_the_store_leaves_the_model_of_a_closed_run_alone(make_job, re
         store.save(tmp_path / "saved")
         store.load(tmp_path / "saved")
         local.close()
-        return uncollected.has_loaded_state, torch.equal(old_net[0].weight, before)
+        return uncollected.checkpoints.has_loaded_state, torch.equal(old_net[0].weight, before)
 
     assert make_job(2, 1).parallel(work) == [(False, True)] * 2

@@ -154,7 +154,7 @@ def alone(**settings):
 @pytest.mark.parametrize(
     ("call", "text"),
     [
-        (lambda: alone(detect_edits="no"), "detect_edits: got 'no', expected True or False"),
+        (lambda: alone(detect_edits="perhaps"), "'detect_edits' is 'perhaps', allowed: true or false"),
         (lambda: alone(replica_size=2), "None, since no DDP wraps the model"),
         (lambda: alone(weight_copies="master").step(), "'master' without an optimizer"),
         (lambda: alone().register_state(3), "register_state: got int"),
@@ -171,3 +171,29 @@ def test_bad_arguments_are_named(call, text):
 def test_a_replica_of_one_process_broadcasts_without_a_process_group():
     alone().replica_group.broadcast([tensor := torch.ones(1)])
     assert tensor == 1
+
+
+def test_the_members_that_frameworks_once_used_still_work():
+    local, inner = alone(), torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
+    local.register_missing_state(inner, inner)
+    assert local._checkpoints.registered == [inner]
+    assert local.first_replica_value([1, "a"], "a value") == [1, "a"]
+    assert local.schedules.positions() == []
+    assert local.share_samples(8, 0, 1).per_step == 1
+    local.set_final_note("done")
+    assert local._link.worker.final_state.note == "done"
+    local._link.worker.final_state.notes = {1: "also done"}
+    assert local.final_notes() == {1: "also done"}
+
+
+def test_the_profiler_shows_the_stages_of_a_round_and_nothing_between_rounds():
+    local = LocalSteps(torch.nn.Linear(1, 1), 2, "device", optimizer=())
+
+    def labels_of_step():
+        with torch.profiler.profile(acc_events=True) as profile:
+            local.step()
+        events = sorted(profile.events(), key=lambda event: event.time_range.start)
+        return [event.name.removeprefix("gradkv::") for event in events if event.name.startswith("gradkv::")]
+
+    assert labels_of_step() == []
+    assert labels_of_step() == ["round", "detect_edits", "checkpoint", "send", "wait", "apply"]

@@ -65,7 +65,7 @@ def test_a_replacement_gets_the_framework_state_of_its_own_rank(make_job, tmp_pa
     def start(store):
         local = LocalSteps(torch.nn.Linear(1, 1), 1, store, None, optimizer=())
         state = torch.tensor([7 + store.rank], dtype=torch.uint8)
-        return local, local._link.worker.registered_state.add_to_periodic("framework", state.numpy)
+        return local, local._link.worker.checkpoints.registered.add_to_periodic("framework", state.numpy)
 
     def train(store):
         local, restored = start(store)

@@ -9,7 +9,7 @@ from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.rule import scaling_for
-from kvstore.local_steps.settings import Timing
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import Flight
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
@@ -88,7 +88,7 @@ class Job:
 
     def join(self):
         rank = len(self.schedules)
-        schedule = Schedule(Timing("auto", "auto"), rank, SLOTS, self.now)
+        schedule = Schedule(Settings("auto", "auto", fragments=1), rank, SLOTS, self.now)
         schedule.scale_by(AutoScale(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
         schedule.auto.accumulation = self.accumulation
         if self.schedules and self.schedules[0].steps:

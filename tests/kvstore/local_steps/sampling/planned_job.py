@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner
-from kvstore.local_steps.settings import Timing
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.schedule import AUTO_PERIOD, Schedule
 from kvstore.values.participation import Participation
 
@@ -23,7 +23,7 @@ class Worker:
         checkpoints = SimpleNamespace(user_state={}, resuming=False)
         store = SimpleNamespace(rank=rank, num_workers=job.slots, group=group, checkpoints=checkpoints)
         store.participation = Participation()
-        timing = Timing(job.every, delay=job.delay, balance=job.speeds is not None)
+        timing = Settings(job.every, delay=job.delay, fragments=1, balance=job.speeds is not None)
         self.job, self.per_step, self.uncounted, self.is_pending = job, per_step, [], False
         self.schedule = Schedule(timing, rank, job.slots, 0.0)
         self.schedule.move_to(job.step)

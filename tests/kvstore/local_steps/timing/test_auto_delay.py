@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.local_steps import diloco
+from kvstore.local_steps import engine
 from kvstore.local_steps.rounds.round import Stopwatch
 from kvstore.local_steps.time_split import Flight, TimeSplit
 from kvstore.local_steps.timing.advice import BlockingHint
@@ -93,7 +93,7 @@ def test_the_hint_comes_once_if_rounds_block_for_a_tenth_of_the_time(training, b
 def clock(monkeypatch):
     """Each worker sets `now`, and `round_seconds` for the duration that its rounds seem to have."""
     clock = Clock()
-    monkeypatch.setattr(diloco, "time", clock)
+    monkeypatch.setattr(engine, "time", clock)
     monkeypatch.setattr(Stopwatch, "seconds", property(lambda _: getattr(clock, "round_seconds", None)))
     return clock
 

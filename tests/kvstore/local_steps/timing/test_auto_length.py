@@ -6,12 +6,12 @@ from itertools import groupby
 
 import pytest
 
-from kvstore.local_steps.settings import Timing
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import Flight
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
 
-AUTO, SLOTS = Timing("auto", "auto"), 8
+AUTO, SLOTS = Settings("auto", "auto", fragments=1), 8
 
 
 @dataclass
@@ -102,7 +102,7 @@ def choices(lengths):
         ({"up": 4, "down": 4}, AUTO, 30),
         ({"up": 4, "down": 4, "step": 0.125}, AUTO, 240),
         ({"overhead": 2}, AUTO, 27),
-        ({"up": 1, "down": 1}, Timing("auto", 0), 27),
+        ({"up": 1, "down": 1}, Settings("auto", 0), 27),
     ],
 )
 def test_it_settles_at_once_on_a_round_that_hides_the_link_and_the_cpu(costs, timing, length):
@@ -212,7 +212,7 @@ def test_shrinking_that_has_to_be_undone_is_tried_ever_less_often():
 
 @pytest.mark.parametrize(("costs", "fragments"), [({"up": 9}, 3), ({"up": 4}, 1), ({"up": 9, "overhead": 3}, 1)])
 def test_the_model_is_split_only_if_that_shortens_the_rounds(costs, fragments):
-    job = Job(machine := Machine(**costs), timing=Timing("auto", "auto", may_split=True))
+    job = Job(machine := Machine(**costs), timing=Settings("auto", "auto"))
     job.run(3)
     assert [machine.schedule.auto.fragments_at(step) for step in (11, 12)] == [1, fragments]
 
@@ -233,7 +233,7 @@ def test_the_first_choice_and_large_changes_are_reported():
     [(100, 75, 8, True), (20, 75, 8, True), (20, 160, 8, False), (100, 75, 1, False), (4, 12, 8, False)],
 )
 def test_a_run_of_few_rounds_is_reported_once(length, steps, workers, warns):
-    advisor = Advisor(Schedule(Timing(length), 0, workers, 0.0))
+    advisor = Advisor(Schedule(Settings(length), 0, workers, 0.0))
     advisor.last_step = steps
     assert ("sync_every='auto'" in (advisor.after_round(workers) or "")) == warns
     assert advisor.too_few_rounds(steps, workers) is None

@@ -6,7 +6,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import CheckpointError, MismatchError, ParameterError
-from kvstore.local_steps import diloco
+from kvstore.local_steps import engine
 from kvstore.local_steps.rounds.round import Stopwatch
 from kvstore.local_steps.time_split import Flight
 from tests.kvstore.conftest import wait_for_snapshot
@@ -22,7 +22,7 @@ each_setting = pytest.mark.parametrize("settings", [{}, {"fragments": 1}, {"frag
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(diloco, "time", clock)
+    monkeypatch.setattr(engine, "time", clock)
     monkeypatch.setattr(Stopwatch, "flight", lambda _: Flight(getattr(clock, "flight", 0.0)))
     return clock
 
@@ -35,7 +35,7 @@ class Auto(Trainer):
         self.lengths = {}
 
     def step(self):
-        self.clock.flight = (9 if self.local.steps < 150 else 0.3) / self.local._schedule.fragments
+        self.clock.flight = (9 if self.local.steps < 150 else 0.3) / self.local._engine.schedule.fragments
         super().step()
         self.lengths[self.local.steps] = self.local.sync_every
 
@@ -180,14 +180,14 @@ def test_a_second_run_measures_its_own_rounds(make_job, clock):
 def test_format_1_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":1,"agreement":[36,12,21,24,0,0,2]}', tmp_path / "store")
     local.steps = 36
-    assert (local.sync_every, local._schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
-    assert not local._schedule.auto.agreement.follows_diversity
+    assert (local.sync_every, local._engine.schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
+    assert not local._engine.schedule.auto.agreement.follows_diversity
 
 
 def test_format_2_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":2,"agreement":[36,12,21,0,0,0,2,1,3500,8000,4000,8000]}', tmp_path / "store")
-    assert [local._schedule.parts_at(step) for step in (35, 36)] == [8, 4]
-    assert local._schedule.auto.agreement.diversity == 3500
+    assert [local._engine.schedule.parts_at(step) for step in (35, 36)] == [8, 4]
+    assert local._engine.schedule.auto.agreement.diversity == 3500
     with pytest.raises(CheckpointError, match="sync_every"):
         loaded('{"format":3,"agreement":[36,12,21]}', tmp_path / "store")
 

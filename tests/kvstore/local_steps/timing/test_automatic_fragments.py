@@ -7,7 +7,7 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.local_steps import diloco
+from kvstore.local_steps import engine
 from kvstore.local_steps.rounds.round import Stopwatch
 from kvstore.local_steps.time_split import Flight, TimeSplit
 from kvstore.local_steps.timing.auto_delay import AutoDelay
@@ -86,7 +86,7 @@ class Trainer:
 def clock(monkeypatch):
     """Every round seems to take 6 steps."""
     clock = Clock()
-    monkeypatch.setattr(diloco, "time", clock)
+    monkeypatch.setattr(engine, "time", clock)
     monkeypatch.setattr(Stopwatch, "seconds", property(lambda _: 6.0))
     return clock
 

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.local_steps import diloco
-from kvstore.local_steps.settings import Timing
+from kvstore.local_steps import engine
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing import balance
 from kvstore.local_steps.timing.grid import Grid
@@ -35,7 +35,7 @@ class Clock(threading.local):
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(diloco, "time", clock)
+    monkeypatch.setattr(engine, "time", clock)
     return clock
 
 
@@ -66,7 +66,7 @@ def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, setting
 
 
 def test_a_step_that_reaches_the_split_begins_no_round_from_before_it():
-    schedule = Schedule(Timing("auto", "auto", may_split=True, balance=True), 0, 2, 0.0)
+    schedule = Schedule(Settings("auto", "auto", balance=True), 0, 2, 0.0)
     schedule.auto.agreement = schedule.auto.agreement._replace(before=6, after=6, split_at=6)
     schedule.balancer.table[:] = 1, 6
     schedule.balancer.after_round()

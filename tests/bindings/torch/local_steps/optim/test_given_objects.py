@@ -67,7 +67,7 @@ def test_a_step_between_rounds_runs_no_checkpoint_code_and_a_round_is_shallow(ma
                 run.train(2)
             with recorded_calls() as in_round:
                 run.local.step()
-            assert between_rounds.within("local_steps/worker.py") and not between_rounds.within("/checkpoint/")
+            assert between_rounds.within("worker/worker.py") and not between_rounds.within("/checkpoint/")
             assert 0 < min(in_round.depths_of("pushpull_async")) <= 6
 
     make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1).parallel(train)

@@ -11,7 +11,7 @@ from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError
-from kvstore.local_steps import diloco
+from kvstore.local_steps import engine
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.time_split import Flight
 from tests.kvstore.conftest import wait_for_snapshot
@@ -45,7 +45,7 @@ def clock(monkeypatch):
         fragment.pending.stopwatch.flight = lambda: Flight(seconds, seconds - EXCHANGE)
         clock.now = max(clock.now, began + seconds)
 
-    monkeypatch.setattr(diloco, "time", clock)
+    monkeypatch.setattr(engine, "time", clock)
     monkeypatch.setattr(steps, "time", clock)
     monkeypatch.setattr(Fragment, "start_round", timed_start)
     monkeypatch.setattr(Fragment, "wait", timed_wait)

@@ -456,8 +456,8 @@ def test_a_replacement_that_saves_before_it_has_the_teacher_gets_it_after_loadin
 def test_the_teacher_of_a_replacement_that_is_left_alone_becomes_the_jobs(make_job):
     original, joiner = with_a_replacement(make_job)
     original.store._leave(failed=True)
-    assert joiner.local._link.worker.is_stale
-    assert not joiner.train(20).local._link.worker.is_stale
+    assert joiner.local._link.worker.untrained.is_stale
+    assert not joiner.train(20).local._link.worker.untrained.is_stale
 
 
 def test_a_sender_that_has_just_become_faulty_sends_no_teacher(make_job, caplog):

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
-
 from kvstore.bindings.torch.checkpoint.random_state import global_state, set_global_state
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
 from kvstore.bindings.torch.local_steps.link import WorkerLink
@@ -45,7 +44,7 @@ class FrameworkState:
         data, is_periodic = None, False
         with self._link.call() as worker:
             if worker is not None:
-                data = worker.registered_state.add_to_periodic(_NAME, self._serialize)
+                data = worker.checkpoints.registered.add_to_periodic(_NAME, self._serialize)
                 is_periodic = worker.kvstore.checkpoints.steps.enabled
         self._is_periodic = self._replica.leader_value(is_periodic)
         data = self._replica.broadcast_bytes(data, _SOURCE)
@@ -66,7 +65,7 @@ class FrameworkState:
         if follows_round and self._is_periodic:
             with self._link.call() as worker:
                 if worker is not None:
-                    worker.registered_state.copy_entry_again(_NAME)
+                    worker.checkpoints.registered.copy_entry_again(_NAME)
 
     def _serialize(self) -> NDArray | None:
         if self._link.is_closed or not self._link.requests.are_served:

@@ -1,0 +1,168 @@
+"""`WorkerCheckpoints`: a worker's part in periodic checkpoints, in the store's `save` and in `save_checkpoint`."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
+from kvstore.bindings.torch.communication.store import BindingKeys
+from kvstore.bindings.torch.local_steps.checkpoint.completeness import CheckpointCheck
+from kvstore.bindings.torch.local_steps.checkpoint.late_changes import LateChanges
+from kvstore.bindings.torch.local_steps.checkpoint.progress import (
+    PROGRESS,
+    progress_at_last_round,
+    progress_of,
+    state_dict_in,
+    with_tensors,
+)
+from kvstore.bindings.torch.local_steps.worker.round_facts import RoundFacts
+from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedState
+from kvstore.bindings.torch.model.parameters import Parameters, trained_tensors
+from kvstore.checkpoint.format import Checkpoint
+from kvstore.local_steps.engine import Engine
+from kvstore.values.progress import LAST_ROUND, UserState
+
+log = logging.getLogger("kvstore")
+
+
+class WorkerCheckpoints:
+    """Saves and restores a worker's weights, step count and registered objects.
+
+    Attributes:
+        registered: the script's objects, such as its optimizer.
+        late_changes: completes a periodic checkpoint with what the script does after `step`.
+        completeness: learns whether the other workers have saved their parts too.
+        has_loaded_state: whether the registered objects get their state from a checkpoint.
+        just_resumed: whether the job has resumed from a periodic checkpoint, and no other was loaded since.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        parameters: Parameters,
+        keys: BindingKeys,
+        registered: RegisteredState,
+        untrained: UntrainedState,
+        facts: RoundFacts,
+        after_load: Callable[[], None],
+    ) -> None:
+        """Restore the checkpoint that the job resumes from, if any. `after_load` is called after each later one."""
+        self._engine = engine
+        self._store = store = engine.kvstore
+        self._parameters = parameters
+        self._tensors = partial(trained_tensors, parameters)
+        self._untrained = untrained
+        self._after_load = after_load
+        self._state_dict_pre_hooks: list[Callable[[], None]] = []
+        self._is_closed = False
+        self.registered = registered
+        excluded_keys = copy.copy(keys)
+        excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
+        self._excluded = RegisteredState(excluded_keys, parameters, replicated=False)
+        self.late_changes = LateChanges(registered, untrained.frozen)
+        self.completeness = CheckpointCheck(store, facts)
+        self.has_loaded_state = self.just_resumed = bool(store.joined_at)
+
+        progress = registered.add_to_save(PROGRESS, self._trained_progress)
+        if progress is not None:
+            self._restore_progress(progress)
+        if store.checkpoints.resuming:
+            untrained.compare_loaded(has_own_state=not store.checkpoints.resumes_without_file)
+        registered.after_load(self._after_store_load)
+
+    def register(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> None:
+        (self._excluded if is_excluded_state else self.registered).add(*stateful_objects)
+
+    def register_state_dict_pre_hook(self, hook: Callable[[], None]) -> None:
+        """Have `hook` called before this worker's state is read, by `state_dict` or for a checkpoint."""
+        self._state_dict_pre_hooks.append(hook)
+
+    def release_loaded(self) -> None:
+        """Training has begun, so no object that is registered from now on gets a checkpoint's state."""
+        self.registered.release_checkpoints()
+        self._excluded.release_checkpoints()
+
+    def settle(self) -> None:
+        """Call it at the very end of a round's step. Then SIGTERM need not wait for the next one."""
+        if not self.late_changes.are_expected(self._engine.steps):
+            self._store.checkpoints.steps.settle()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.completeness.check_now(self._store.group)
+
+    def state_dict(self) -> dict[str, Any]:
+        for hook in self._state_dict_pre_hooks:
+            hook()
+        return with_tensors(self._engine.state_dict())
+
+    def progress(self) -> dict[str, Any]:
+        """Return this worker's weights, modified frozen parameters and `state_dict`. It waits for a round in flight."""
+        progress = self._trained_progress()
+        if frozen := self._untrained.frozen.state_dict():
+            progress["frozen"] = frozen
+        if self._untrained.is_stale:
+            progress["stale"] = True
+        return progress
+
+    def _trained_progress(self) -> dict[str, Any]:
+        """For the store's `save`, in which the frozen parameters have an entry of their own."""
+        return progress_of(self.state_dict(), NamedTensors(self._tensors))
+
+    def checkpoint_id(self, progress: Mapping[str, Any]) -> str:
+        """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
+        return f"{progress['counts']['checksum']} {'' if self._engine.schedule.balancer else self._engine.steps}"
+
+    def announce(self, directory: Path, when_known: Callable[[bool], None]) -> None:
+        """Note that this worker has saved. Later, `when_known` may be told whether the others have saved too."""
+        steps = 0 if self._engine.schedule.balancer else self._engine.steps  # with `balance`, the step counts differ
+        self.completeness.note_checkpoint(directory, steps, when_known)
+
+    def find_mismatch(self, trained_names: list[str]) -> str | None:
+        """Return a parameter that is trained now but not among these, or one of these that the model lacks."""
+        lacking = set(trained_names) - self._parameters.tensors.keys() - self._parameters.frozen.keys()
+        return min(lacking | (self._parameters.tensors.keys() - set(trained_names)), default=None)
+
+    def restore_user_state(self, user_state: UserState) -> None:
+        """Take the job's entries, such as the length of its rounds. All workers call it, before `restore`."""
+        self._store.user_state = user_state
+        self._engine.follow_loaded_agreement()
+
+    def restore(self, progress: Mapping[str, Any]) -> None:
+        """Continue from a result of `progress`, once the store has loaded the servers' state."""
+        self._restore_progress(progress)
+        self._engine.follow_loaded_optimizer()
+        self._untrained.load(progress.get("frozen", {}))
+        self._untrained.compare_loaded(has_own_state=not progress.get("stale"))
+        self._after_load()
+
+    def restart_from(self, progress: Mapping[str, Any], user_state: UserState, restart: Callable[[int], None]) -> None:
+        """`restore` without the servers' state: `restart` makes these weights the global ones. All pass the same."""
+        NamedTensors(self._tensors).load_state_dict(progress["weights"])
+        restart(progress["counts"]["steps"])
+        self.restore_user_state({name: value for name, value in user_state.items() if name != LAST_ROUND})
+        counts = self._engine.state_dict()
+        # The weights lack the others' steps since the last round, where the user state has the position in the data.
+        counts["riders"] = {} if user_state else progress["counts"].get("riders", {})  # gradkv 0.6 saved only these
+        self.restore({**progress, **progress_of(counts, NamedTensors(self._tensors))})
+
+    def _restore_progress(self, progress: Mapping[str, Any]) -> None:
+        self._engine.load_state_dict(state_dict_in(progress))
+        NamedTensors(self._tensors).load_state_dict(progress["weights"])
+        self._engine.convert_restored(self._tensors(), dict(progress["weights"]["tensors"]))
+
+    def _after_store_load(self, checkpoint: Checkpoint) -> None:
+        """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
+        if self._is_closed:  # the store calls it until the garbage collector runs, which differs between ranks
+            return
+        progress = self.registered.saved_state(PROGRESS, checkpoint)
+        if progress is None:
+            names = list(self._parameters.tensors)
+            progress = progress_at_last_round(self._store, checkpoint, names, self._engine.schedule.length)
+        self.restore(progress)
+        self.has_loaded_state = True

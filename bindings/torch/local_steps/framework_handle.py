@@ -1,0 +1,131 @@
+"""`FrameworkHandle`: what the bindings of frameworks use of a `LocalSteps`, besides its public members."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from fractions import Fraction
+from typing import Any, TypeVar
+
+from kvstore.bindings.torch.edits.hooks import unwrap
+from kvstore.bindings.torch.local_steps.checkpoint.framework_state import FrameworkState
+from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
+from kvstore.bindings.torch.local_steps.data.samples import Samples
+from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
+from kvstore.bindings.torch.local_steps.data.start import start_sharing
+from kvstore.bindings.torch.local_steps.data.stream import Stream
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.replica.layout import Layout
+from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
+from kvstore.errors import ParameterError
+from kvstore.store import KVStore
+from torch.optim import Optimizer
+
+Result = TypeVar("Result")
+
+
+class FrameworkHandle:
+    """Get it from `binding.handle_of`. It is internal, so it may change in any release.
+
+    Attributes:
+        replica_group: collectives among the processes of this replica.
+        schedules: keeps the learning-rate schedulers at the job's step.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        link: WorkerLink,
+        steps: ReplicaSteps,
+        checkpoints: ReplicaCheckpoints,
+        group_spans_replicas: bool,
+    ) -> None:
+        self.replica_group = layout.replica
+        self.schedules = steps.schedules
+        self._link = link
+        self._steps = steps
+        self._checkpoints = checkpoints
+        self._group_spans_replicas = group_spans_replicas
+
+    @property
+    def next_step(self) -> int:
+        """The step count after the next step, unless this replica catches up in it or goes on standby."""
+        return self._link.status.next_step
+
+    @property
+    def step_jumps(self) -> int:
+        """How often this replica has caught up with the job."""
+        return self._link.status.step_jumps
+
+    def visit_multiples(self, steps: int) -> None:
+        """The first half of `add_interval`, for an interval of the framework, which is not the script's."""
+        self._link.run(lambda worker: worker.engine.loop.intervals.add(steps))
+
+    def allow_skipping(self) -> None:
+        """The second half of `add_interval`, for a binding that runs the callbacks of the skipped steps."""
+        self._link.run(lambda worker: worker.engine.allow_skipping())
+
+    def share_samples(
+        self, size: int | Stream, seed: int, per_step: int | Fraction, settings: DataSettings | None = None
+    ) -> Samples:
+        """Let the rounds divide a stream, or so many samples."""
+        job_runs_loop = settings is not None and not self._group_spans_replicas
+        samples = start_sharing(self.replica_group, self._link, size, seed, per_step, settings, job_runs_loop)
+        self._steps.samples = samples
+        return samples
+
+    def is_registered(self, stateful: Any) -> bool:
+        return any(_inner(stateful) is _inner(registered) for registered in self._checkpoints.registered)
+
+    def unregistered(self, stateful_objects: Iterable[Any]) -> Iterator[Any]:
+        """Yield each of these that is not registered by the time that its turn comes."""
+        return (stateful for stateful in stateful_objects if not self.is_registered(stateful))
+
+    def framework_state(self, parts: Callable[[], Mapping[str, Any]]) -> FrameworkState:
+        """Return the object that puts the result of `parts` into periodic checkpoints."""
+        return FrameworkState(self._link, self.replica_group, parts)
+
+    def add_hyperparameters(self, settings: Mapping[str, Any]) -> None:
+        """Warn at the first step if these settings of the framework differ from the job's."""
+        self._steps.hyperparameters.add_settings(settings)
+
+    def agree_on_optimizer_settings(self) -> None:
+        """After a resume, give all replicas one learning rate. Call it before the optimizer's step."""
+        self._steps.settings.agree()
+
+    def adopt_schedules(self, positions: Sequence[int]) -> None:
+        """Take the first replica's schedulers, since this one's framework has not loaded the same checkpoint."""
+        self.schedules.adopt(positions)
+        self._steps.settings.lack_checkpoint = True
+
+    def in_leader(self, action: Callable[[KVStore], Result]) -> Result:
+        """Call `action` with the store of the replica's first process. All of them get the result, or the error."""
+        worker = self._link.worker if self.replica_group.position == 0 else None
+        result: Result = self.replica_group.run_on_all_ranks(lambda: worker and action(worker.kvstore))[0]
+        return result
+
+    def first_replica_value(self, value: Any, topic: str) -> Any:
+        """Return the first replica's value, which must fit JSON. Every process calls it. A joiner gets None."""
+        values = self._link.run(lambda worker: worker.kvstore.group.all_gather(value, topic))
+        first = None
+        if values is not None and not values.is_late:
+            first = values[values.root]
+        return self.replica_group.leader_value(first)
+
+    def set_final_note(self, note: Any) -> None:
+        """Have `finish` send this value, which must fit JSON, to all replicas."""
+        if self._link.worker is not None:
+            self._link.worker.final_state.note = note
+
+    def final_notes(self) -> dict[int, Any]:
+        """Return the notes of the last `finish` by replica. Every process calls it. All have the first one's model."""
+        notes = {} if self._link.worker is None else self._link.worker.final_state.notes
+        return dict(self.replica_group.leader_value(list(notes.items())))
+
+
+def _inner(stateful: Any) -> Any:
+    """Return the optimizer inside a framework's wrapper. Any other object is returned as it is."""
+    if isinstance(stateful, Optimizer):
+        with contextlib.suppress(ParameterError):
+            return unwrap(stateful)
+    return stateful

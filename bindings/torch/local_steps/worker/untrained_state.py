@@ -1,0 +1,147 @@
+"""`UntrainedState`: a worker's frozen parameters and untrained modules, which no round exchanges.
+
+They may still change, as an EMA teacher does. Checkpoints then have them, and a worker that lacks them gets them.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
+from kvstore.bindings.torch.checkpoint.registered import RegisteredState
+from kvstore.bindings.torch.communication.horovod_api import equalize_workers
+from kvstore.bindings.torch.communication.store import broadcast_in_any_precision
+from kvstore.bindings.torch.description.job import JobDescription
+from kvstore.bindings.torch.description.model import describe_weights
+from kvstore.bindings.torch.edits import norms
+from kvstore.bindings.torch.edits.modified import ModifiedFrozen
+from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
+from kvstore.bindings.torch.local_steps.worker.handover import Handover
+from kvstore.bindings.torch.local_steps.worker.round_facts import RoundFacts
+from kvstore.bindings.torch.model.parameters import Parameters, trained_tensors
+from kvstore.group.description import Subject
+from kvstore.local_steps.settings import Settings
+from kvstore.store import KVStore
+from kvstore.values.magnitude import MIN_WORKERS
+from torch import nn
+
+log = logging.getLogger("kvstore")
+
+_SETTLED = "settled"
+"""In the notes of the `FrozenState`: the parameters that the workers have equalized after an edit."""
+
+
+class UntrainedState:
+    """Keeps that state equal among the workers.
+
+    Attributes:
+        frozen: the modified frozen parameters, as checkpoints hold them.
+        after_handover: called when registered modules have received another worker's state.
+    """
+
+    def __init__(
+        self,
+        store: KVStore,
+        parameters: Parameters,
+        registered: RegisteredState,
+        description: JobDescription,
+        facts: RoundFacts,
+        settings: Settings,
+    ) -> None:
+        """All workers call it. Raises MismatchError if the frozen weights are not those of the job."""
+        self._store = store
+        self._parameters = parameters
+        self._description = description
+        self._may_be_left_out = store.num_workers >= MIN_WORKERS and settings.outlier_factor is not None
+        if settings.sync_frozen:
+            broadcast_in_any_precision(store, parameters.frozen)
+        self.frozen = _frozen_state(parameters)
+        registered.add_frozen(self.frozen)
+        self._compare_initial(were_sent=bool(settings.sync_frozen))
+        if settings.sync_frozen and isinstance(parameters.source, nn.Module):
+            registered.add(parameters.source)  # its buffers
+        self._handover = Handover(store, facts, self.frozen, registered.untrained_modules)
+        self._handover.is_stale = store.replaces
+        self._restored: list[str] = []
+        self._settled: set[str] = set()
+        self.after_handover: Callable[[], object] | None = None
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether this worker waits for the job's untrained state; see `Handover`."""
+        return self._handover.is_stale and self._handover.has_state
+
+    def check_stale(self) -> bool:
+        """Look for NaN before a round, and return `is_stale`. The round that leaves it out then has its request."""
+        if self._may_be_left_out and self._handover.has_state and not self._handover.is_stale:
+            self._handover.is_stale = any(map(math.isnan, norms(list(trained_tensors(self._parameters).values()))))
+        return self.is_stale
+
+    def before_round(self) -> None:
+        self._handover.before_round()
+        self._description.forget_weights(self.frozen.modified.known)
+
+    def mark_stale(self) -> None:
+        """This worker was left out of a round, so its untrained state may be corrupt too."""
+        self._handover.is_stale = self._handover.has_state
+
+    def after_round(self) -> bool:
+        """Return whether this worker has received another one's state."""
+        has_received = self._handover.after_round()
+        if has_received:
+            self._restored = sorted(self.frozen.loaded)
+            if self.after_handover is not None:
+                self.after_handover()
+        return has_received
+
+    def equalize(self, names: Iterable[str]) -> None:
+        """Give all workers rank 0's values of these frozen tensors. All workers call it with the same names."""
+        tensors = {name: self._parameters.frozen[name] for name in names}
+        stale = tensors if self.is_stale else ()
+        differed = equalize_workers(
+            self._store, tensors, "edited frozen parameters", tensors, stale, any_precision=True
+        )
+        if differed and self._store.rank == 0:
+            text = "the workers set %r, or other frozen tensors, to different values: all use worker 0's"
+            log.warning(text, next(iter(tensors)))
+        self.frozen.notes[_SETTLED] = sorted({*self.frozen.notes.get(_SETTLED, ()), *tensors})
+
+    def take_restored(self) -> list[str]:
+        """Return the frozen tensors that a checkpoint or another worker has set since the last call."""
+        names, self._restored = self._restored, []
+        return names
+
+    def take_settled(self) -> set[str]:
+        """Once after a load: return the frozen parameters whose changes the workers had acted on when they saved."""
+        names, self._settled = self._settled, set()
+        return names
+
+    def load(self, frozen_state: Mapping[str, Any]) -> None:
+        """`compare_loaded` has to follow."""
+        self.frozen.load_state_dict(frozen_state)
+        self._restored += self.frozen.loaded
+        self._description.after_load(self.frozen.modified.known)
+
+    def compare_loaded(self, has_own_state: bool) -> None:
+        """Learn whether other workers have loaded untrained state that this one lacks. All workers call it."""
+        own = (has_own_state, self.frozen.notes.get(_SETTLED, []))
+        by_rank = self._store.group.all_gather(own, "the loaded state", tuple[bool, list[str]])
+        self._handover.is_stale = not has_own_state and any(has_state for has_state, _ in by_rank.values())
+        self._settled = {name for _, names in by_rank.values() for name in names}
+
+    def _compare_initial(self, were_sent: bool) -> None:
+        """Call it once a checkpoint has set the modified ones, whose initial values are of no interest."""
+        modified = self.frozen.modified
+        initial = {name: tensor for name, tensor in modified.frozen.items() if name not in modified.known}
+        if were_sent and self._store.replaces:  # it has got the job's current values
+            initial = {}
+        self._description.compare(Subject.WEIGHTS, describe_weights(initial))
+
+
+def _frozen_state(parameters: Parameters) -> FrozenState:
+    if isinstance(parameters, GatheredParameters):
+        return FrozenState(parameters.modified, parameters.module, parameters.frozen, parameters.gather_frozen)
+    return FrozenState(ModifiedFrozen(parameters.frozen, lambda: parameters.tensors.values()), parameters.module)

@@ -1,0 +1,514 @@
+"""`Engine`: one worker's local steps. `kvstore.LocalSteps` documents the calls that it passes on."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from enum import Enum, auto
+from typing import Any
+
+from kvstore.checkpoint.format import USER_STATE, Checkpoint
+from kvstore.errors import ConfigError, KVStoreError, is_aborted
+from kvstore.local_steps.arrays import device_weights, flatten, validate, write
+from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.last_step import LastStep
+from kvstore.local_steps.ownership import check_owner, check_store, is_owner, keep_auto_scale, outer_obstacle, take_over
+from kvstore.local_steps.resume.catch_up import CatchUp
+from kvstore.local_steps.resume.periodic_checkpoint import PeriodicSteps
+from kvstore.local_steps.resume.run_order import CurrentRun, begin_run, check_job_is_at
+from kvstore.local_steps.resume.step_count import record_round, steps_after
+from kvstore.local_steps.rounds.fragment import Fragment
+from kvstore.local_steps.rounds.partition import Partition
+from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
+from kvstore.local_steps.settings import Settings
+from kvstore.local_steps.timing.balance import Balancer
+from kvstore.local_steps.timing.first_length import agree_on_first_length
+from kvstore.local_steps.timing.reports import Reports
+from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.local_steps.timing.training_loop import TrainingLoop
+from kvstore.piggyback import Piggyback
+from kvstore.runtime.interrupts import held
+from kvstore.shared_types import Key
+from kvstore.store import KVStore
+from kvstore.validation import wrong_parameter
+from kvstore.values.progress import SCHEDULE
+
+log = logging.getLogger("kvstore")
+
+Arrays = Mapping[Any, Any]
+
+
+class Phase(Enum):
+    """Says what the arrays are that the user passes next. `load_state_dict` leaves TRAINING until the next step."""
+
+    TRAINING = auto()
+    RESUMING = auto()
+    """The store has loaded the same checkpoint. The arrays are this worker's part of it, not an external update."""
+    RESUMING_WITHOUT_STORE = auto()
+    """The servers have other global weights. The arrays replace them, as an external update."""
+
+
+class Engine:
+    """Counts a worker's steps, and starts and ends the rounds that are due. `restart` replaces the first four of these.
+
+    Attributes:
+        schedule: the step count, and the steps at which rounds begin and end.
+        partition: the global weights, in fragments.
+        last_step: for a binding whose workers may end their loops at different steps.
+        start: the arrays with rank 0's values.
+        loop: what the script's training loop lets a straggler do.
+        ledger: that of the shared data, if there is one.
+        frozen, catch_ups, times_left_out, recovery: as in `kvstore.LocalSteps`.
+    """
+
+    def __init__(
+        self,
+        kv: KVStore,
+        arrays: Arrays,
+        settings: Settings,
+        run: CurrentRun | None = None,
+        label: Callable[[str], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """`run`: the training run, if the caller has begun it. `label` names the stages of a round for a profiler."""
+        check_store(kv)
+        keys = list(flatten(arrays))
+        settings.check_codec()
+        settings.check_fragments(len(keys))
+        kv.group.check_settings("LocalSteps", settings.compared(keys))
+
+        self.kvstore = kv
+        self.settings = settings
+        self.loop = TrainingLoop(may_skip=settings.balance is not None)
+        self.ledger: LedgerPiggyback | None = None
+        self.frozen: Container[Key] = ()
+        self.catch_ups = 0
+        self.times_left_out = 0
+        self.recovery = "Reset its inner optimizer's state, which may be corrupt too, when `times_left_out` rises"
+        self._clock = time.monotonic
+        self._label = label
+        self._attached: list[Piggyback] = []
+        self._current_run = run or begin_run(kv, settings.run_name)
+        self._begin(arrays)
+        self._set_up_balance()
+        if settings.sync_every == "auto" or settings.wants_auto_scale:
+            kv.checkpoints.after_load(self._after_store_load)
+
+    # Setting up a run
+
+    def _begin(self, arrays: Arrays) -> None:
+        kv, settings, named = self.kvstore, self.settings, flatten(arrays)
+        self._token = take_over(kv, settings.outer, settings.compression_params)
+        self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self._clock())
+        self._reports = Reports(kv, schedule)
+        if not (schedule.length_adapts and kv.checkpoints.resuming):
+            kv.checkpoints.user_state.pop(SCHEDULE, None)  # an earlier run's steps and costs do not hold for this one
+        device = None
+        with schedule.time.blocking(self._clock):
+            if not settings.cpu_offload:
+                device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
+            self.partition = Partition(kv, named, schedule, settings.outlier_factor, device)
+            self._attach_adaptive_settings()
+        self._phase = Phase.TRAINING
+        self._synced = True
+        """Whether all workers have the same weights, once they have applied the result of the last round."""
+        self._catch_up = CatchUp(kv, self.partition, settings.round_deadline)
+        self.last_step = LastStep(kv, schedule, self.partition, self._catch_up)
+        job_step = kv.participation.job_step
+        if self._catch_up.is_behind and job_step is not None:
+            schedule.move_to(job_step)
+        elif kv.joined_at:
+            schedule.move_to(steps_after(kv, kv.joined_at, schedule.length))
+        self._periodic = PeriodicSteps(kv, self.partition, schedule)
+        self.partition.follow_schedule()
+        has_fragments = schedule.fragments > 1 or settings.may_split  # the resumed job may have had them
+        if kv.checkpoints.resuming and schedule.steps and has_fragments:
+            self._synced = False  # also on a worker that has no unsent progress, since others may
+            for fragment in self.partition:
+                fragment.local_steps = schedule.steps - fragment.last_start(schedule.steps)
+        self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
+
+    def _attach_adaptive_settings(self) -> None:
+        kv, settings, schedule = self.kvstore, self.settings, self.schedule
+        if schedule.balancer is not None:
+            self.partition.attach_balancer(schedule.balancer)
+        if settings.wants_auto_scale and kv.num_workers > 1:
+            auto_scale = AutoScale(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
+            auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
+            diversity = Diversity(kv.rank, kv.num_workers) if settings.follows_diversity else None
+            schedule.scale_by(auto_scale, diversity)
+        for piggyback in (schedule.auto_scale, schedule.diversity, schedule.auto):  # each reads the earlier ones
+            if piggyback is not None:
+                self.partition.attach(piggyback, is_resumed=False)
+
+    def restart(self, arrays: Arrays, steps: int) -> Arrays:
+        kv, earlier_scale = self.kvstore, self.schedule.auto_scale
+        kv.group.check_settings("LocalSteps", self.settings.compared(list(flatten(arrays))))
+        self.partition.join()
+        if steps == 0:  # at a later step, checkpoints still describe the script's position by their step count
+            self._current_run = begin_run(kv, self._current_run.record.name)
+        kv.checkpoints.user_state.pop(SCHEDULE, None)  # also in a resumed job
+        del self.partition, self.last_step, self._periodic, self._catch_up  # frees their copies of the model first
+        self._begin(arrays)
+        for piggyback in self._attached:
+            self.partition.attach(piggyback, is_resumed=self.steps > 0)
+        self.schedule.move_to(steps)
+        self.partition.follow_schedule()
+        record_round(kv, steps)
+        if earlier_scale is not None and self.schedule.auto_scale is not None:
+            self.schedule.auto_scale.inner_obstacle = earlier_scale.inner_obstacle
+        if self.ledger is not None:
+            self.ledger.schedule = self.schedule
+            self.ledger.start_division()
+        self._set_up_balance()
+        return self.start
+
+    def attach(self, piggyback: Piggyback) -> None:
+        attached = self.partition.first.piggybacks
+        if self._catch_up.has_announced or any(piggyback.name == other.name for other in attached):
+            raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
+        self.partition.attach(piggyback, is_resumed=self.steps > 0)
+        self._attached.append(piggyback)
+
+    def share_samples(self, size: int, seed: int, job_runs_loop: bool) -> None:
+        """Divide the data. All ranks call it, before their first step. For `job_runs_loop`, see `TrainingLoop`."""
+        ledger = LedgerPiggyback(self.kvstore, size, seed, self.schedule)
+        if job_runs_loop and self.schedule.length_adapts:
+            balances = self._balances_by_default or self.schedule.balancer is not None
+            self.kvstore.group.check_settings("LocalSteps with shared data", {"balance": balances})
+        self.attach(ledger)
+        self.ledger, self.loop.is_run_by_job = ledger, job_runs_loop
+        self._set_up_balance()
+
+    def allow_skipping(self) -> None:
+        """The script misses nothing if a straggler visits only the multiples of `loop.intervals`."""
+        self.loop.may_skip = True
+        self._set_up_balance()
+
+    @property
+    def _balances_by_default(self) -> bool:
+        return self.settings.balance is None and self.schedule.length_adapts and self.kvstore.num_workers > 1
+
+    def _set_up_balance(self) -> None:
+        kv, schedule = self.kvstore, self.schedule
+        if schedule.balancer is None and self._balances_by_default and self.loop.is_run_by_job:
+            # Without a key of its own, so that checkpoints load with and without it.
+            balancer = Balancer(kv.rank, kv.num_workers, schedule.time, key=None)
+            schedule.balance_by(balancer)
+            self.partition.attach_balancer(balancer)
+        if schedule.balancer is not None:
+            self.loop.restrict(schedule.balancer, self.settings)
+
+    def set_delay(self, steps: int) -> None:
+        self.schedule.set_delay(steps)
+        self.settings = self.settings.changed("delay", steps)  # `restart` keeps it
+
+    def set_round_deadline(self, duration: object) -> None:
+        self.settings = self.settings.changed("round_deadline", duration)
+        self._catch_up.round_deadline = self.settings.round_deadline
+
+    # Steps and rounds
+
+    @property
+    def steps(self) -> int:
+        return self.schedule.steps
+
+    @property
+    def syncs_next(self) -> bool:
+        return any(self.partition.due()) or self._catch_up.is_behind
+
+    @property
+    def writes_next(self) -> bool:
+        _, ending = self.partition.due()
+        return bool(ending) or self._catch_up.is_behind
+
+    def step(self, arrays: Arrays) -> Arrays:
+        check_owner(self.kvstore, self._token)
+        self._current_run.has_trained = True
+        if self._catch_up.is_behind:
+            caught_up = self._enter_rounds(arrays)
+            if caught_up is not None:
+                return caught_up
+        self._periodic.before_step()
+        if not self._catch_up.has_announced:
+            self._catch_up.announce([], self.steps)
+        starting, ending = self.partition.due()
+
+        # Most steps only count. They do not read the arrays, which would take time for each of them.
+        weights: dict[Key, Any] = {}
+        if starting or ending or self.steps == 0 or self._phase is Phase.RESUMING_WITHOUT_STORE:
+            weights = self._validate(arrays)
+        self._count_step(weights)
+        self._reports.after_step()
+        self._synced = bool(starting) and self.schedule.rounds_synchronize_all
+        if not (starting or ending):
+            self.partition.follow_schedule()
+            return arrays
+
+        with self.schedule.time.blocking(self._clock):
+            try:
+                with self._synchronizing():
+                    try:
+                        self._prepare_rounds(starting)
+                    finally:  # also after Ctrl-C, since all ranks must begin the same rounds
+                        borrow = self.schedule.max_delay == 0
+                        with self._sending(starting):
+                            for fragment in starting:
+                                fragment.start_round(weights, self.steps, self.frozen, borrow=borrow)
+                    arrays = self._end_rounds(ending, arrays, weights)
+                return self._after_rounds(starting, ending, arrays)
+            finally:
+                self.schedule.time.is_overlapped = any(fragment.pending for fragment in self.partition)
+                self.partition.follow_schedule()
+
+    def finish(self, arrays: Arrays) -> Arrays:
+        check_owner(self.kvstore, self._token)
+        self._current_run.has_trained = True
+        workers = len(self.kvstore.workers)  # the others may leave after the last round
+        with self.schedule.time.blocking(self._clock):
+            arrays = self._take_last_round(arrays)
+            self.schedule.time.is_overlapped = False
+        self._periodic.after_finish()
+        self.partition.follow_schedule()
+        self._reports.after_finish(workers)
+        return arrays
+
+    def _count_step(self, weights: Mapping[Key, Any]) -> None:
+        if self._phase is Phase.RESUMING_WITHOUT_STORE:
+            self.set_weights(weights)
+        for fragment in self.partition:
+            if self.steps == 0:
+                fragment.observe_first_step(weights)
+            if not self.schedule.is_idle:
+                fragment.local_steps += 1
+        if not self.schedule.is_idle:
+            self.schedule.time.note_step_end(self._clock())
+        self.schedule.count_step()
+        self._catch_up.entered_at_finish = False
+        self._phase = Phase.TRAINING
+
+    def before_round(self, frozen: Container[Key]) -> None:
+        """A binding calls it before each `step` that `syncs_next`, and before `finish`."""
+        self.frozen = frozen
+        if self.ledger is not None and self.ledger.reader.ledger.plan is not None:
+            self._reports.advisor.last_step = self.ledger.reader.ledger.plan.end
+
+    def _prepare_rounds(self, starting: list[Fragment]) -> None:
+        deadline, last_step = self.settings.round_deadline, self._reports.advisor.last_step
+        agree_on_first_length(self.kvstore, self.schedule, self.partition.size, last_step, deadline, self._clock)
+        if starting:
+            with self._label("gradkv::checkpoint"), self.schedule.time.waiting(self._clock):
+                self._periodic.complete()
+        if self.partition.first in starting:
+            self._periodic.announce(self.steps)
+
+    @contextmanager
+    def _sending(self, starting: list[Fragment]) -> Iterator[None]:
+        """Enclose the start of these fragments' rounds."""
+        if not starting:
+            yield
+            return
+        with self._label("gradkv::send"):
+            # With `balance`, this step may have passed the count at which their rounds begin.
+            self._catch_up.announce(starting, max(fragment.last_start(self.steps) for fragment in starting))
+            yield
+            if self.partition.first in starting:
+                record_round(self.kvstore, self.steps)
+
+    def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
+        """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
+        if not fragments:
+            return arrays
+        try:
+            with self._label("gradkv::wait"), self.schedule.time.waiting(self._clock):
+                for fragment in fragments:
+                    fragment.wait()
+        except KVStoreError as error:
+            if is_aborted(error):
+                self._synced = False
+            raise
+        reasons = [fragment.left_out for fragment in fragments if fragment.left_out]
+        with self._label("gradkv::apply"):
+            if reasons:
+                arrays = self._recover(arrays, reasons[0])
+            else:
+                # A generator, so that only one new array exists at a time.
+                results = (pair for fragment in fragments for pair in fragment.result(weights))
+                arrays = write(arrays, results)
+        for fragment in fragments:
+            if fragment.pending is not None:
+                self.schedule.note_round(fragment.pending.stopwatch.flight())
+            fragment.end_round()
+        self._catch_up.after_round(fragments)
+        return arrays
+
+    def _after_rounds(self, starting: list[Fragment], ending: list[Fragment], arrays: Arrays) -> Arrays:
+        if self._catch_up.is_behind:
+            return self.catch_up(arrays)
+        if self.partition.first in starting and self._periodic.checkpoints.enabled:
+            with self._label("gradkv::checkpoint"):
+                self._periodic.copy(self.steps, self._validate(arrays))
+        self._periodic.after_step()
+        if self.partition.first in ending:
+            self._reports.after_round()
+        return arrays
+
+    def _take_last_round(self, arrays: Arrays) -> Arrays:
+        weights = self._validate(arrays)
+        if self._phase is Phase.RESUMING_WITHOUT_STORE:
+            self.set_weights(weights)
+        last_step = self.schedule.common_step()
+        arrays = self.catch_up(arrays)
+        with self.schedule.idling():
+            while self.steps < last_step:
+                arrays = self.step(arrays)
+
+        with self._synchronizing():
+            pending = [fragment for fragment in self.partition if fragment.pending is not None]
+            arrays = self._end_rounds(pending, arrays, self._validate(arrays))
+            arrays = self.catch_up(arrays)
+            if self.steps > last_step:  # the others have finished without this worker, and have continued
+                return arrays
+            if self._synced:
+                self._catch_up.announce([], self.steps, final=True)
+                return arrays
+
+            weights = self._validate(arrays)
+            self._periodic.complete()
+            self._phase = Phase.TRAINING
+            self._synced = True
+            fragments = [fragment for fragment in self.partition if fragment.global_weights]
+            self._catch_up.announce(fragments, self.steps, final=True)
+            with self._label("gradkv::send"):
+                for fragment in fragments:
+                    fragment.start_round(weights, self.steps, self.frozen, borrow=True)
+            record_round(self.kvstore, self.steps)
+            arrays = self._end_rounds(fragments, arrays, weights)
+            return self.catch_up(arrays)
+
+    @contextmanager
+    def _synchronizing(self) -> Iterator[None]:
+        """Let Ctrl-C interrupt only waits, since all ranks must begin the same rounds. Those may borrow the weights."""
+        with held():
+            try:
+                yield
+            finally:
+                for fragment in self.partition:
+                    if fragment.pending is not None:
+                        fragment.pending.copy_borrowed()
+
+    def _validate(self, arrays: Arrays) -> dict[Key, Any]:
+        return validate(arrays, self.partition.templates)
+
+    # A worker that was faulty or late, or has joined
+
+    def _recover(self, arrays: Arrays, reason: str) -> Arrays:
+        """Continue from the global weights in all fragments: one that kept its NaN would spread it to the others."""
+        for fragment in self.partition:
+            if fragment.pending is not None and fragment.pending.handle is not None:
+                fragment.wait()
+        arrays = write(arrays, self.partition.reset())
+        self.times_left_out += 1
+        self._periodic.checkpoints.discard(own_only=True)  # the copy of its optimizer may be corrupt too
+        text = "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s"
+        log.warning(text, self.kvstore.rank, self.steps, reason, self.recovery)
+        return arrays
+
+    def catch_up(self, arrays: Arrays) -> Arrays:
+        """Continue from the job's weights and step count, if this worker has joined a running job or was late."""
+        if not self._catch_up.is_behind:
+            return arrays
+        return self._enter_rounds(arrays) or arrays
+
+    def _enter_rounds(self, arrays: Arrays) -> Arrays | None:
+        """Catch up, and return the global weights; None if a joiner's first step is still valid."""
+        self._validate(arrays)
+        self._periodic.checkpoints.discard()
+        schedule, clock = self.schedule, self._clock
+        parts = schedule.parts_at(self.steps)
+        with held(), self._label("gradkv::catch_up"), schedule.time.blocking(clock), schedule.time.waiting(clock):
+            entry = self._catch_up.enter(self.steps, schedule.length_adapts)
+            if self.kvstore.replaces and self.catch_ups == 0:
+                check_job_is_at(self.kvstore, self._current_run)
+            self.catch_ups += 1
+            schedule.move_to(entry.steps)
+            self._catch_up.entered_at_finish = entry.is_final
+            self._phase = Phase.TRAINING
+            self.partition.follow_schedule()
+            self._synced = entry.is_final or (schedule.is_at_round and schedule.rounds_synchronize_all)
+            if schedule.balancer is not None:
+                schedule.balancer.after_catch_up(entry.keeps_step, parts)
+            if entry.keeps_step:
+                return None
+            return write(arrays, self.partition.reset())
+
+    # Weights and state that do not come from training
+
+    def set_weights(self, arrays: Arrays) -> None:
+        weights = validate(arrays, self.partition.templates, subset=True)
+        if self._phase is Phase.RESUMING:
+            return
+        self.partition.add_external_updates(weights)
+        if len(weights) == len(self.partition.templates):
+            self._phase = Phase.TRAINING
+
+    def rebind(self, arrays: Arrays) -> Arrays:
+        named = flatten(arrays)
+        self._periodic.complete()
+        return write(arrays, self.partition.rebind(named).items())
+
+    def accept_casts(self, arrays: Arrays) -> None:
+        """If all progress has been merged, follow changes of dtype without the other workers, unlike `rebind`."""
+        if self._synced and not any(fragment.pending for fragment in self.partition):
+            self.partition.accept_casts(arrays)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"steps": self.steps} | self.partition.state(self._synced)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if not isinstance(state, Mapping) or not isinstance(state.get("steps"), int) or "sent" not in state:
+            raise wrong_parameter("LocalSteps", "state", state, "the result of state_dict")
+        self.last_step.reset()
+        self._periodic.checkpoints.discard()
+        self.partition.pull()
+        self.schedule.move_to(state["steps"])
+        self._catch_up.has_announced = False
+        dtypes = self.partition.dtypes_checksum()
+        if "checksum" in state and state.get("dtypes", dtypes) == dtypes:
+            store_matches = state["checksum"] == self.partition.checksum()
+        else:  # written by an earlier version, or `kv.load` has converted the global weights
+            store_matches = self.kvstore.round > 0 or self.steps < self.schedule.length
+
+        self._phase = Phase.RESUMING if store_matches else Phase.RESUMING_WITHOUT_STORE
+        self._synced = store_matches and bool(state.get("synced"))
+        self.partition.load_state(state, store_matches)
+        self.partition.follow_schedule()
+
+    def convert_restored(self, arrays: Arrays, saved: Arrays) -> None:
+        """After `load_state_dict`, the arrays have got the `saved` values. Correct those that had another dtype."""
+        if self._phase is Phase.RESUMING:
+            write(arrays, self.partition.with_saved_progress(saved).items())
+
+    def follow_loaded_agreement(self) -> None:
+        """Take the rounds' length from the `user_state` that the store has got from a checkpoint. All ranks call it."""
+        if self.schedule.auto is not None and self.schedule.length_adapts:
+            self.partition.join()
+            self.schedule.auto.define(self.kvstore)
+            self.schedule.auto.after_round()
+
+    def follow_loaded_optimizer(self) -> None:
+        """Adapt `auto_scale` to the outer optimizer that the servers have got from a checkpoint. All ranks call it."""
+        if self.schedule.auto_scale is not None:
+            keep_auto_scale(self.kvstore, self.settings.outer)
+            self.schedule.auto_scale.outer_obstacle = outer_obstacle(self.kvstore, self.settings.outer)
+
+    def _after_store_load(self, checkpoint: Checkpoint) -> None:
+        """Continue with the checkpoint's length and scaling. Unlike `load_state_dict`, `load` is a collective."""
+        if not is_owner(self.kvstore, self._token):
+            return
+        self.follow_loaded_optimizer()
+        if SCHEDULE not in checkpoint.extra.get(USER_STATE, {}):  # a load keeps the entries that the checkpoint lacks
+            self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
+        self.follow_loaded_agreement()

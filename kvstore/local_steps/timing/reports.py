@@ -1,0 +1,40 @@
+"""`Reports`: logs what the `Advisor` finds, and passes a worker's figures on to the dashboard."""
+
+from __future__ import annotations
+
+import logging
+
+from kvstore.local_steps.timing.advice import Advisor
+from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.store import KVStore
+
+log = logging.getLogger("kvstore")
+
+
+class Reports:
+    def __init__(self, kv: KVStore, schedule: Schedule) -> None:
+        self._kv = kv
+        self._schedule = schedule
+        self.advisor = Advisor(schedule)
+
+    def after_step(self) -> None:
+        self._tell(self.advisor.scaling())
+
+    def after_round(self) -> None:
+        kv, schedule, advisor = self._kv, self._schedule, self.advisor
+        kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
+        kv.participation.straggler_seconds = schedule.time.straggler_seconds
+        kv.participation.server_link_suffices = advisor.server_link_suffices()
+        self._tell(advisor.after_round(len(kv.workers)))
+        if slow_link := advisor.slow_link(kv.rank, speaker=kv.workers[0]):
+            log.warning("%s", slow_link)
+        if standby := advisor.standby(kv.rank):
+            log.warning("%s", standby)
+
+    def after_finish(self, workers: int) -> None:
+        self._tell(self.advisor.too_few_rounds(self.advisor.last_step or self._schedule.steps, workers))
+
+    def _tell(self, advice: str | None) -> None:
+        """One worker speaks for the job."""
+        if advice and self._kv.num_workers > 1 and self._kv.rank == self._kv.workers[0]:
+            log.warning("%s", advice)

@@ -1,0 +1,59 @@
+"""The numbers of the worked examples in the pages on local steps are those of the rules."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
+from kvstore.local_steps.auto_scale.machine_count import _describe
+from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
+from kvstore.local_steps.outer.scaled_merge import scaled_merge
+from kvstore.local_steps.timing.length_rule import LengthRule, Load
+
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+GUIDE = (DOCS / "how_to/local_steps.md").read_text()
+REFERENCE = (DOCS / "reference/local_steps.md").read_text()
+
+
+def test_scaling_by_the_diversity():
+    same, some, full = (scaling_for(8, 6, diversity) for diversity in (1.0, 3.0, 4.5))
+    assert (same.lr_factor, same.beta1_power, same.outer_momentum) == (1, 1, 0) and full == scaling_for(8, 6, 8.0)
+    rates = " | ".join(
+        f"{2 * one.lr_factor:.2f}e-4 (\N{MULTIPLICATION SIGN} {one.lr_factor:.2f})" for one in (some, full)
+    )
+    assert f"| learning rate | 2e-4 | {rates} |" in GUIDE
+    assert f"| outer momentum | 0 | {some.outer_momentum:.2f} | {full.outer_momentum:.2f} |" in GUIDE
+    assert f"0.9² = {0.9**some.beta1_power:.2f} | 0.9⁸ = {0.9**full.beta1_power:.2f} |" in GUIDE
+    assert f"took 3, N is {count_machines([6, 6, 3])}" in GUIDE
+    assert _describe(scaling_for(8.0, 1), (1, 1)) in GUIDE
+
+
+def test_dividing_the_accumulation():
+    division = next_division(Division(), 8, 8)
+    for diversity in (3.0, 7.0):
+        division = next_division(division, 8, 8, diversity)
+        batches = batches_per_step(8, division.parts)
+        length = LengthRule(parts=division.parts).length_for(Load(0.6 * division.parts))
+        one = scaling_for(8, length, diversity, division.parts)
+        factors = f"\N{MULTIPLICATION SIGN} {one.lr_factor:.2f} | {one.outer_momentum:.2f} | {0.9**one.beta1_power:.2f}"
+        assert f"| {batches} | {8 * batches} | {factors} | {length} |" in GUIDE
+
+
+@pytest.mark.parametrize(
+    ("exchange", "blocking", "row"),
+    [(2, 0.1, "= 5.1 steps"), (4, 0.1, "= 11.1 steps, plus headroom"), (1, 1, "of 10.1 steps, plus headroom")],
+)
+def test_the_length_of_a_round(exchange, blocking, row):
+    assert f"{row} | {LengthRule().length_for(Load(exchange, blocking))} steps |" in REFERENCE
+
+
+def test_the_first_rounds_of_a_large_model():
+    assert f"have {LengthRule().estimate(10**8, 1.0)} steps until the measurements apply" in REFERENCE
+    assert f"the rule would give {LengthRule().estimate(10**9, 1.0)} steps" in REFERENCE
+
+
+def test_the_scaled_merge():
+    mean = np.diag([4, 1]).astype(np.float32).ravel()
+    scaled_merge(mean, (2, 2), 0, 4, [1.5 * float(np.linalg.norm(mean))] * 4)
+    assert f"the singular values {mean[0]:.2f} and {mean[3]:.2f}" in REFERENCE
