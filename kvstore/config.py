@@ -86,7 +86,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     peer_timeout: seconds that an operation waits for workers that are alive and busy, if that is more than `timeout`.
         Default: `timeout` if that is set, else the timeout of PyTorch's default process group, or else 30 minutes.
     join_timeout: seconds to wait for processes to join, once the scheduler has answered. It does not run while a
-        command of `gradkv launch` or `gradkv join` is still starting. Default: `timeout`.
+        command of `gradkv launch` or `gradkv join` is still starting. Default: `timeout`, or 15 minutes in a job of
+        `gradkv launch` with remote workers.
     grace: seconds that workers get to save and exit after SIGTERM, while the scheduler and servers keep serving.
         Default: twice `timeout`. If set, it also limits their time after a failure, which is otherwise `timeout`.
     retry: seconds after which a gossip worker repeats an unanswered request, and the shortest time for which its

@@ -96,7 +96,7 @@ TOOLS = {
         load="llamafactory-cli export export.yaml",
     ),
     "ms-swift": Tool(
-        packages=("ms-swift==4.6.0", "torch==2.13.0"),  # it needs torch.jit.script, which PyTorch 2.16 lacks
+        packages=("ms-swift==4.6.0", "torch==2.13.0"),  # it needs torch.jit.script, which later releases drop
         files={"train.jsonl": _jsonl({"query": question, "response": answer} for question, answer in _PAIRS)},
         train=(
             f"swift sft --model {PYTHIA} --use_hf true --template default --dataset train.jsonl --torch_dtype float32 "
