@@ -35,7 +35,7 @@ from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.binding import handle_of
-from kvstore.bindings.torch.local_steps.checkpoint.files import PATTERN, VERSION
+from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN, VERSION
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.model.parameters import Exclusion

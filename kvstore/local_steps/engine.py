@@ -299,7 +299,8 @@ class Engine:
         deadline, last_step = self.settings.round_deadline, self._reports.advisor.last_step
         agree_on_first_length(self.kvstore, self.schedule, self.partition.size, last_step, deadline, self._clock)
         if starting:
-            with self._label("gradkv::checkpoint"), self.schedule.time.waiting(self._clock):
+            label = self._label if self._periodic.checkpoints.enabled else nullcontext
+            with label("gradkv::checkpoint"), self.schedule.time.waiting(self._clock):
                 self._periodic.complete()
         if self.partition.first in starting:
             self._periodic.announce(self.steps)

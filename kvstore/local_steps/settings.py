@@ -137,8 +137,8 @@ class Settings:
     )
     balance: bool | None = _setting(
         None,
-        'lets [slower workers](#stragglers) take fewer steps. `None` means on with `sync_every="auto"` and '
-        "`share_data`, under the Trainer or after `add_interval`",
+        "lets [slower workers](#stragglers) take fewer steps. `None` turns it on if the job has both "
+        '`sync_every="auto"` and shared data. Outside the Trainer, the script must also have called `add_interval`',
         must_match=True,
         takes_any_truth=True,
     )
@@ -184,8 +184,8 @@ class Settings:
     sync_frozen: bool | None = _setting(
         True,
         "`False` skips the initial broadcast of frozen parameters and buffers. Periodic checkpoints then lack the "
-        "buffers, unless you register the model. `None`, the Trainer's default, broadcasts them only if one process "
-        "group spans the replicas",
+        "buffers, unless you register the model. `None` broadcasts them only in [one group](../begin/concepts.md"
+        "#launching-a-job). The Trainer's callback defaults to `None`",
         Interface.BINDINGS | Interface.LAUNCH,
         takes_any_truth=True,
     )
@@ -383,8 +383,10 @@ class FixedSettings:
             # A script's subclass may keep attributes of its own under these names.
             if name in STANDARD_NAMES and type(self).__module__.partition(".")[0] == "kvstore":
                 member = getattr(type(self), name, None)
-                is_method = callable(member)  # such as `share_data`, which a test or a profiler may wrap
-                if not is_method and getattr(member, "fset", None) is None:
-                    owner = type(self).__name__
-                    raise AttributeError(f"{owner}.{name} cannot be assigned: pass {name}={value!r} when you create it")
+                wraps_method = callable(member) and callable(value)  # as a test or a profiler may do
+                if not wraps_method and getattr(member, "fset", None) is None:
+                    remedy = f"pass {name}={value!r} when you create it"
+                    if name in ("share_data", "divide_accumulation") and hasattr(type(self), "share_data"):
+                        remedy = "call its method share_data"
+                    raise AttributeError(f"{type(self).__name__}.{name} cannot be assigned: {remedy}")
             super().__setattr__(name, value)

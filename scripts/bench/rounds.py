@@ -33,7 +33,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from kvstore.local_steps.settings import Interval
-from kvstore.local_steps.timing import length_rule
+from kvstore.local_steps.timing import auto_length_rule
 from kvstore.runtime.handle import Handle
 from kvstore.server.measure import plan
 from kvstore.store import KVStore
@@ -104,7 +104,7 @@ def work(
     from kvstore.bindings.torch import LocalSteps
 
     # Random gradients would end a real division. This is all that the choice of the rounds knows of one.
-    patch.object(length_rule, "TIGHT_LENGTH", parts * length_rule.TIGHT_LENGTH).start()
+    patch.object(auto_length_rule, "TIGHT_LENGTH", parts * auto_length_rule.TIGHT_LENGTH).start()
     torch.manual_seed(0)
     shapes = shapes_of(model, millions)
     weights = torch.nn.ParameterList(0.02 * torch.randn(shape) for shape in shapes)

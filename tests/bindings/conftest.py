@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.local_steps.timing.length_rule import Agreement, LengthRule
+from kvstore.local_steps.timing.auto_length_rule import Agreement, LengthRule
 from tests.cases.conftest import run_job
 from tests.kvstore.conftest import large_model, make_job
 

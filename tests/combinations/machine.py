@@ -30,8 +30,8 @@ import kvstore
 from kvstore.bindings import accelerate, huggingface, lightning
 from kvstore.bindings.frameworks.local_training import _using_job
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, average_shards, codec_hook, rank_in_job
+from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, LengthRule
 from kvstore.local_steps.timing.balance import Balancer
-from kvstore.local_steps.timing.length_rule import FIXED_POINT, LengthRule
 
 FOLDER = Path(sys.argv[1])
 SAMPLES, BATCH, SYNC_EVERY, RATE = 960, 2, 4, 0.1

@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.config import Config, read_config
 from kvstore.distributed.store import DistStore
-from kvstore.local_steps.timing import first_length, length_rule
+from kvstore.local_steps.timing import auto_length_rule, first_length
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint, split_tcp
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
@@ -149,7 +149,7 @@ def make_job() -> Iterator[Callable[..., Job]]:
 @pytest.fixture
 def large_model(monkeypatch):
     """Its exchange is assumed to take 10 s."""
-    estimate = length_rule.LengthRule.estimate
-    monkeypatch.setattr(length_rule, "SECONDS_PER_PARAMETER", 10.0)
+    estimate = auto_length_rule.LengthRule.estimate
+    monkeypatch.setattr(auto_length_rule, "SECONDS_PER_PARAMETER", 10.0)
     monkeypatch.setattr(first_length, "LARGE_MODEL", 0)
-    monkeypatch.setattr(length_rule.LengthRule, "estimate", lambda rule, _, step: estimate(rule, 1, step))
+    monkeypatch.setattr(auto_length_rule.LengthRule, "estimate", lambda rule, _, step: estimate(rule, 1, step))

@@ -21,7 +21,7 @@ from kvstore.bindings.torch.communication.store import Compression, Store
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.internals import local_part
-from kvstore.bindings.torch.local_steps.checkpoint.files import PATTERN
+from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.data.batches import Batches
 from kvstore.bindings.torch.local_steps.data.shared_loader import (

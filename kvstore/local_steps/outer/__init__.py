@@ -3,6 +3,6 @@
 | file | job |
 |---|---|
 | `optimizer` | the outer optimizer, and its default settings |
-| `scaled_merge`, `spectral_merge` | turn the mean into a step, for `outer_merge` |
+| `default_merge`, `spectral_merge` | turn the mean into a step, for `outer_merge="scaled"` and `"spectral"` |
 | `matrices` | the part of a chunk that the merges treat as a matrix |
 """

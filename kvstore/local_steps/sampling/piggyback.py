@@ -18,7 +18,7 @@ from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount,
 from kvstore.local_steps.sampling.plan import Planner, Report
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
-from kvstore.local_steps.timing.auto_length import AutoLength
+from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import SETTINGS_TOPIC

@@ -3,7 +3,7 @@
 | file | job |
 |---|---|
 | `schedule`, `grid` | the step count, and the steps at which rounds begin and end |
-| `length_rule`, `auto_length` | the rule of `sync_every="auto"`, and the piggyback that measures and agrees |
+| `auto_length_rule`, `length_agreement` | the rule of `sync_every="auto"`, and the piggyback that measures and agrees |
 | `first_length` | the length of a large model's rounds before they are measured |
 | `auto_delay` | `delay="auto"` with a fixed length |
 | `speeds`, `balance` | the rule that gives stragglers fewer steps, and the piggyback with the workers' speeds |

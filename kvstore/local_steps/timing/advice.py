@@ -8,8 +8,8 @@ from kvstore.errors import listed_ranks
 from kvstore.local_steps.auto_scale.division import batches_per_step, disagreement
 from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing.auto_delay import AutoDelay
-from kvstore.local_steps.timing.auto_length import AutoLength
-from kvstore.local_steps.timing.length_rule import FIXED_POINT, Load
+from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, Load
+from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.slow_links import harmful_links
 from kvstore.wording import setting

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.local_steps.timing.auto_length import AutoLength
+from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.store import KVStore
 

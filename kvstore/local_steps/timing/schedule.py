@@ -15,10 +15,10 @@ from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.settings import Delay, Settings, check_delay
 from kvstore.local_steps.time_split import Flight, TimeSplit
 from kvstore.local_steps.timing.auto_delay import AutoDelay, longest_delay
-from kvstore.local_steps.timing.auto_length import AutoLength
+from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, LengthRule
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.local_steps.timing.grid import Grid
-from kvstore.local_steps.timing.length_rule import FIXED_POINT, LengthRule
+from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.validation import wrong_parameter
 from kvstore.values.work import Work
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvstore.local_steps.timing.length_rule import Costs, LengthRule, Load
+from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule, Load
 from kvstore.local_steps.timing.speeds import Speeds, worth_of
 
 FAR_SLOWER = 2.5

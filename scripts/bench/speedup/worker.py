@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.local_steps.timing import length_rule
+from kvstore.local_steps.timing import auto_length_rule
 from kvstore.local_steps.timing.auto_delay import LEAST_SECONDS_TO_SPLIT
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.pace import Pace
@@ -61,7 +61,7 @@ def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float)
         raise SystemExit(f"the task trains {count} parameters: update TRAINABLE_PARAMETERS, which scales the link")
     # The limit for fragments is in seconds, so it has to shrink with the emulated step.
     scaled_limit = LEAST_SECONDS_TO_SPLIT * step_time / TYPICAL_STEP_SECONDS
-    patch.object(length_rule, "LEAST_SECONDS_TO_SPLIT", scaled_limit).start()
+    patch.object(auto_length_rule, "LEAST_SECONDS_TO_SPLIT", scaled_limit).start()
     barrier(folder / "loaded", machine)
     record: dict[str, Any] = {"cpu_at_start": time.process_time()}
     with trainer_of(task, run.arguments | {"seed": seed, "num_train_epochs": epochs}) as trainer:

@@ -100,6 +100,10 @@ def test_no_setting_can_be_assigned_under_pytorch():
 
     local = LocalSteps(torch.nn.Linear(2, 2), kvstore="device", optimizer=())
     assert_fixed(local, {"model", "optimizer", "ddp"})
+    for name in ("share_data", "divide_accumulation"):
+        with pytest.raises(AttributeError, match="call its method share_data"):
+            setattr(local, name, True)
+    local.share_data = print  # wrapping the method is no setting
 
 
 def test_a_subclass_may_use_the_name_of_a_setting():

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from kvstore.bindings.torch.local_steps.checkpoint import per_process
-from kvstore.bindings.torch.local_steps.checkpoint.files import Retention
+from kvstore.bindings.torch.local_steps.checkpoint.file_names import Retention
 from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import CheckpointReader, CheckpointWriter
 from kvstore.bindings.torch.model.parameters import Parameters, refused
 

@@ -1,6 +1,6 @@
 """Writes and restores the checkpoints of `LocalSteps.save_checkpoint` and `checkpoint_dict`, at any step.
 
-`files.py` describes the files.
+`file_names.py` describes the files.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import torch
 from kvstore.bindings.torch.checkpoint.gather import gather_states, gather_through_store
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, holds_shards, serialize
-from kvstore.bindings.torch.local_steps.checkpoint.files import (
+from kvstore.bindings.torch.local_steps.checkpoint.file_names import (
     METADATA,
     OUTER,
     PATTERN,

@@ -15,8 +15,8 @@ import kvstore
 from kvstore.bindings.huggingface import LocalStepsCallback
 from kvstore.config import environment_of
 from kvstore.launchers.supervised import Share, Supervised
-from kvstore.local_steps.timing.auto_length import AutoLength
-from kvstore.local_steps.timing.length_rule import Costs
+from kvstore.local_steps.timing.auto_length_rule import Costs
+from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.server.launch.plan import new_job
 from scripts.accuracy.worth.forked import in_processes
 from scripts.accuracy.worth.pace import Pace

@@ -196,4 +196,4 @@ def test_the_profiler_shows_the_stages_of_a_round_and_nothing_between_rounds():
         return [event.name.removeprefix("gradkv::") for event in events if event.name.startswith("gradkv::")]
 
     assert labels_of_step() == []
-    assert labels_of_step() == ["round", "detect_edits", "checkpoint", "send", "wait", "apply"]
+    assert labels_of_step() == ["round", "detect_edits", "send", "wait", "apply"]

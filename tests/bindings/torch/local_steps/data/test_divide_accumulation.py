@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from kvstore.errors import ParameterError
-from kvstore.local_steps.timing.length_rule import Agreement, LengthRule
+from kvstore.local_steps.timing.auto_length_rule import Agreement, LengthRule
 from tests.bindings.torch.local_steps.data.test_share_stream import Numbers
 from tests.bindings.torch.local_steps.optim.test_auto_scale import AUTO, by_hand, resumed, run
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch

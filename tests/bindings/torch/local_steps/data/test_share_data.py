@@ -11,8 +11,8 @@ from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
 from kvstore.local_steps.rounds.round import Stopwatch
 from kvstore.local_steps.sampling.plan import Planner
-from kvstore.local_steps.timing.auto_length import LengthRule
 from kvstore.local_steps.timing.balance import Balancer
+from kvstore.local_steps.timing.length_agreement import LengthRule
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import replace
 

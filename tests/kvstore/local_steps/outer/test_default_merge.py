@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.local_steps.outer.scaled_merge import scaled_merge
+from kvstore.local_steps.outer.default_merge import scaled_merge
 from tests.kvstore.local_steps.outer.test_spectral_merge import bits, first_step, trained
 from tests.kvstore.local_steps.outer.test_spectrum import error, with_spectrum
 

@@ -1,4 +1,4 @@
-"""The scaled merge: an outer step that grows with the N workers of a round.
+"""The scaled merge, which is the default: an outer step that grows with the N workers of a round.
 
 N workers take 1/N of the steps each, and their mean goes no further than one of them. A longer step would overshoot
 in the few directions that dominate the mean, which each worker finds alone. What more workers add is less noise in

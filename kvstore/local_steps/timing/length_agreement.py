@@ -1,4 +1,4 @@
-"""`sync_every="auto"`: how workers measure their rounds, and agree on what `length_rule` and `division` decide. Pure.
+"""`sync_every="auto"`: workers measure their rounds, and agree on what `auto_length_rule` and `division` decide. Pure.
 
 With each round, a worker sends the current `Agreement`, its accumulation and its `Costs`. The next agreement is a
 function of that round's tables alone. So all workers reach the same one, and so does a worker that joins.
@@ -24,8 +24,8 @@ from kvstore.local_steps.auto_scale.division import next_division
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
 from kvstore.local_steps.timing.auto_delay import MARGIN, STALENESS_DIVISOR
+from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, Agreement, Costs, LengthRule
 from kvstore.local_steps.timing.balance import Balancer
-from kvstore.local_steps.timing.length_rule import FIXED_POINT, Agreement, Costs, LengthRule
 from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
