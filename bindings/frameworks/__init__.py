@@ -5,6 +5,7 @@
 | `life_cycle` | the interface that the three bindings call: start, step, finish, save, restore |
 | `compressor` | the life cycle of gradient compression |
 | `local_training` | the life cycle of local steps |
+| `framework_state` | puts callbacks' state and random generators into the job's periodic checkpoints |
 | `replica_state` | the optimizers, schedulers and gradient scaler of a replica, as one object to save |
 | `wrappers` | looks inside DDP, `torch.compile` and sharding wrappers |
 | `metrics` | the metrics for the frameworks' loggers |

@@ -28,6 +28,7 @@ import torch
 import torch.distributed as dist
 
 from kvstore import joined, store_name
+from kvstore.bindings.frameworks.framework_state import FrameworkState
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.randomness import OwnRandomness
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
@@ -156,7 +157,7 @@ class LocalTraining(LifeCycle):
 
     def include_framework_state(self, parts: Callable[[], Mapping[str, Any]]) -> dict[str, Any]:
         """Put the result of `parts` into periodic checkpoints. Return that of the one which this replica continues."""
-        self._framework_state = self.handle.framework_state(parts)
+        self._framework_state = FrameworkState(self.handle, parts)
         return self._framework_state.register()
 
     def share_data(self, loader: Any, **arguments: Any) -> SharedLoader:

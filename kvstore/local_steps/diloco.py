@@ -5,7 +5,7 @@ Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Mo
 - Each worker w takes H steps with its inner optimizer, from the global weights x to x_w.
 - It pushes the pseudo-gradient x - x_w.
 - The servers average over the workers and take one step of the outer optimizer, `diloco`: SGD with Nesterov momentum.
-  By default its step grows with the number of workers (`outer/default_merge`, `auto_scale/`).
+  By default its step grows with the number of workers (`outer/default_scaled_merge`, `auto_scale/`).
 - All workers continue from the new x. Their inner optimizers keep their state.
 
 A worker thus communicates once every H steps, and its traffic can be compressed to two bits per element.

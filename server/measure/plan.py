@@ -23,7 +23,7 @@ from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import codec_fields, make_codec
 from kvstore.compression.two_stages import encodes_twice
 from kvstore.distributed.session.lane import FAR_MESSAGES
-from kvstore.local_steps.outer.default_merge import scaled_merge
+from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule
 from kvstore.network.bandwidth import FAR
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS

@@ -8,7 +8,7 @@ import pytest
 from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
 from kvstore.local_steps.auto_scale.machine_count import _describe
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
-from kvstore.local_steps.outer.default_merge import scaled_merge
+from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, Load
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"

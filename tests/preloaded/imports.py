@@ -85,7 +85,7 @@ def load_kernels():
 
     from kvstore.compression.kernels.cpu import outer
     from kvstore.compression.policy import CompressionPolicy, warm_up
-    from kvstore.local_steps.outer.spectral_merge import flatten_spectrum
+    from kvstore.local_steps.outer.optional_spectral_merge import flatten_spectrum
 
     for codec in CODECS:
         warm_up(CompressionPolicy.parse({"type": codec}))

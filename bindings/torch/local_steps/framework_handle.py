@@ -8,7 +8,7 @@ from fractions import Fraction
 from typing import Any, TypeVar
 
 from kvstore.bindings.torch.edits.hooks import unwrap
-from kvstore.bindings.torch.local_steps.checkpoint.framework_state import FrameworkState
+from kvstore.bindings.torch.local_steps.checkpoint.periodic_entry import PeriodicEntry
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
@@ -19,6 +19,7 @@ from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.errors import ParameterError
 from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
 from torch.optim import Optimizer
 
 Result = TypeVar("Result")
@@ -81,9 +82,8 @@ class FrameworkHandle:
         """Yield each of these that is not registered by the time that its turn comes."""
         return (stateful for stateful in stateful_objects if not self.is_registered(stateful))
 
-    def framework_state(self, parts: Callable[[], Mapping[str, Any]]) -> FrameworkState:
-        """Return the object that puts the result of `parts` into periodic checkpoints."""
-        return FrameworkState(self._link, self.replica_group, parts)
+    def periodic_entry(self, name: str, collect: Callable[[], NDArray | None]) -> PeriodicEntry:
+        return PeriodicEntry(self._link, self.replica_group, name, collect)
 
     def add_hyperparameters(self, settings: Mapping[str, Any]) -> None:
         """Warn at the first step if these settings of the framework differ from the job's."""

@@ -1,4 +1,4 @@
-"""`auto_scale`: scales a job to its machines. `outer/default_merge` is separate, and also works without it.
+"""`auto_scale`: scales a job to its machines. `outer/default_scaled_merge` is separate, and also works without it.
 
 | file | job |
 |---|---|

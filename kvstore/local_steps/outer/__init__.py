@@ -3,6 +3,6 @@
 | file | job |
 |---|---|
 | `optimizer` | the outer optimizer, and its default settings |
-| `default_merge`, `spectral_merge` | turn the mean into a step, for `outer_merge="scaled"` and `"spectral"` |
+| `default_scaled_merge`, `optional_spectral_merge` | turn the mean into a step, for `outer_merge` |
 | `matrices` | the part of a chunk that the merges treat as a matrix |
 """

@@ -17,8 +17,8 @@ from kvstore.compression.kernels.reference import outer as reference
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import feedback_enabled, make_codec
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
-from kvstore.local_steps.outer.default_merge import scaled_merge
-from kvstore.local_steps.outer.spectral_merge import flatten_spectra
+from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
+from kvstore.local_steps.outer.optional_spectral_merge import flatten_spectra
 from kvstore.optimizer.rules import Decay, MomentumParams, MomentumRule, Rates
 from kvstore.optimizer.spec import Array, OptimizerSpec, State, make_spec
 from kvstore.shared_types import Key

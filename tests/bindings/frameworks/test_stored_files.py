@@ -9,12 +9,12 @@ from kvstore.errors import CheckpointError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.frameworks.compressor import Compressor  # noqa: E402
+from kvstore.bindings.frameworks.framework_state import read  # noqa: E402
 from kvstore.bindings.frameworks.hook_files import read_hook_file  # noqa: E402
 from kvstore.bindings.frameworks.replica_state import ReplicaState  # noqa: E402
 from kvstore.bindings.torch.checkpoint.random_state import set_global_state  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states, serialize  # noqa: E402
 from kvstore.bindings.torch.ddp.job.job import RankInJob  # noqa: E402
-from kvstore.bindings.torch.local_steps.checkpoint.framework_state import read  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@
 | `replica` | each process's registered objects, and how they get into a checkpoint |
 | `per_process` | state that differs between the processes of a replica |
 | `save_and_load`, `file_names` | `save_checkpoint` and `load_checkpoint`; the names and versions of their files |
-| `framework_state` | the rest of a framework's own checkpoint, in periodic ones |
+| `periodic_entry` | lets a framework add state of its own to periodic checkpoints |
 | `completeness` | warns if some replicas have not saved their part |
 | `late_changes` | completes a periodic checkpoint with what the script does after `step` |
 """

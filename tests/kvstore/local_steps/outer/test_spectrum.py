@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.kernels.choose import host_folder
-from kvstore.local_steps.outer import spectral_merge as spectral
+from kvstore.local_steps.outer import optional_spectral_merge as spectral
 
 
 @pytest.fixture

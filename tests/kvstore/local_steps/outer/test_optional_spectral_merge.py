@@ -7,7 +7,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ParameterError
-from kvstore.local_steps.outer.spectral_merge import flatten_rows_and_columns, flatten_spectra
+from kvstore.local_steps.outer.optional_spectral_merge import flatten_rows_and_columns, flatten_spectra
 from tests.kvstore.conftest import make_job, wait_for_snapshot
 
 __all__ = ["make_job"]

@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
+
 from kvstore.bindings.torch.checkpoint.random_state import global_state, set_global_state
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
-from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.replica.group import Replica
+from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
 
@@ -29,25 +29,16 @@ _SOURCE = "the framework's state in the checkpoint"
 class FrameworkState:
     """All processes of a replica make the same calls. As in the frameworks, the first one's parts serve all."""
 
-    def __init__(self, link: WorkerLink, replica: Replica, parts: Callable[[], Mapping[str, Any]]) -> None:
-        self._link = link
-        self._replica = replica
+    def __init__(self, handle: FrameworkHandle, parts: Callable[[], Mapping[str, Any]]) -> None:
+        self._replica = handle.replica_group
+        self._entry = handle.periodic_entry(_NAME, self._collect)
         self._parts = parts
-        self._collected: NDArray | None = None
         self._random: Mapping[str, Any] | None = None
         self._unsaved: set[str] = set()
-        self._is_periodic = False
 
     def register(self) -> dict[str, Any]:
         """Return the parts that this replica had in the checkpoint from which it continues, if any."""
-        self._link.requests.add(_NAME, self._collect)
-        data, is_periodic = None, False
-        with self._link.call() as worker:
-            if worker is not None:
-                data = worker.checkpoints.registered.add_to_periodic(_NAME, self._serialize)
-                is_periodic = worker.kvstore.checkpoints.steps.enabled
-        self._is_periodic = self._replica.leader_value(is_periodic)
-        data = self._replica.broadcast_bytes(data, _SOURCE)
+        data = self._entry.register(_SOURCE)
         if data is None:
             return {}
         parts, self._random = read(data, self._replica.position)
@@ -62,19 +53,10 @@ class FrameworkState:
         if self._random is not None:  # not earlier, since the script's start and the loader draw numbers too
             set_global_state(self._random)
             self._random = None
-        if follows_round and self._is_periodic:
-            with self._link.call() as worker:
-                if worker is not None:
-                    worker.checkpoints.registered.copy_entry_again(_NAME)
+        if follows_round:
+            self._entry.collect_again()
 
-    def _serialize(self) -> NDArray | None:
-        if self._link.is_closed or not self._link.requests.are_served:
-            return None
-        self._link.requests.run(_NAME)
-        collected, self._collected = self._collected, None
-        return collected
-
-    def _collect(self) -> None:
+    def _collect(self) -> NDArray | None:
         random = self._replica.all_gather_bytes(serialize(global_state()))
         parts: Mapping[str, Any] = {}
         try:
@@ -82,14 +64,14 @@ class FrameworkState:
         except Exception as error:  # the weights are worth saving without it
             self._warn_once("state", error)
         if self._replica.position > 0:
-            return
+            return None
         serialized = {}
         for name, part in parts.items():
             try:
                 serialized[name] = torch.from_numpy(serialize([part]))
             except CheckpointError as error:
                 self._warn_once(repr(name), error)
-        self._collected = serialize({"version": VERSION, "parts": serialized, "random": random})
+        return serialize({"version": VERSION, "parts": serialized, "random": random})
 
     def _warn_once(self, what: str, error: Exception) -> None:
         if what not in self._unsaved:
