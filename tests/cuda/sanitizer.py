@@ -19,6 +19,8 @@ from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from tests.cuda.threads import keep_alive
+
 
 class Race(NamedTuple):
     thread: str
@@ -127,6 +129,7 @@ class _Mode(TorchDispatchMode):
         return False  # nothing is compiled, so save the wrapper's time
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        keep_alive(operator)
         kwargs = kwargs or {}
         if DTensor in types or AsyncCollectiveTensor in types:
             return NotImplemented  # they call the operator again, with the tensors that they wrap

@@ -6,6 +6,17 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
+_OPERATORS = {}
+
+
+def keep_alive(operator):
+    """For a dispatch mode that runs in several threads. PyTorch caches a pointer to each operator without owning it.
+
+    If two threads first use one at the same time, each creates an object. The cached one may then be freed, and the
+    process crashes.
+    """
+    _OPERATORS[id(operator)] = operator
+
 
 def watch_new_threads():
     """Return a set that gets the name of every thread that starts from now on and then uses a GPU."""
@@ -13,6 +24,7 @@ def watch_new_threads():
 
     class Watch(TorchDispatchMode):
         def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+            keep_alive(operator)
             results = operator(*args, **kwargs or {})
             if any(isinstance(leaf, Tensor) and leaf.is_cuda for leaf in pytree.tree_leaves((args, results))):
                 names.add(threading.current_thread().name)
