@@ -3,10 +3,10 @@
 import ml_dtypes
 import numpy as np
 import pytest
-from tests.kvstore.local_steps.outer.test_optional_spectral_merge import bits, first_step, trained
 
 import kvstore
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
+from tests.kvstore.local_steps.outer.test_optional_spectral_merge import bits, first_step, trained
 from tests.kvstore.local_steps.outer.test_spectrum import error, with_spectrum
 
 norm = np.linalg.norm
