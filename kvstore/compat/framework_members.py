@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -12,6 +13,7 @@ class EarlierFrameworkMembers:
     """A base of that class. The handle documents these members."""
 
     _handle: FrameworkHandle
+    register_state: Callable[..., None]
 
     @property
     def replica_group(self) -> Any:
@@ -35,4 +37,4 @@ class EarlierFrameworkMembers:
 
     def register_missing_state(self, *stateful_objects: Any) -> None:
         for stateful in self._handle.unregistered(stateful_objects):
-            self.register_state(stateful)  # type: ignore[attr-defined]
+            self.register_state(stateful)

@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar, overload
 
 from kvstore.compression.policy import AUTO
 from kvstore.local_steps.auto_scale.rule import Scaling
@@ -58,8 +58,16 @@ class _OfEngine(Generic[T]):
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, local: LocalSteps | None, owner: type | None = None) -> T:
-        value: T = self if local is None else getattr(local._engine, self._name)  # type: ignore[assignment]
+    @overload
+    def __get__(self, local: None, owner: type | None = None) -> Self: ...
+
+    @overload
+    def __get__(self, local: LocalSteps, owner: type | None = None) -> T: ...
+
+    def __get__(self, local: LocalSteps | None, owner: type | None = None) -> Self | T:
+        if local is None:
+            return self
+        value: T = getattr(local._engine, self._name)
         return value
 
     def __set__(self, local: LocalSteps, value: T) -> None:

@@ -180,10 +180,16 @@ def test_the_members_that_frameworks_once_used_still_work():
     assert local.first_replica_value([1, "a"], "a value") == [1, "a"]
     assert local.schedules.positions() == []
     assert local.share_samples(8, 0, 1).per_step == 1
-    local.set_final_note("done")
-    assert local._link.worker.final_state.note == "done"
-    local._link.worker.final_state.notes = {1: "also done"}
-    assert local.final_notes() == {1: "also done"}
+
+
+def test_final_notes_reach_all_replicas(make_job):
+    def work(store):
+        local = LocalSteps(torch.nn.Linear(1, 1), 1, store, optimizer=())
+        local.set_final_note(f"from {store.rank}")
+        local.finish()
+        return local.final_notes()
+
+    assert make_job(2, 1).parallel(work) == [{0: "from 0", 1: "from 1"}] * 2
 
 
 def test_the_profiler_shows_the_stages_of_a_round_and_nothing_between_rounds():
