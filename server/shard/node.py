@@ -7,6 +7,7 @@ import logging
 import os
 import socket
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -70,6 +71,8 @@ class ServerStateMachine(MemberStateMachine):
         self._mailbox = Mailbox()
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
         """Messages of workers that learned of the start before this server, which needs the job's id to answer them."""
+        self._announcements: deque[messages.AnnounceSnapshot] = deque(maxlen=4)
+        """The last few, for workers that start slowly: their addresses are unknown until they declare a key."""
         self._compile = compile_kernels
         self._checkpoints = PartWriter(write, jobs_resumed(config.resume))
         self._in_flight: list[tuple[str, SetCompression | TakeSnapshot | WriteSnapshot, Future[None]]] = []
@@ -108,7 +111,12 @@ class ServerStateMachine(MemberStateMachine):
             passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
         match message:
             case messages.AnnounceSnapshot():
+                self._announcements.append(message)
                 return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
+            case messages.Declare(incarnation=0) if sender not in self.shard.addresses.all():
+                # A joiner gets none, since it has no part in the rounds before it.
+                missed = [Send(sender, announcement) for announcement in self._announcements]
+                return [*missed, *self.shard.receive(sender, message, frames, now)]
             case messages.PutPiece() | messages.GetPiece() | messages.DropParcel():
                 return [self._mailbox.receive(sender, message, frames)]
             case SetCompression():

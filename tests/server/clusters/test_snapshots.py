@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.checkpoint.periodic import latest_whole, read_parts, resume_text, resumed
+from kvstore.checkpoint.periodic import latest_whole, read_parts, resume_text, resumed, worker_files_in
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
@@ -159,3 +159,35 @@ def test_by_default_a_smaller_model_gets_snapshots_more_often(
         cluster.wait([worker.push("w", gradient(0, second))])
         cluster.simulator.run(1.0)
     assert announced == list(range(first, 61, seconds))
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_worker_that_starts_slowly_is_in_the_first_checkpoint(seed, make_cluster, tmp_path):
+    cluster = make_cluster(seed, 2, 2, Faults(delay=(0.001, 0.3)), snapshot_dir=str(tmp_path), snapshot_every=1)
+    cluster.set_optimizer("sgd", learning_rate=1)
+    writers = []
+    for worker in cluster.workers:  # rank 0 has announced and pushed before rank 1 declares the key
+        cluster.wait([worker.init("w", np.zeros(ELEMENTS, np.float32))])
+        writers.append(writer_of(cluster, worker, Calls(worker), registry := Registry()))
+        registry.add("own", own := Entry("own", False, bytes, serialize_periodic=lambda: np.ones(1, np.uint8)))
+        writers[-1].include(own)
+        writers[-1].before_push([worker.keys["w"]], {})
+        cluster.wait([worker.push("w", gradient(worker.rank, 0))])
+    cluster.pull_all("w")
+    for worker, writer in zip(cluster.workers, writers, strict=True):
+        writer.before_push([worker.keys["w"]], {})
+        writer.join(30)
+    assert sorted((file.round, file.rank) for file in worker_files_in(tmp_path)) == [(1, 0), (1, 1)]
+
+
+def test_a_joiner_is_not_told_of_earlier_checkpoints(make_cluster, tmp_path):
+    cluster = make_cluster(workers=2, servers=1, min_workers=1, snapshot_dir=str(tmp_path), snapshot_every=1)
+    cluster.init("w", np.zeros(ELEMENTS, np.float32))
+    leader, lost = cluster.workers
+    writer_of(cluster, leader, Calls(leader)).before_push([leader.keys["w"]], {})
+    cluster.run_until(lambda: cluster.simulator.machine(lost.name).snapshot_rounds == (1,))
+    cluster.simulator.kill(lost.name)
+    joiner = cluster.add_joiner("joiner", lost.rank)
+    cluster.run_until(lambda: cluster.session(joiner.name) is not None)
+    joiner.enter("w", lost)
+    assert cluster.simulator.machine(joiner.name).snapshot_rounds == ()
