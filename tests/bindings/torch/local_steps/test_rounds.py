@@ -192,14 +192,29 @@ def test_final_notes_reach_all_replicas(make_job):
     assert make_job(2, 1).parallel(work) == [{0: "from 0", 1: "from 1"}] * 2
 
 
+def labels_of_step(local):
+    with torch.profiler.profile(acc_events=True) as profile:
+        local.step()
+    events = sorted(profile.events(), key=lambda event: event.time_range.start)
+    return [event.name.removeprefix("gradkv::") for event in events if event.name.startswith("gradkv::")]
+
+
 def test_the_profiler_shows_the_stages_of_a_round_and_nothing_between_rounds():
     local = LocalSteps(torch.nn.Linear(1, 1), 2, "device", optimizer=())
+    assert labels_of_step(local) == []
+    assert labels_of_step(local) == ["round", "detect_edits", "send", "wait", "apply"]
 
-    def labels_of_step():
-        with torch.profiler.profile(acc_events=True) as profile:
-            local.step()
-        events = sorted(profile.events(), key=lambda event: event.time_range.start)
-        return [event.name.removeprefix("gradkv::") for event in events if event.name.startswith("gradkv::")]
 
-    assert labels_of_step() == []
-    assert labels_of_step() == ["round", "detect_edits", "send", "wait", "apply"]
+def test_the_profiler_shows_a_periodic_checkpoint(make_job, tmp_path):
+    (store,) = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=1).stores
+    assert "checkpoint" in labels_of_step(LocalSteps(torch.nn.Linear(1, 1), 1, store, optimizer=()))
+
+
+def test_the_profiler_shows_a_late_worker_catching_up(make_job):
+    def create(store):
+        return LocalSteps(torch.nn.Linear(1, 1), 1, store, optimizer=(), round_deadline="300ms")
+
+    punctual, late = make_job(2, 1).parallel(create)
+    for _ in range(3):
+        punctual.step()
+    assert "catch_up" in labels_of_step(late)
