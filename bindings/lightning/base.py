@@ -16,6 +16,7 @@ from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import Callback, is_instance
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
+from kvstore.runtime.interrupts import count_as_uncaught
 
 log = logging.getLogger("kvstore")
 
@@ -134,6 +135,10 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._log(trainer, only_if_sent=True)
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        if isinstance(exception, KeyboardInterrupt):
+            count_as_uncaught(exception)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if self._loaded is not None:

@@ -282,6 +282,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             pl_module.to(device)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        super().on_exception(trainer, pl_module, exception)
         TRAINING_UNFINISHED.set()
         self._patches.close()
 

@@ -90,6 +90,11 @@ def postpone(error: BaseException) -> None:
     hold.error = error
 
 
+def count_as_uncaught(interrupt: KeyboardInterrupt) -> None:
+    """For a framework that turns Ctrl-C into `sys.exit`. A store would then wait for its servers, which may be gone."""
+    sys.last_value = interrupt  # the interpreter sets it for an uncaught exception, and `AtExit` reads it
+
+
 @functools.cache
 def report_briefly() -> None:
     """Let a Ctrl-C that ends the program print one line, in place of a traceback from each worker of the job."""

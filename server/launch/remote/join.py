@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import signal
 import subprocess
@@ -25,6 +26,7 @@ from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime import command_file
 from kvstore.runtime.member import silence_limit
 from kvstore.runtime.transfer import Transfer, TransferDisplay
+from kvstore.server.grace import EXPLAIN_AFTER
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.processes.children import TICK, exit_code
 from kvstore.server.launch.processes.exits import shell_code
@@ -321,7 +323,11 @@ class _Join:
             leaves = self._await_departure()
         self._signal(number)
         deadline = time.monotonic() + self.config.signal_grace
+        explain_at = time.monotonic() + EXPLAIN_AFTER
         while self._runs and not self._hurries() and time.monotonic() < deadline:
+            if time.monotonic() >= explain_at:
+                explain_at, seconds = math.inf, deadline - time.monotonic()
+                self._say(f"waiting up to {seconds:.0f} s more for the worker to exit. Ctrl-C ends it now")
             if time.monotonic() >= self.sent_at + self.config.heartbeat:
                 self._send_heartbeat()  # a launcher that is being stopped too waits only for those that respond
             self._receive()

@@ -1,6 +1,8 @@
 """`LocalStepsCallback` in this process, as the one worker of a job of threads."""
 
 import dataclasses
+import signal
+import sys
 from datetime import timedelta
 from importlib.util import find_spec
 from types import SimpleNamespace
@@ -11,6 +13,7 @@ from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
+from kvstore.runtime.thread import AtExit
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -120,6 +123,29 @@ def test_what_cannot_follow_shared_data_is_refused(pl, fit, make_callback, net_c
     for text, arguments in wrong.items():
         with pytest.raises(ConfigError, match=text):
             fit(*arguments, make_callback(share_data=True), max_epochs=2)
+
+
+@pytest.mark.parametrize(("error", "counts_as_failure"), [(KeyboardInterrupt, True), (SystemExit, False)])
+def test_an_exit_after_ctrl_c_does_not_wait_for_the_servers(
+    error, counts_as_failure, fit, make_callback, net_class, monkeypatch
+):
+    """Lightning ends both by `sys.exit`. Ctrl-C is the first step of a takeover, when the servers are gone."""
+
+    class Interrupted(net_class):
+        def training_step(self, batch):
+            raise error
+
+    monkeypatch.setattr(sys, "last_value", None, raising=False)
+    handler, closed = signal.getsignal(signal.SIGINT), []
+    at_exit = AtExit(closed.append)
+    at_exit.cancel()
+    try:
+        with pytest.raises(SystemExit):
+            fit(Interrupted(), make_callback(), max_steps=2)
+    finally:
+        signal.signal(signal.SIGINT, handler)  # Lightning ignores it from then on
+    at_exit._run()
+    assert closed == [counts_as_failure]
 
 
 def test_a_plateau_scheduler_follows_its_metric_with_shared_data(fit, make_callback, net_class):

@@ -151,6 +151,16 @@ def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> 
     assert all("interrupted at <string>" in text and "Traceback" not in text for text in (here, there)), here + there
 
 
+@pytest.mark.slow
+def test_a_stopped_join_says_that_it_waits_for_its_worker() -> None:
+    with job("import signal\nsignal.signal(signal.SIGINT, signal.SIG_IGN)" + WAITS) as (_, joined):
+        joined.expect("result.*")
+        joined.process.send_signal(signal.SIGINT)
+        joined.expect(r"waiting up to \d+ s more for the worker to exit. Ctrl-C ends it now")
+        joined.process.send_signal(signal.SIGINT)
+        assert joined.finish(130).count("waiting up to") == 1
+
+
 def test_a_checkpoint_interval_is_refused_if_no_worker_could_read_the_checkpoints() -> None:
     options = ["-n", "2", "--remote-workers", "2", "--max-restarts", "1", "--checkpoint-every", "2"]
     result = CliRunner().invoke(cli, ["launch", *options, "--", "true"])
