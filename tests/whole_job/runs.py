@@ -74,7 +74,7 @@ class _Driver:
     def __init__(self, draw, folder, made, python):
         self.draw, self.folder, self.machines, self.python = draw, folder, made, python
         self.command, self.history, self.gate = draw.command, History(folder), Gate(0, {})
-        self.present, self.first_step, self.launchers = set(), 0, []
+        self.present, self.first_step, self.launchers, self.is_ending = set(), 0, [], False
         self.first, self.directory, self.earlier_jobs = 0, "saved", set()
 
     def run(self, alone, alone_folder):
@@ -87,8 +87,8 @@ class _Driver:
             self.command = msgspec.structs.replace(self.command, load=path)
         self.launch(range(self.draw.machines))
         for event in self.draw.events:
-            self.wait(event, lambda event=event: self.is_ready_for(event) or self.history.is_finishing)
-            if not self.history.is_finishing:
+            self.wait(event, lambda event=event: self.is_ready_for(event) or self.is_near_the_end())
+            if not self.is_near_the_end():
                 self.cause(event)
         self.wait("the end", lambda: self.history.is_finishing)
         finishers, self.present = sorted(self.present), set()
@@ -98,17 +98,30 @@ class _Driver:
         outputs = {number: self.machines[number].output.read_text() for number in finishers}
         return Run(self.history, self.first_step, outputs, self.launchers)
 
+    @property
+    def progress(self):
+        """In one machine's steps."""
+        if self.command.samples:
+            return self.first_step + self.history.samples / self.command.per_step
+        return self.history.step
+
+    def is_near_the_end(self):
+        """Whether the job could end before the gate, or as many steps later, while a signal reaches its workers.
+
+        An event that waits for a round or a checkpoint can be that late. Then no more events follow.
+        """
+        margin = 2 * LEAD * (len(self.present) if self.command.samples else 1)
+        is_near = self.history.run == self.gate.run and self.progress + margin >= self.command.steps_alone
+        self.is_ending |= is_near or self.history.is_finishing
+        return self.is_ending
+
     def is_ready_for(self, event):
-        command = self.command
-        share = self.history.step / command.steps_alone
-        if command.samples:
-            share = (self.first_step + self.history.samples / command.per_step) / command.steps_alone
         if event.kind == "resume" and not complete(parts_in(self.machines[self.first].work / self.directory)):
             return False
         if event.kind in TAKEOVERS and not all(map(self.has_copy, event.machines)):
             return False
         has_saved = event.kind not in ("reload", FROM_FRAMEWORK) or notes(self.history, "saved", event.machines[0])
-        return self.has_had_a_round() and share >= event.share and has_saved
+        return self.has_had_a_round() and self.progress >= event.share * self.command.steps_alone and has_saved
 
     def has_had_a_round(self):
         """Joiners wait for one."""
@@ -166,8 +179,11 @@ class _Driver:
         def have_started():
             return {one.machine for one in self.history.records if one.run == self.gate.run} == set(event.machines)
 
-        self.wait(event, self.has_had_a_round)
-        self.wait(event, have_started, advances=False)
+        self.wait(event, lambda: self.has_had_a_round() or self.is_near_the_end())
+        if self.is_near_the_end():
+            self.present = {self.first}  # the job may end with the round that the others wait for
+        else:
+            self.wait(event, have_started, advances=False)
 
     def load_from(self, machine):
         """Have the command load that machine's last checkpoint, which also has to resume without gradkv."""

@@ -18,6 +18,8 @@ from tests.whole_job import other_package
 from tests.whole_job.draw import BATCH_SIZE, SLOW_MACHINE, WEIGHT_DECAY, Command
 
 STEP_SECONDS = 0.04
+LONGEST_ROUND = 12
+"""An overloaded computer would choose rounds of half the job, in which a draw's events cannot happen as drawn."""
 IN_JOB = "DMLC_PS_ROOT_URI" in os.environ
 LOG, OWN_MACHINE = Path(os.environ[FOLDER]), int(os.environ[MACHINE])
 GATE = Gate.read(LOG)
@@ -30,6 +32,13 @@ ROWS = [{"index": index} for index in range(COMMAND.size)]
 
 def log(kind, **fields):
     Record(kind, OWN_MACHINE, os.getpid(), GATE.run, **fields).append_to(LOG)
+
+
+def limit_rounds():
+    from kvstore.local_steps.timing.auto_length_rule import LengthRule
+
+    allowed = LengthRule.allowed
+    LengthRule.allowed = lambda rule, steps: allowed(rule, min(steps, LONGEST_ROUND))
 
 
 class Probe:
@@ -286,6 +295,8 @@ def with_lightning(model):
 
 
 if __name__ == "__main__":
+    if IN_JOB:
+        limit_rounds()
     probe, trained = Probe(), Model()
     {"trainer": with_trainer, "bare": with_bare, "accelerate": with_accelerate, "lightning": with_lightning}[
         COMMAND.loop
