@@ -138,7 +138,7 @@ class Settings:
     balance: bool | None = _setting(
         None,
         "lets [slower workers](#stragglers) take fewer steps. `None` turns it on if the job has both "
-        '`sync_every="auto"` and shared data. Outside the Trainer, the script must also have called `add_interval`',
+        '`sync_every="auto"` and shared data, and [its training loop allows it](#skipped-steps)',
         must_match=True,
         takes_any_truth=True,
     )

@@ -10,6 +10,7 @@ from kvstore.local_steps.auto_scale.machine_count import _describe
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, Load
+from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers, worth_of
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 GUIDE = (DOCS / "how_to/local_steps.md").read_text()
@@ -37,7 +38,26 @@ def test_dividing_the_accumulation():
         length = LengthRule(parts=division.parts).length_for(Load(0.6 * division.parts))
         one = scaling_for(8, length, diversity, division.parts)
         factors = f"\N{MULTIPLICATION SIGN} {one.lr_factor:.2f} | {one.outer_momentum:.2f} | {0.9**one.beta1_power:.2f}"
-        assert f"| {batches} | {8 * batches} | {factors} | {length} |" in GUIDE
+        assert f"| {division.parts:g} | {batches} | {8 * batches} | {factors} | {length} |" in GUIDE
+
+
+def test_the_parts_for_each_number_of_machines():
+    parts = [next_division(Division(), machines, 8).parts for machines in (1, 2, 3, 4, 7, 8, 16)]
+    assert f"on each machine | {' | '.join(str(batches_per_step(8, one)) for one in parts)} |" in REFERENCE
+    assert f"| m | {' | '.join(f'{one:.3g}' for one in parts)} |" in REFERENCE
+    assert f"machines join, m becomes {next_division(Division(parts=2, most=4), 8, 8).parts:g}," in REFERENCE
+
+
+def test_the_momentum_of_long_rounds():
+    longer, longest = (scaling_for(8, length).outer_momentum for length in (12, 24))
+    assert f"becomes {longer:.2f} in rounds of 12 steps, and {longest:.2f} in rounds of 24" in GUIDE
+
+
+@pytest.mark.parametrize(("fast", "digits"), [(1, 2), (7, 1)])
+def test_longer_rounds_or_standby(fast, digits):
+    length_for = LengthRule()._with_headroom
+    length = length_for(round_for_stragglers(Speeds.of([1.0] * fast + [0.1], exchange=2), 6, length_for))
+    assert f"= {worth_of(fast + 0.1, 15 / 6):.{digits}f} | rounds of {length} steps" in REFERENCE
 
 
 @pytest.mark.parametrize(
@@ -46,6 +66,10 @@ def test_dividing_the_accumulation():
 )
 def test_the_length_of_a_round(exchange, blocking, row):
     assert f"{row} | {LengthRule().length_for(Load(exchange, blocking))} steps |" in REFERENCE
+
+
+def test_the_length_with_background_work():
+    assert f"so the job would choose {LengthRule().length_for(Load(2, 0.1, 1.5))} steps" in REFERENCE
 
 
 def test_the_first_rounds_of_a_large_model():
