@@ -88,7 +88,9 @@ class _Driver:
         self.launch(range(self.draw.machines))
         for event in self.draw.events:
             self.wait(event, lambda event=event: self.is_ready_for(event) or self.is_near_the_end())
-            if not self.is_near_the_end():
+            if self.is_near_the_end():
+                assert event.share >= 0.5, f"the job has nearly ended, and was never ready for {event}"
+            else:
                 self.cause(event)
         self.wait("the end", lambda: self.history.is_finishing)
         finishers, self.present = sorted(self.present), set()

@@ -18,7 +18,7 @@ from tests.whole_job.runs import run_alone, run_job
 
 pytestmark = pytest.mark.slow
 
-IN_CI = "3 17 20 27 41 44 48 52 62"
+IN_CI = "3 17 20 27 41 44 48 52 62 71"
 
 
 @needs_root
