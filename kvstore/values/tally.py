@@ -15,6 +15,7 @@ class Tally(Entry, frozen=True):
         trained: what completed rounds have merged into the model, repeats included.
         missed: the part of `asked` that no round has merged.
         is_stopped: the job has not reached its last step, so if it ends now, its script has stopped it.
+        repeated: the part of a partial last epoch for which the job has trained on repeats instead of new samples.
     """  # fmt: skip
 
     unit: Literal["samples", "batches", "steps"]
@@ -22,6 +23,7 @@ class Tally(Entry, frozen=True):
     trained: Count
     missed: Count
     is_stopped: bool
+    repeated: Count = 0
 
     @property
     def falls_short(self) -> bool:
@@ -32,7 +34,9 @@ class Tally(Entry, frozen=True):
         if self.is_stopped:
             return f"its script stopped it early, with {text}"
         if self.missed:
-            return f"{text}, {self.missed:,} missed"
+            text += f", {self.missed:,} missed"
+        if self.repeated:
+            text += f"; repeats took the place of {self.repeated:,} in the partial last epoch"
         return text
 
     def describe_shortfall(self) -> str:

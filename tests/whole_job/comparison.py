@@ -158,6 +158,10 @@ class Comparison:
         seen = sum(len(one.samples) for one in self.before + self.steps + self.uncertain) if command.samples else asked
         if not found or not asked <= int(found[1].replace(",", "")) <= seen:
             yield f"the machines have trained on {seen} {unit}, and the job ends with {line!r}"
+        if repeats := re.search(r"repeats took the place of (\d+)", output):
+            joins = sum(event.kind == "join" or event.begins_run for event in self.draw.events)
+            if command.epochs or int(repeats[1]) > joins * self.lag * command.per_step:
+                yield f"joiners do not explain the repeats in {line!r}"
         if alarms := re.findall(
             r".*(?:differs between machines|well above its best).*", "".join(self.job.outputs.values())
         ):

@@ -235,8 +235,11 @@ class LedgerPiggyback(Piggyback):
             trained = step - self._idle_steps
             return Tally("steps", end, trained, max(end - trained, 0), is_stopped=step < end)
         unit: Literal["samples", "batches"] = "batches" if isinstance(self._size, BatchCount) else "samples"
-        missed = plan.remaining(ledger, self._planner.epochs)
-        return Tally(unit, ledger.plan.end_samples, self._trained_so_far(), missed, is_stopped=step < end)
+        asked, trained = ledger.plan.end_samples, self._trained_so_far()
+        # A partial epoch asks for an amount, not for certain samples. The last plan cannot foresee a joiner's repeats.
+        missed = max(sum(map(ledger.missing, ledger.shards, ledger.cursors)), asked - trained)
+        repeated = max(plan.remaining(ledger, self._planner.epochs) - missed, 0)
+        return Tally(unit, asked, trained, missed, is_stopped=step < end, repeated=repeated)
 
     def samples_per_step(self) -> float:
         """Return the job's, as of the last round."""

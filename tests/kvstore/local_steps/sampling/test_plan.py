@@ -203,8 +203,17 @@ def test_the_tally_counts_what_rounds_have_merged_and_a_joiner_knows_it(size, pr
     assert tallies == {Tally("samples", size, job.counted.total(), missed=0, is_stopped=False)}
 
 
-def test_a_worker_that_is_lost_in_the_last_round_makes_the_job_fall_short_and_a_resume_completes_it():
-    job = Job(800, {0: 4, 1: 4}, epochs=1, slots=2, every=50)
+def test_repeats_of_joiners_in_a_partial_epoch_are_reported_and_do_not_fail_the_job():
+    job = Job(900, {0: 8}, epochs=0.8, slots=4, every=12, delay=4, prefetch=96)
+    job.run(lambda: job.step == 36 and [job.join(rank, 8) for rank in (1, 2)])
+    tally = job.workers[0].data.tally()
+    assert (job.counted.total(), len(job.counted), tally.falls_short) == (792, 720 - 96, False)
+    assert str(tally) == "792 samples trained, 720 asked for; repeats took the place of 96 in the partial last epoch"
+
+
+@pytest.mark.parametrize(("size", "epochs"), [(800, 1), (1600, 0.5)])
+def test_a_worker_that_is_lost_in_the_last_round_makes_the_job_fall_short_and_a_resume_completes_it(size, epochs):
+    job = Job(size, {0: 4, 1: 4}, epochs=epochs, slots=2, every=50)
 
     def lose_worker():
         if job.step == 50:
