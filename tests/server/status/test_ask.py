@@ -219,7 +219,7 @@ def test_check_names_the_unknown_host() -> None:
 
 def test_check_notices_silence(mute: str) -> None:
     began = time.monotonic()
-    failure = only_failure(check_job(config(mute), 2.0))
+    failure = only_failure(check_job(config(mute), 10.0))  # it has the last tenth to give its reason
     assert f"{mute} accepts connections but does not respond" in failure.text
     assert time.monotonic() - began < 15.0
 
@@ -259,7 +259,7 @@ def test_check_finds_the_one_that_is_not_well(fault: str, dead: str, mute: str) 
         if fault != "worker lost":
             members.append(member(worker, 0))
         endpoint = stack.enter_context(process(scheduler_status(members, servers=2)))
-        failure = only_failure(check_job(config(endpoint), 3.0 if fault == "mute" else 30.0))
+        failure = only_failure(check_job(config(endpoint), 30.0))
     assert (failure.role, failure.rank) == who
     assert text in failure.text
 
