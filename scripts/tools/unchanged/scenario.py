@@ -27,6 +27,7 @@ STUCK = 300.0
 """Seconds without output or steps after which a run is given up."""
 MOST_REPEATED = 0.25
 """The share of extra samples: steps after the last checkpoint, a joiner's first step, and those that fill the end."""
+_JOINED = "gradkv: worker 1 begins to train"
 _NO_TELEMETRY = dict.fromkeys(("HF_HUB_DISABLE_TELEMETRY", "AXOLOTL_DO_NOT_TRACK", "DO_NOT_TRACK"), "1")
 
 
@@ -108,7 +109,7 @@ def run(tool: Tool, python: Path, folder: Path) -> str:
             other.start(tool.load)
             wait_for_success(other)
         except RuntimeError as error:
-            raise RuntimeError(f"{first.output[-6000:]}\n-----\n{other.output[-6000:]}\n{folder}: {error}") from None
+            raise RuntimeError(f"{folder}: {error}\n{first.output[-6000:]}\n-----\n{other.output[-6000:]}") from None
     return summary
 
 
@@ -122,12 +123,15 @@ def _train(tool: Tool, first: Machine, other: Machine) -> None:
     hold_at(JOIN_AT)
     first.start(launch)
     token = wait(lambda: re.search(r"gradkv join (\S+) --", first.output), first)[1]
+    # A worker that is ready before worker 0 begins with the job, and so would not test a join.
+    wait(lambda: first.runs, first)
     other.start(f"gradkv join {token} -- {tool.train}")
     wait(lambda: first.has_reached(JOIN_AT) and other.runs, first, other)
 
     hold_at(PREEMPT_AT)
     # A slower machine may skip that step, and wait in the next round for the one that is held.
     wait(lambda: first.has_reached(PREEMPT_AT) or other.has_reached(PREEMPT_AT), first, other)
+    wait(lambda: _JOINED in first.output, first, other)  # the first machine learns of it by a heartbeat
     first.preempt()
     wait(lambda: first.exit_code is not None, other)
 
@@ -149,7 +153,7 @@ def _check(tool: Tool, first: Machine, other: Machine) -> str:
     joiner_steps = [len(steps) for steps in other.runs]
     models = {next((machine.folder / "out").glob(tool.weights)).read_bytes() for machine in (first, other)}
     reports = [machine.output.count("gradkv: attached LocalStepsCallback") for machine in (first, other)]
-    story = r"gradkv: worker 1 begins to train.*gradkv: the job has succeeded[^\n]* of the samples, worker 1 on"
+    story = rf"{_JOINED}.*gradkv: the job has succeeded[^\n]* of the samples, worker 1 on"
     is_told = all(re.search(story, machine.output, re.DOTALL) for machine in (first, other))
     for is_wrong, text in (
         (not is_told, "a machine did not report the joiner's start, or the shares of the samples"),
