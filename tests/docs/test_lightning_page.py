@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import python_blocks
+from tests.docs.rounds import STEADY_ROUNDS
 from tests.launched import ROOT, run, run_program
 
 pytestmark = [
@@ -62,7 +63,7 @@ def test_compression_under_torchrun(tmp_path, preloaded):
 def test_local_steps_under_lightnings_launcher(tmp_path, preloaded):
     lines = iter(filter(None, LOCAL_STEPS.splitlines()))
     code = re.sub(r".*# added", lambda _: next(lines), PROGRAM)
-    program = write(FORKING.format(python=preloaded) + code, tmp_path)
+    program = write(FORKING.format(python=preloaded) + STEADY_ROUNDS + code, tmp_path)
     assert PROGRAM.startswith("# python train.py") and not list(lines)
     run(*preloaded[1:], str(program), folder=tmp_path)
     check(tmp_path)

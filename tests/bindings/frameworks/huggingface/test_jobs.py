@@ -11,6 +11,7 @@ import pytest
 
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.docs.markdown import python_blocks
+from tests.docs.rounds import STEADY_ROUNDS
 from tests.launched import ROOT, free_port, run, run_program, run_ranks
 
 pytestmark = [
@@ -60,7 +61,7 @@ def test_the_guides_programs_train_one_model(page, number, preloaded, tmp_path, 
     added_lines = {"huggingface": (2, 2), "accelerate": (3, 4)}
     assert len(programs(page)) == 2 and code.count("  # added") == added_lines[page][number]
     program = tmp_path / "train.py"
-    program.write_text(code + FINGERPRINT)
+    program.write_text(STEADY_ROUNDS + code + FINGERPRINT)
     monkeypatch.setenv("ACCELERATE_USE_CPU", "1")
     if page == "huggingface":
         output = run_program(first.removeprefix("# "), program, preloaded, folder=tmp_path)
