@@ -27,6 +27,7 @@ VARIABLES = {
     "RAY_AUTH_TOKEN": secrets.token_hex(16),  # else Ray writes one to the user's folder
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # by which Ray stays on loopback
     "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_USAGE_STATS_REPORT_URL": "nowhere",  # else the head still reports that reports are off
     "RAY_memory_monitor_refresh_ms": "0",  # which would end workers when other tests need much
     "RAY_worker_niceness": "0",
 }
@@ -36,12 +37,16 @@ NODE = {"num_cpus": 1, "include_log_monitor": False, "node_ip_address": "127.0.0
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Any]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """A cluster with room for one worker. `add_node(**NODE)` makes more."""
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}  # Ray has its own
     with pytest.MonkeyPatch.context() as patch:
         for name, value in VARIABLES.items():
             patch.setenv(name, value)
+        # Without a cluster file, the head asks the clouds' metadata addresses where it runs, even with reports off.
+        home = tmp_path_factory.mktemp("home")
+        (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+        patch.setenv("HOME", str(home))
         import ray
         from ray.cluster_utils import Cluster
 
