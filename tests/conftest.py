@@ -30,6 +30,8 @@ QUICK = "not slow and not gpu"
 """What `scripts/test` selects by default."""
 NOT_QUICK = re.compile(r"^pytestmark = (.|\n )*pytest\.mark\.(slow|gpu)", re.MULTILINE)
 """Matches a file that has no quick test."""
+GATE, REAL_CLOCK = "gate and slow and not gpu", "real_clock and not gpu"
+"""What `scripts/test --gate` and `scripts/test --real-clock` select."""
 PYTORCH_SERVER = "GRADKV_TEST_PYTORCH_SERVER"
 """The variable with the socket of the fork server for the fixture `preloaded`."""
 FIRST = (
@@ -64,9 +66,11 @@ def pytest_configure(config: pytest.Config) -> None:
         if sys.platform == "linux":  # elsewhere a relay would not find its parent
             os.environ[GRADKV_SERVER] = stack.enter_context(server.started(imports.gradkv))
     if getattr(config.option, "hypothesis_seed", "") is None:
-        from hypothesis import settings
+        from hypothesis import HealthCheck, settings
 
-        settings.register_profile("seeded", settings(), derandomize=False)  # its profile for CI would ignore the seed
+        # Its profile for CI would ignore the seed. Its default one fails a test that a busy machine has slowed down.
+        untimed = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
+        settings.register_profile("seeded", settings(), derandomize=False, **untimed)
         settings.load_profile("seeded")
         config.option.hypothesis_seed = os.environ[SEED]
 
@@ -160,7 +164,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare the quick tests the import of large packages, and the tests for GPUs that of all other tests."""
+    """Spare the quick tests the import of large packages, and the tests with a rare mark that of all other tests."""
     if not collection_path.match("test_*.py"):
         return None
     marks = config.option.markexpr
@@ -168,7 +172,22 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return True
     if marks.startswith("gpu") and not _may_need_gpu(collection_path):
         return True
+    if marks in (GATE, REAL_CLOCK) and not _gives_mark(collection_path, marks.split()[0]):
+        return True
     return None
+
+
+def _gives_mark(path: Path, mark: str) -> bool:
+    return f"mark.{mark}" in path.read_text()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Refuse marks by which a test would drop out of its stage unnoticed, or make the gate depend on the clock."""
+    marks = [mark for mark in ("gate", "real_clock") if item.get_closest_marker(mark)]
+    if len(marks) == 2:
+        pytest.fail("a test of the gate must not depend on the clock: remove `gate` or `real_clock`", pytrace=False)
+    if marks and not _gives_mark(item.path, marks[0]):
+        pytest.fail(f"its stage collects only the files that contain `pytest.mark.{marks[0]}`", pytrace=False)
 
 
 def _may_need_gpu(path: Path) -> bool:
@@ -189,6 +208,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     _mark_further_seeds_as_slow(items)
+    for item in items:
+        if item.get_closest_marker("real_clock"):  # the quick tests are part of the gate
+            item.add_marker(pytest.mark.slow)
     items.sort(key=_place_in_order)  # a file's tests stay together: they may share a job
     gc.freeze()  # thousands of collected tests would be searched for garbage again and again
 

@@ -16,6 +16,8 @@ import yaml
 
 ROOT = Path(__file__).resolve().parents[1]
 SLOW = "test --slow --durations 15"
+GATE = "test --gate --durations 10"
+REAL_CLOCK = "test --real-clock --durations 10"
 WEEKLY = "newest-transformers"
 STUB = """#!/bin/sh
 line="$(echo "${0##*/}" "$@")"
@@ -78,8 +80,17 @@ def workflow(name: str) -> dict[str, Any]:
 def test_the_stages_run_what_the_whole_run_does(script: Script) -> None:
     whole, staged = script.run(), script.run(*script.stages())
     assert (whole.code, staged.code) == (0, 0)
-    assert sorted(whole.checks) == ["check", "test", "test --cuda -n 0 --durations 10", SLOW, "test-pythons --wheel"]
-    assert {SLOW if call.startswith(SLOW) else call for call in staged.checks} == {*whole.checks}
+    cuda = "test --cuda -n 0 --durations 10"
+    assert sorted(whole.checks) == ["check", "test", cuda, REAL_CLOCK, SLOW, "test-pythons --wheel"]
+    assert {SLOW if call.startswith(SLOW) else call for call in staged.checks} == {*whole.checks, GATE}
+    assert whole.calls[-1] == REAL_CLOCK
+
+
+@pytest.mark.parametrize("failing", ["", "check", "test", GATE])
+def test_the_gate_runs_all_of_its_parts_and_fails_if_one_does(script: Script, failing: str) -> None:
+    result = script.run("gate", failing=failing)
+    assert sorted(result.checks) == ["check", "test", GATE]
+    assert (result.code, result.output) == ((1, "FAILED: gate\n") if failing else (0, ""))
 
 
 def test_each_file_of_tests_is_in_exactly_one_slow_stage(script: Script) -> None:
@@ -100,8 +111,9 @@ def test_each_file_of_tests_is_in_exactly_one_slow_stage(script: Script) -> None
 @pytest.mark.parametrize(
     ("stages", "failing", "named", "checks"),
     [
-        ((), "test", "scripts/test", 5),
-        ((), SLOW, "scripts/test --slow", 5),
+        ((), "test", "scripts/test", 6),
+        ((), SLOW, "scripts/test --slow", 6),
+        ((), REAL_CLOCK, "scripts/test --real-clock", 6),
         (("quick", "wheel"), "test", "quick", 2),
         (("check", "wheel"), "install .venv quick", "check", 1),
     ],
@@ -115,7 +127,7 @@ def test_a_failure_is_named_and_the_other_parts_still_run(
 
 @pytest.mark.parametrize("name", ["slow", "check quick", "", "--all"])
 def test_an_unknown_stage_is_refused_before_any_runs(script: Script, name: str) -> None:
-    message = f".ci/run: unknown stage '{name}'; allowed: {' '.join(script.stages())} {WEEKLY}\n"
+    message = f".ci/run: unknown stage '{name}'; allowed: {' '.join(script.stages())} check quick {WEEKLY}\n"
     assert script.run("check", name) == (2, message, [])
 
 
@@ -128,7 +140,7 @@ def test_the_newest_transformers_stay_in_their_own_environment(script: Script) -
         "install .venv quick",
     ]
     tests, check = result.checks
-    assert tests.startswith("test --slow tests/bindings/frameworks ") and tests.endswith(" in .venv-newest")
+    assert tests.startswith("test --all tests/bindings/frameworks ") and tests.endswith(" in .venv-newest")
     assert check == "check"
 
 

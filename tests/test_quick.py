@@ -1,4 +1,4 @@
-"""What `scripts/test` runs without `--all`: the tests that are marked neither `slow` nor `gpu`."""
+"""What `scripts/test` runs without `--all`: the tests that are not marked `slow`, `real_clock` or `gpu`."""
 
 from __future__ import annotations
 

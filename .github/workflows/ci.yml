@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [check, quick, slow-torch, slow-frameworks, slow-scripts, slow-rest, cuda, wheel] # .ci/run --list
+        stage: [gate, slow-torch, slow-frameworks, slow-scripts, slow-rest, real-clock, cuda, wheel] # .ci/run --list
     name: ${{ matrix.stage }}
     runs-on: ubuntu-24.04
     timeout-minutes: 60

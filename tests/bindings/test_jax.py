@@ -71,12 +71,14 @@ def test_bfloat16_is_exact(jax: Any, make_job: Any) -> None:
         assert np.asarray(mean).tobytes() == expected.tobytes()
 
 
+@pytest.mark.gate
 def test_the_program_on_the_page_learns(jax: Any, run_job: Any) -> None:
     (code,) = programs("how_to/jax.md")
     for (text,) in run_job(code):
         assert float(text.removeprefix("loss ")) < 0.1  # 10 at first
 
 
+@pytest.mark.gate
 def test_two_workers_train_as_one_does(jax: Any, make_job: Any) -> None:
     import optax
 

@@ -47,6 +47,7 @@ adam, lazy_update=False: row_sparse [0, 1, 2, 3] 0.0339 0.1083 0.0339 0.0913
 LAUNCH = ["-m", "kvstore.server", "launch", "-n", "2", "-s", "2", "--no-prefix", "--", sys.executable]
 
 
+@pytest.mark.gate
 @pytest.mark.slow
 @pytest.mark.parametrize(("store", "launch", "recorded"), [("local", [], LOCAL), ("dist_sync", LAUNCH, DIST_SYNC)])
 def test_a_script_for_mxnet_runs_with_one_import_changed(

@@ -87,6 +87,7 @@ def test_distributed_stores_and_their_servers(make_job, name, compression):
         job.parallel(lambda store: store.barrier())
 
 
+@pytest.mark.real_clock
 @pytest.mark.slow
 def test_calls_that_are_abandoned_or_time_out(make_job):
     job = make_job(2, 1, timeout=1.0)

@@ -29,6 +29,7 @@ def test_numbers_of_types_are_those_of_the_header() -> None:
     assert ffi.typeof("enum MXDType").relements == {f"MX_{name.upper()}": code for name, code in CODES.items()}
 
 
+@pytest.mark.gate
 def test_a_c_program_trains_a_linear_model_over_servers_with_compression(library: Any) -> None:
     # The same program on MXNet 1.9.1 prints the same: see scripts/peers/launch_mxnet.
     found = re.findall(r"worker (\d of 2: .*)", library.run("linear_model.c", launched=True))

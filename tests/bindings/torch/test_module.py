@@ -27,6 +27,7 @@ def sgd(parameters: Any) -> Any:
     return torch.optim.SGD(parameters, 0.1, momentum=0.9)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("optimizer", "average"), [("torch", False), ("torch", True), ("servers", False)])
 def test_fit_gives_the_weights_of_one_process(
     make_job: Any, regression: Any, optimizer: str, average: bool, capfd: Any

@@ -29,6 +29,7 @@ def sgd(parameters: Any) -> Any:
     return torch.optim.SGD(parameters, 0.1, momentum=0.9, weight_decay=0.01)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("where", ["worker", "worker, averaging store", "servers"])
 @pytest.mark.parametrize("loss", ["mean", "sum"])
 def test_same_weights_as_one_process(make_job: Any, regression: Any, where: str, loss: str) -> None:

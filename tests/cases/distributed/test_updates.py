@@ -66,6 +66,7 @@ def use_own_rules() -> Any:
         return [unknown, took, values, steep, float(after.min())]
 
 
+@pytest.mark.real_clock
 def test_own_optimizers_run_on_the_servers_or_tell_what_to_do(run_job: Any) -> None:
     result = run_job(use_own_rules, workers=2, servers=2, env=ENV, modules={"own_rule": OWN_RULE})
     for unknown, took, values, steep, after in result.ok():

@@ -142,6 +142,7 @@ def test_keys_made_together_are_placed_by_size(make_job: MakeJob) -> None:
     assert sorted(held) == [["b1", "b2"], ["w"]]
 
 
+@pytest.mark.real_clock
 @pytest.mark.slow
 def test_a_key_keeps_its_place_when_its_init_is_repeated_or_it_is_overwritten(make_job: MakeJob) -> None:
     """What a failed attempt has left on the servers is found again by the next one."""
@@ -170,6 +171,7 @@ def test_a_broadcast_needs_only_the_servers_of_its_keys(make_job: MakeJob) -> No
     assert all(isinstance(error, PeerLostError) for error in job.errors(lambda store: store.broadcast("on 0", flat(3))))
 
 
+@pytest.mark.real_clock
 @pytest.mark.slow
 def test_ranks_wait_beyond_the_timeout_while_the_value_of_rank_0_is_arriving(make_job: MakeJob) -> None:
     """1 MB at 0.3 MB/s, which takes more than two timeouts."""

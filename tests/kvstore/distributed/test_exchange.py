@@ -177,6 +177,7 @@ def test_a_broadcast_of_another_shape_stays_whole(make_job: MakeJob) -> None:
     make_job(2, 3, chunk_elements=64).parallel(work)
 
 
+@pytest.mark.real_clock
 @pytest.mark.slow
 def test_a_key_of_a_codec_of_whole_keys_is_spread_by_a_broadcast_under_another(make_job: MakeJob) -> None:
     """Its home held all chunks, and went on waiting for them."""

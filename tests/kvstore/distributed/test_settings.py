@@ -33,6 +33,7 @@ def test_different_compression_is_an_error_on_every_rank(make_job: MakeJob) -> N
         np.testing.assert_array_equal(values, np.full(64, 1.5))
 
 
+@pytest.mark.real_clock
 def test_a_rank_that_does_not_call_is_named_and_nothing_is_in_force(make_job: MakeJob) -> None:
     job = make_job(2, timeout=2.0)
     with pytest.raises(OperationTimeoutError, match="worker 1"):

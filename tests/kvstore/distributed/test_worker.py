@@ -79,6 +79,7 @@ def test_a_refusal_is_told_at_once(make_job: MakeJob) -> None:
     assert time.monotonic() - started < other.timeout / 3
 
 
+@pytest.mark.real_clock
 @pytest.mark.slow
 def test_a_worker_without_the_secret_of_the_job_learns_what_to_set(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

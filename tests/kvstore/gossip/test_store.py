@@ -256,6 +256,7 @@ def test_barrier_and_who_is_there(make_job: Callable[..., Job]) -> None:
     job.parallel(GossipStore.barrier)
 
 
+@pytest.mark.real_clock
 def test_a_first_model_may_take_longer_than_the_timeout():
     """Rank 0 waits for its first round meanwhile. 900 kB at 0.3 MB/s take two timeouts."""
     job = Job(2, {"c": 100}, {}, timeout=1.5, rate_limit=0.3, message_bytes=16_384)

@@ -39,6 +39,7 @@ def test_messages_wait_for_the_scheduler_and_keep_their_order() -> None:
         scheduler.close()
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize("messages", [0, 3])
 def test_closing_does_not_wait_for_a_dead_scheduler(messages: int) -> None:
     scheduler = ZmqTransport(Config())

@@ -83,6 +83,7 @@ def test_an_unknown_peer_cannot_be_reached(pair: Pair) -> None:
     assert not listener.send("00112233445566aa", [b"x"])
 
 
+@pytest.mark.real_clock
 def test_receive_ends_without_messages_and_after_a_wake(pair: Pair) -> None:
     listener, _ = pair
     assert listener.receive(0.0) == []

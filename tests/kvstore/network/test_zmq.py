@@ -223,6 +223,7 @@ def test_foreign_address_names_the_option(make: Make) -> None:
         make().bind("tcp://192.0.2.77:9000")
 
 
+@pytest.mark.real_clock
 def test_wake_from_another_thread_ends_the_wait_once(make: Make) -> None:
     transport = make()
 
@@ -307,6 +308,7 @@ def test_close_flushes_what_is_queued(make: Make) -> None:
     assert not closing.is_alive()
 
 
+@pytest.mark.real_clock
 def test_close_never_hangs_on_a_peer_that_does_not_listen(make: Make) -> None:
     worker = make()
     worker.connect("nobody", "tcp://127.0.0.1:1")

@@ -58,6 +58,7 @@ def child(endpoint: str, mode: str) -> Iterator["subprocess.Popen[bytes]"]:
         process.wait()
 
 
+@pytest.mark.real_clock
 @pytest.mark.fresh_processes
 def test_a_stopped_process_is_cut_off_and_comes_back(make: Make) -> None:
     server = make(QUICK)
@@ -72,6 +73,7 @@ def test_a_stopped_process_is_cut_off_and_comes_back(make: Make) -> None:
         assert first(server)[0] == node
 
 
+@pytest.mark.real_clock
 def test_a_process_that_holds_the_interpreter_lock_stays_connected(make: Make) -> None:
     server = make(QUICK)
     with child(server.bind("tcp://127.0.0.1:0"), "hold"):
@@ -83,6 +85,7 @@ def test_a_process_that_holds_the_interpreter_lock_stays_connected(make: Make) -
         assert [bytes(frame) for frame in got[0][1]] == [b"done"]
 
 
+@pytest.mark.real_clock
 def test_a_killed_process_is_noticed_at_once(make: Make) -> None:
     server = make(Config(dead_after=60.0))  # heartbeats would tell after 30 s; the closed connection does earlier
     with child(server.bind("tcp://127.0.0.1:0"), "echo") as process:
@@ -118,6 +121,7 @@ def test_who_asks_and_never_reads_is_dropped_with_what_waits_for_it(make: Make, 
         until(server, dropped)
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize("endpoint", ["tcp://127.0.0.1:0", "ipc://*"])
 def test_a_watched_connection_that_broke_is_told_once(make: Make, endpoint: str) -> None:
     server, other = make(QUICK), make(QUICK)

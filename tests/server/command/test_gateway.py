@@ -130,6 +130,7 @@ with kvstore.create("dist_sync") as kv:
     assert "this job has no checkpoints" in launcher.finish() and "the job lost" not in launcher.printed
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize(("kind", "step"), [("reset", 1), ("silence", 1), ("moved", 1), ("reset", 2)])
 def test_an_outage_costs_only_time(commands, port, relay, kind, step):
     """It lasts until both sides have reported it, for 5 s. After step 2, it hits the worker as it leaves."""
@@ -148,6 +149,7 @@ def test_an_outage_costs_only_time(commands, port, relay, kind, step):
     assert "sum [22.]" in printed and "is back after" in printed and "lost" not in printed, printed + joined.printed
 
 
+@pytest.mark.real_clock
 def test_launch_ends_by_naming_the_worker_that_it_lost(commands, port, relay):
     options = f"--host 127.0.0.1:{relay.port} --port {port} --min-workers 1"
     launcher, token = commands.launch(options, PAUSES, KVSTORE_DEAD_AFTER="4")

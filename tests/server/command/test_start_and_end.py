@@ -25,6 +25,7 @@ def commands():
         yield commands
 
 
+@pytest.mark.real_clock
 def test_a_worker_waits_beyond_the_join_timeout_for_a_command_that_is_starting(commands, tmp_path):
     gate = tmp_path / "gate"
     os.mkfifo(gate)
@@ -111,6 +112,7 @@ def test_a_forgotten_import_is_named(commands):
     assert re.search("unknown compression type 'mine'.*--import MODULE", printed)
 
 
+@pytest.mark.real_clock
 def test_a_scheduler_that_was_started_by_hand_exits_after_the_others_have_given_up(commands):
     job = ["-n", "2", "-s", "1", "--root-uri", "127.0.0.1"]
     timeouts = {"KVSTORE_JOIN_TIMEOUT": "1", "KVSTORE_HEARTBEAT": "0.2"}

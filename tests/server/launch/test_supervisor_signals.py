@@ -137,6 +137,7 @@ def test_reader_that_goes_away_stops_the_job(
     assert living(launcher.job) == []
 
 
+@pytest.mark.real_clock
 def test_reader_that_does_not_read_cannot_hold_up_a_signal(
     start: Callable[..., Launcher], make_plan: Planner, living: Living
 ) -> None:

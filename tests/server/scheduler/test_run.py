@@ -127,6 +127,7 @@ def join(participants: list[Participant], port: int, workers: int, *roles: Role)
     return [participant.member for participant in participants]
 
 
+@pytest.mark.real_clock
 def test_job_from_start_to_end(programs: list[subprocess.Popen[str]], participants: list[Participant]) -> None:
     scheduler, port = start_scheduler(programs, 1)
     members = join(participants, port, 1, Role.WORKER, Role.SERVER)
@@ -145,6 +146,7 @@ def test_job_from_start_to_end(programs: list[subprocess.Popen[str]], participan
     assert scheduler.wait(DEADLINE) == 0
 
 
+@pytest.mark.real_clock
 def test_sigint_ends_it_and_all_are_notified(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:
@@ -166,6 +168,7 @@ def test_sigterm_ends_it_at_once_before_the_job_has_started(programs: list[subpr
     assert scheduler.wait(DEADLINE) == 128 + signal.SIGTERM
 
 
+@pytest.mark.real_clock
 def test_stopped_worker_is_lost_and_notified_when_it_wakes(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:
@@ -185,6 +188,7 @@ def test_stopped_worker_is_lost_and_notified_when_it_wakes(
     assert "this process was removed from the job" in read_line(victim)
 
 
+@pytest.mark.real_clock
 def test_worker_that_holds_pythons_lock_is_not_lost(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:
@@ -199,6 +203,7 @@ def test_worker_that_holds_pythons_lock_is_not_lost(
     assert read_line(busy) == "active"
 
 
+@pytest.mark.real_clock
 def test_launcher_report_reaches_everybody(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:

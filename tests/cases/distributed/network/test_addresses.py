@@ -149,6 +149,7 @@ def test_the_interface_and_the_node_host_decide_what_is_announced(run_job: Any) 
     assert value == 1.0 and endpoint.startswith("tcp://localhost:")
 
 
+@pytest.mark.real_clock
 def test_an_interface_that_does_not_exist_lists_those_that_do(run_job: Any) -> None:
     began = time.monotonic()
     result = run_job(train, workers=1, servers=1, env=ENV, options=["--interface", "nope7", "--grace", "0.5"])
@@ -161,6 +162,7 @@ def test_an_interface_that_does_not_exist_lists_those_that_do(run_job: Any) -> N
 # --- R44: ports ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.real_clock
 def test_an_occupied_port_is_named_and_nothing_is_left(run_job: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -201,6 +203,7 @@ def test_two_jobs_at_once_with_fixed_and_with_free_ports(run_job: Any) -> None:
         assert fixed.finish().ok() == free.finish().ok() == [1.0]
 
 
+@pytest.mark.real_clock
 def test_a_server_says_which_ports_are_taken(end_of: Callable[..., tuple[int, str, float]]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])

@@ -78,6 +78,7 @@ def stay() -> Any:
         return kv.rank
 
 
+@pytest.mark.real_clock
 @pytest.mark.slow
 def test_who_does_not_fit_is_refused_and_the_job_goes_on(by_hand: Any) -> None:
     by_hand.scheduler(2, 1, env=ENV)
@@ -119,6 +120,7 @@ def try_to_join_and_stay() -> Any:
     return kv.rank
 
 
+@pytest.mark.real_clock
 @pytest.mark.slow
 def test_create_says_who_is_missing_and_times_out(by_hand: Any) -> None:
     by_hand.scheduler(2, 2, env=ENV)
@@ -140,6 +142,7 @@ def test_create_says_who_is_missing_and_times_out(by_hand: Any) -> None:
 # --- R40: a wrong address -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "::1"])
 def test_an_address_where_nothing_listens_ends_in_time(host: str, closed_port: Callable[[str], int]) -> None:
     port = closed_port(host)
@@ -153,6 +156,7 @@ def test_an_address_where_nothing_listens_ends_in_time(host: str, closed_port: C
         assert part in str(raised.value)
 
 
+@pytest.mark.real_clock
 def test_a_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown(*_: Any, **__: Any) -> None:  # the machine's own name service may take its time
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")

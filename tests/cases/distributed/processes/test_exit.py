@@ -56,6 +56,7 @@ def end_in_some_way() -> Any:
     return "ended"
 
 
+@pytest.mark.real_clock
 def test_processes_end_soon_with_the_right_code(by_hand: Any) -> None:
     scheduler = by_hand.scheduler(5, 1, env=ENV)
     server = by_hand.server(0)
@@ -85,12 +86,14 @@ def end_with_megabytes_under_way() -> Any:
     return float(kv.pull("w").min()) if kv.rank == 0 else "ended"
 
 
+@pytest.mark.real_clock
 def test_what_was_pushed_arrives_after_the_last_line(run_job: Any) -> None:
     result = run_job(end_with_megabytes_under_way, workers=2, servers=1, env=ENV)
     assert result.ok() == [2.0, "ended"]
     assert "Traceback" not in result.output
 
 
+@pytest.mark.real_clock
 def test_without_a_scheduler_the_process_ends_with_the_error() -> None:
     script = "import kvstore; kvstore.create('dist_sync', root_uri='127.0.0.1', root_port=1, num_workers=1, "
     began = time.monotonic()
@@ -162,6 +165,7 @@ def fork_often() -> Any:
     return [exact, sorted(set(codes)), len(codes), inherited, local]
 
 
+@pytest.mark.real_clock
 def test_forked_children_leave_the_store_alone(run_job: Any) -> None:
     result = run_job(fork_often, workers=2, servers=1, env=ENV, uses=[no_store, use_local_store])
     for exact, codes, count, inherited, local in result.ok():

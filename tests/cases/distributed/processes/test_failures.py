@@ -95,6 +95,7 @@ def check_save(found: Any, role: str) -> None:
 # --- R30: a dead process stalls everyone --------------------------------------------------------------------------
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize(("role", "rank"), [("worker", 2), ("server", 1), ("scheduler", 0)])
 def test_survivors_learn_who_died_under_the_launcher(run_job: Any, role: str, rank: int) -> None:
     # Workers and servers: long before their silence tells, because the launcher has seen them end.
@@ -112,6 +113,7 @@ def test_survivors_learn_who_died_under_the_launcher(run_job: Any, role: str, ra
     check_save(result.results[0], role)
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize(("role", "rank"), [("worker", 2), ("server", 1), ("scheduler", 0)])
 def test_survivors_learn_who_died_from_heartbeats(by_hand: Any, role: str, rank: int) -> None:
     started = start(by_hand, 3, 2)
@@ -146,6 +148,7 @@ def die_within_a_step() -> Any:
     return error[0]
 
 
+@pytest.mark.real_clock
 def test_a_save_after_a_death_within_a_step_holds_one_round(run_job: Any) -> None:
     """Some values had the last step, others did not, and the file loaded without a word."""
     result = run_job(die_within_a_step, workers=3, servers=2, env=SOON)
@@ -175,6 +178,7 @@ def unequal_rounds() -> Any:
     return [errors, time.monotonic() - began, wanted, kv.num_dead_node()]
 
 
+@pytest.mark.real_clock
 def test_a_worker_that_left_is_named_with_its_last_round(run_job: Any) -> None:
     errors, took, wanted, dead = run_job(unequal_rounds, workers=2, servers=2, env=SOON).results[1]
     [(name, text, facts)] = errors
@@ -207,6 +211,7 @@ def watch_a_stopped_worker() -> Any:
     return [error, took, *dead]
 
 
+@pytest.mark.real_clock
 def test_a_stopped_worker_is_declared_dead_and_told_when_it_goes_on(by_hand: Any) -> None:
     by_hand.scheduler(2, 1, env=SOON)
     by_hand.server(0)
@@ -265,6 +270,7 @@ def work_without_the_store() -> Any:
     return [value.tolist(), *dead, kv.num_dead_node()]
 
 
+@pytest.mark.real_clock
 def test_busy_workers_and_servers_are_not_declared_dead(run_job: Any) -> None:
     """Twice KVSTORE_DEAD_AFTER: computing in Python, holding Python's lock, and a server within an update; at once."""
     env = {**SOON, "KVSTORE_HEARTBEAT": "0.25", "KVSTORE_DEAD_AFTER": "2"}

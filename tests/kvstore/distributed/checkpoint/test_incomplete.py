@@ -76,6 +76,7 @@ def test_a_save_on_rank_0_alone_warns_and_can_be_loaded(make_job, tmp_path, capl
         np.testing.assert_array_equal(loaded, saved)
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize("call", ["save", "save_optimizer_states", "load"])
 def test_a_call_that_the_other_ranks_do_not_make_says_so(make_job, tmp_path, call):
     job = make_job(2, timeout=0.5)

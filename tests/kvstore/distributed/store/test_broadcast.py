@@ -168,6 +168,7 @@ def test_more_keys_than_one_message_compares(make_job, uploaded):
     assert +uploaded == {0: 4}
 
 
+@pytest.mark.real_clock
 def test_calls_outlast_the_timeout_while_data_moves_and_show_it(make_job, monkeypatch, capfd, tmp_path):
     """Each transfer of 600 kB at 0.4 MB/s takes longer than the timeout and the caller's own limit."""
     monkeypatch.setattr("kvstore.distributed.calls.GRACE", 0.2)

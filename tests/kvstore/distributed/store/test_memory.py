@@ -91,6 +91,7 @@ def test_after_ctrl_c_in_an_asynchronous_call_too(job: Any, monkeypatch: pytest.
     assert handle.done() and not handle.succeeded()
 
 
+@pytest.mark.real_clock
 def test_a_push_that_finds_no_room_leaves_nothing_behind_in_its_callers_memory(make_job: MakeJob) -> None:
     """The caller ended its operation itself, while the other thread still took up parts of it."""
     job = make_job(1, 1, timeout=1.0, queue_bytes=2 << 20)

@@ -140,6 +140,7 @@ def test_a_late_worker_is_awaited_as_usual_and_no_push_counts_twice(make_job, ou
     assert False in outcomes
 
 
+@pytest.mark.real_clock
 def test_a_missing_worker_is_named(make_job, outcomes, monkeypatch):
     job = make_job(2, 1, timeout=2.0)
     connect_directly(job, outcomes)

@@ -252,6 +252,7 @@ class FailsOnAKey(Optimizer[OptimizerParams]):
         return value - grad
 
 
+@pytest.mark.real_clock
 def test_one_refused_chunk_does_not_take_other_keys_of_the_call_along(
     make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -205,6 +205,7 @@ def test_on_a_terminal_ssh_may_prompt_and_ctrl_c_reaches_the_worker(machines):
     machines.wait_until_idle()
 
 
+@pytest.mark.real_clock
 def test_a_silent_link_ends_both_sides(machines, commands):
     launcher = machines.launch(commands, "-H b", WAITS, KVSTORE_DEAD_AFTER="2", KVSTORE_HEARTBEAT="0.3")
     launcher.expect("waiting$")
