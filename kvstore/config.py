@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import os
@@ -19,6 +20,7 @@ import msgspec
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.shared_types import Limits, OnStale, Role
 from kvstore.terminal import show_messages
+from kvstore.timings import parse_timings
 from kvstore.torch_internals import timeout_of
 from kvstore.units import BYTES, ELEMENTS, MEGABYTES_PER_SECOND, SECONDS
 from kvstore.validation import canonical, convert_parameters, did_you_mean, read_boolean, refuse_url, wrong_parameter
@@ -116,6 +118,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     imports: modules that servers import, separated by commas, to register optimizers and codecs.
     remote_workers: how many workers of `gradkv launch` join from other machines.
     local_steps: the settings of the callback that `gradkv launch --local-steps` attaches; launchers set it.
+    timings: for tests and benchmarks, a model that replaces the measured times of steps and links, as JSON.
     trace: a file that records what servers and workers do in each round, for viewing in Perfetto.
     progress: how a worker shows a long transfer: `bar`, `log`, `off`, or `auto` for a bar on terminals only.
     log: the log level: debug, info, warning, error or critical.
@@ -169,6 +172,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     imports: str = ""
     remote_workers: Annotated[int, msgspec.Meta(ge=0)] = 0
     local_steps: str = ""
+    timings: str = ""
     trace: str = ""
     progress: ProgressMode = ProgressMode.AUTO
     log: str = "warning"
@@ -256,6 +260,8 @@ def _tidied(name: str, value: object) -> object:
         return 0 if read_boolean(value) else "off"
     if name in ("root_uri", "interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "dashboard", "log"):
         return value.strip() if isinstance(value, str) else value
+    if name == "timings" and isinstance(value, Mapping):
+        return json.dumps(dict(value), separators=(",", ":"), default=float)
     return value
 
 
@@ -351,6 +357,7 @@ def _check(config: Config, gossip: bool) -> None:
         shown = re.sub(r"^(\w+://)?.*@", r"\1***@", config.proxy, flags=re.DOTALL)  # without the password
         allowed = "socks5://[USER:PASSWORD@]HOST:PORT, with special characters percent-encoded, such as %40 for @"
         raise wrong_parameter("--proxy or KVSTORE_PROXY", "proxy", shown, allowed)
+    parse_timings(config.timings)
     refuse_url("--checkpoint-dir or KVSTORE_CHECKPOINT_DIR", "checkpoint_dir", config.snapshot_dir)
     refuse_url("--resume or KVSTORE_RESUME", "resume", config.resume)
     if config.dead_after < 2 * config.heartbeat:

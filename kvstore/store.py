@@ -38,6 +38,7 @@ from kvstore.errors import NotSupportedError, public
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.runtime.handle import Handle, done_at_once
 from kvstore.shared_types import Key, Role
+from kvstore.timings import Timings, timings_in_environment
 from kvstore.validation import canonical, wrong_parameter
 from kvstore.values.participation import Participation
 from kvstore.values.progress import UserState, replaced_user_state, without_own
@@ -95,6 +96,11 @@ class KVStore(BaseStore):
             store = proxy(self)
             self._checkpoints = Checkpoints(lambda path: store.save(path))
         return self._checkpoints
+
+    @property
+    def timings(self) -> Timings:
+        """The job's setting of this name."""
+        return timings_in_environment()
 
     def restore_optimizer_settings(self) -> None:
         """In a resumed job, replace the settings of the optimizer that was just set by those of the checkpoint."""

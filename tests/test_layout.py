@@ -47,6 +47,7 @@ LAYERS = (
     ("errors", "terminal", "torch_internals", "wording"),
     ("shared_types", "units"),
     ("validation",),
+    ("timings",),
     ("config",),
     ("compression",),
     ("values",),

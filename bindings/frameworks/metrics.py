@@ -14,7 +14,8 @@ class Counting(Protocol):
     def stats(self) -> Mapping[str, Any]:
         """Return cumulative counters: 'raw_bytes', 'sent_bytes' and 'wait_seconds', under 'total'.
 
-        Local steps add 'straggler_seconds', a part of 'wait_seconds'.
+        Local steps add 'straggler_seconds', a part of 'wait_seconds'. Their 'seconds', beside 'total', replace `now`,
+        since a modelled wait is no share of the real time.
         """
 
 
@@ -24,7 +25,7 @@ class IntervalMetrics:
     def __init__(self, source: Counting, now: float) -> None:
         """`now`: a monotonic time in seconds, at which the first interval begins."""
         self._source = source
-        self._counts, self._time = self._count(), now
+        self._counts, self._time = self._count(now)
         self._total_sent = 0.0
 
     def read(self, now: float) -> dict[str, float]:
@@ -39,7 +40,7 @@ class IntervalMetrics:
         | `gradkv/communication_fraction` | that time over the length of the interval, less the next value |
         | `gradkv/waiting_fraction` | the part of the interval in which local steps waited for others; absent if 0 |
         """
-        counts = self._count()
+        counts, now = self._count(now)
         raw, sent, waited, for_stragglers = (new - old for new, old in zip(counts, self._counts, strict=True))
         elapsed = now - self._time
         self._counts, self._time = counts, now
@@ -54,9 +55,9 @@ class IntervalMetrics:
             metrics["gradkv/waiting_fraction"] = _fraction(for_stragglers, elapsed)
         return metrics | ({"gradkv/compression_ratio": raw / sent} if sent else {})
 
-    def _count(self) -> list[float]:
-        total = self._source.stats()["total"]
-        return [float(total.get(name, 0)) for name in _COUNTERS]
+    def _count(self, now: float) -> tuple[list[float], float]:
+        stats = self._source.stats()
+        return [float(stats["total"].get(name, 0)) for name in _COUNTERS], stats.get("seconds", now)
 
 
 def _fraction(seconds: float, elapsed: float) -> float:

@@ -55,6 +55,7 @@ from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import SCHEDULER
 from kvstore.shared_types import Key, Role
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
+from kvstore.timings import Timings, parse_timings
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import check_outs
 from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
@@ -483,6 +484,10 @@ class DistStore(KVStore):
     def chunk_elements(self) -> int:
         """Elements per chunk: what is encoded at once."""
         return self._config.chunk_elements
+
+    @property
+    def timings(self) -> Timings:
+        return parse_timings(self._config.timings)
 
     def stats(self) -> dict[str, Any]:
         self._check_open()

@@ -44,6 +44,7 @@ from kvstore.runtime.thread import StateMachineThread, Task
 from kvstore.runtime.trace import Timer, Trace
 from kvstore.runtime.transfer import Transfer
 from kvstore.shared_types import Failure, Frame, Role
+from kvstore.timings import parse_timings
 
 log = logging.getLogger("kvstore")
 
@@ -268,7 +269,8 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
         for name in (SCHEDULER, *map(server_address, range(len(member.servers)))):
             link = network.link(name)
             if name != SCHEDULER and link.connected:
-                self._note_distance(session, name, is_far=link.round_trip >= FAR)
+                round_trip = parse_timings(self._config.timings).round_trip_of(link.round_trip)
+                self._note_distance(session, name, is_far=round_trip >= FAR)
             if session.note_link(name, "" if link.connected else link.problem):
                 log.warning("%s cannot reach %s at %s; retrying", member.name, name, link.problem)
             elif link.connected and link.problem and name not in self._single_connection:

@@ -37,6 +37,7 @@ from kvstore.local_steps.engine import Engine
 from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
+    AutoScaleSetting,
     Delay,
     FixedSettings,
     Interface,
@@ -111,7 +112,7 @@ class LocalSteps(FixedSettings):
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
-        auto_scale: bool | None = None,
+        auto_scale: AutoScaleSetting = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
         delay: Delay | None = None,
         fragments: int | None = None,
@@ -137,7 +138,8 @@ class LocalSteps(FixedSettings):
                 mean. None means 'scaled', or 'mean' if `outer_lr` or `outer_momentum` is given or the codec uses error
                 feedback.
             auto_scale: True scales the job to its machines. The servers add outer momentum, and the script has to
-                apply the factors of `scaling` to its Adam. None means False.
+                apply the factors of `scaling` to its Adam. 'diversity' makes them follow the gradient diversity
+                also with a fixed `sync_every`. None means False.
             compression_params: as in `KVStore.set_gradient_compression`; None sends full precision.
             delay: the number of steps between starting a round and applying its result; less than `sync_every`.
                 'auto' follows the measured duration of the rounds, up to a third of `sync_every`. None means 0, or
@@ -169,7 +171,7 @@ class LocalSteps(FixedSettings):
         settings = Settings.parse(settings_among(locals()), Interface.ARRAYS)
         vars(self)["kvstore"] = kv  # `FixedSettings` refuses the assignment
         # Only a binding can apply `auto_scale` to the inner optimizer without the script's help.
-        self._engine = Engine(kv, arrays, replace(settings, auto_scale=bool(settings.auto_scale)))
+        self._engine = Engine(kv, arrays, replace(settings, auto_scale=settings.auto_scale or False))
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Call it after each step of the inner optimizer. Every `sync_every` calls, it synchronizes the workers.
@@ -191,6 +193,7 @@ class LocalSteps(FixedSettings):
         After the last two, no value has changed. Training may continue after them or after Ctrl-C, and the call counts
         as a step.
         """
+        self._engine.note_training()
         return self._engine.step(arrays)
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:

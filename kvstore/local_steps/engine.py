@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from enum import Enum, auto
 from typing import Any
+
+import msgspec
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
@@ -23,11 +24,12 @@ from kvstore.local_steps.resume.step_count import record_round, steps_after
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.partition import Partition
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.settings import Settings
+from kvstore.local_steps.settings import Settings, check_division
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.local_steps.timing.first_length import agree_on_first_length
 from kvstore.local_steps.timing.reports import Reports
 from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.local_steps.timing.source import source_for
 from kvstore.local_steps.timing.training_loop import TrainingLoop
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import held
@@ -60,6 +62,8 @@ class Engine:
         last_step: for a binding whose workers may end their loops at different steps.
         start: the arrays with rank 0's values.
         loop: what the script's training loop lets a straggler do.
+        clock: returns the time in seconds, which is modelled if the job's `timings` say so.
+        inner_obstacle: why `auto_scale` cannot cover the inner optimizer, or None. A binding sets it.
         ledger: that of the shared data, if there is one.
         frozen, catch_ups, times_left_out, recovery: as in `kvstore.LocalSteps`.
     """
@@ -77,40 +81,47 @@ class Engine:
         keys = list(flatten(arrays))
         settings.check_codec()
         settings.check_fragments(len(keys))
-        kv.group.check_settings("LocalSteps", settings.compared(keys))
-
         self.kvstore = kv
         self.settings = settings
+        self._compare_settings(keys)
+
         self.loop = TrainingLoop(may_skip=settings.balance is not None)
         self.ledger: LedgerPiggyback | None = None
         self.frozen: Container[Key] = ()
         self.catch_ups = 0
         self.times_left_out = 0
         self.recovery = "Reset its inner optimizer's state, which may be corrupt too, when `times_left_out` rises"
-        self._clock = time.monotonic
+        self._times = source_for(kv.timings, kv.rank, kv.num_workers)
+        self.clock = self._times.now
+        self._inner_obstacle: str | None = None
         self._label = label
         self._attached: list[Piggyback] = []
         self._current_run = run or begin_run(kv, settings.run_name)
         self._begin(arrays)
         self._set_up_balance()
-        if settings.sync_every == "auto" or settings.wants_auto_scale:
-            kv.checkpoints.after_load(self._after_store_load)
+        kv.checkpoints.after_load(self._after_store_load)
 
     # Setting up a run
+
+    def _compare_settings(self, keys: list[Key]) -> None:
+        timings = msgspec.to_builtins(self.kvstore.timings) or "measured"
+        self.kvstore.group.check_settings("LocalSteps", self.settings.compared(keys) | {"timings": timings})
 
     def _begin(self, arrays: Arrays) -> None:
         kv, settings, named = self.kvstore, self.settings, flatten(arrays)
         self._token = take_over(kv, settings.outer, settings.compression_params)
-        self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self._clock())
-        self._reports = Reports(kv, schedule)
-        if not (schedule.length_adapts and kv.checkpoints.resuming):
+        self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self.clock())
+        self._reports = Reports(kv, schedule, settings)
+        if not kv.checkpoints.resuming:
             kv.checkpoints.user_state.pop(SCHEDULE, None)  # an earlier run's steps and costs do not hold for this one
         device = None
-        with schedule.time.blocking(self._clock):
+        with schedule.time.blocking(self.clock):
             if not settings.cpu_offload:
                 device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
             self.partition = Partition(kv, named, schedule, settings.outlier_factor, device)
-            self._attach_adaptive_settings()
+            self._set_up_scaling()
+            if isinstance(self._times, Piggyback):
+                self.partition.attach(self._times, is_resumed=False)
         self._phase = Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
@@ -130,22 +141,28 @@ class Engine:
                 fragment.local_steps = schedule.steps - fragment.last_start(schedule.steps)
         self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
-    def _attach_adaptive_settings(self) -> None:
+    def _set_up_scaling(self) -> None:
         kv, settings, schedule = self.kvstore, self.settings, self.schedule
-        if schedule.balancer is not None:
-            self.partition.attach_balancer(schedule.balancer)
         if settings.wants_auto_scale and kv.num_workers > 1:
-            auto_scale = AutoScale(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
+            auto_scale = schedule.auto_scale or AutoScale(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
             auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
-            diversity = Diversity(kv.rank, kv.num_workers) if settings.follows_diversity else None
-            schedule.scale_by(auto_scale, diversity)
-        for piggyback in (schedule.auto_scale, schedule.diversity, schedule.auto):  # each reads the earlier ones
-            if piggyback is not None:
-                self.partition.attach(piggyback, is_resumed=False)
+            auto_scale.inner_obstacle = self.inner_obstacle
+            schedule.scale_by(auto_scale, Diversity(kv.rank, kv.num_workers) if settings.follows_diversity else None)
+        self.partition.attach_schedule()
+
+    @property
+    def inner_obstacle(self) -> str | None:
+        return self._inner_obstacle
+
+    @inner_obstacle.setter
+    def inner_obstacle(self, reason: str | None) -> None:
+        self._inner_obstacle = reason
+        if self.schedule.auto_scale is not None:
+            self.schedule.auto_scale.inner_obstacle = reason
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
-        kv, earlier_scale = self.kvstore, self.schedule.auto_scale
-        kv.group.check_settings("LocalSteps", self.settings.compared(list(flatten(arrays))))
+        kv = self.kvstore
+        self._compare_settings(list(flatten(arrays)))
         self.partition.join()
         if steps == 0:  # at a later step, checkpoints still describe the script's position by their step count
             self._current_run = begin_run(kv, self._current_run.record.name)
@@ -157,8 +174,6 @@ class Engine:
         self.schedule.move_to(steps)
         self.partition.follow_schedule()
         record_round(kv, steps)
-        if earlier_scale is not None and self.schedule.auto_scale is not None:
-            self.schedule.auto_scale.inner_obstacle = earlier_scale.inner_obstacle
         if self.ledger is not None:
             self.ledger.schedule = self.schedule
             self.ledger.start_division()
@@ -166,21 +181,48 @@ class Engine:
         return self.start
 
     def attach(self, piggyback: Piggyback) -> None:
-        attached = self.partition.first.piggybacks
-        if self._catch_up.has_announced or any(piggyback.name == other.name for other in attached):
-            raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
+        self._check_new(piggyback)
         self.partition.attach(piggyback, is_resumed=self.steps > 0)
         self._attached.append(piggyback)
 
-    def share_samples(self, size: int, seed: int, job_runs_loop: bool) -> None:
-        """Divide the data. All ranks call it, before their first step. For `job_runs_loop`, see `TrainingLoop`."""
-        ledger = LedgerPiggyback(self.kvstore, size, seed, self.schedule)
-        if job_runs_loop and self.schedule.length_adapts:
+    def _check_new(self, piggyback: Piggyback) -> None:
+        attached = self.partition.first.piggybacks
+        if self._catch_up.has_announced or any(piggyback.name == other.name for other in attached):
+            raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
+
+    def share_samples(self, size: int, seed: int, job_runs_loop: bool, divides: bool) -> None:
+        """Divide the data. All ranks call it, before their first step.
+
+        `divides`: the script has asked for `divide_accumulation`. For `job_runs_loop`, see `TrainingLoop`.
+        """
+        kv, settings = self.kvstore, self.settings
+        if divides:
+            settings = settings.changed("divide_accumulation", True)
+            check_division("share_data", settings.follows_diversity)
+        ledger = LedgerPiggyback(kv, size, seed, self.schedule)
+        self._check_new(ledger)
+        if not self.schedule.length_adapts:
+            kv.group.check_settings("LocalSteps with shared data", {"divide_accumulation": divides})
+        elif job_runs_loop:
             balances = self._balances_by_default or self.schedule.balancer is not None
-            self.kvstore.group.check_settings("LocalSteps with shared data", {"balance": balances})
+            kv.group.check_settings("LocalSteps with shared data", {"balance": balances})
+        if settings.follows_diversity and not self.settings.follows_diversity:
+            self._follow_diversity(settings)
         self.attach(ledger)
         self.ledger, self.loop.is_run_by_job = ledger, job_runs_loop
         self._set_up_balance()
+
+    def _follow_diversity(self, settings: Settings) -> None:
+        """Turn on what the division needs. With a fixed length, the constructor could not know that it would."""
+        kv = self.kvstore
+        if self.steps and not (kv.checkpoints.resuming or kv.replaces):  # the loaded outer momentum would be cleared
+            raise ConfigError("share_data(divide_accumulation=True) is too late: call it before loading a checkpoint")
+        self.settings = settings
+        kv.set_optimizer(settings.outer)
+        with suppress(ValueError):  # attached again, it reads the checkpoint's parts
+            self.partition.first.piggybacks.remove(self.schedule.auto)
+        self._set_up_scaling()
+        self.partition.follow_schedule()
 
     def allow_skipping(self) -> None:
         """The script misses nothing if a straggler visits only the multiples of `loop.intervals`."""
@@ -197,7 +239,7 @@ class Engine:
             # Without a key of its own, so that checkpoints load with and without it.
             balancer = Balancer(kv.rank, kv.num_workers, schedule.time, key=None)
             schedule.balance_by(balancer)
-            self.partition.attach_balancer(balancer)
+            self.partition.attach_schedule()
         if schedule.balancer is not None:
             self.loop.restrict(schedule.balancer, self.settings)
 
@@ -224,6 +266,10 @@ class Engine:
         _, ending = self.partition.due()
         return bool(ending) or self._catch_up.is_behind
 
+    def note_training(self) -> None:
+        """The script has trained a step. Call it before any work for `step`, which counts as a round's overhead."""
+        self._times.note_step(self.steps, self.schedule.parts_at(self.steps))
+
     def step(self, arrays: Arrays) -> Arrays:
         check_owner(self.kvstore, self._token)
         self._current_run.has_trained = True
@@ -247,7 +293,7 @@ class Engine:
             self.partition.follow_schedule()
             return arrays
 
-        with self.schedule.time.blocking(self._clock):
+        with self.schedule.time.blocking(self.clock):
             try:
                 with self._synchronizing():
                     try:
@@ -255,8 +301,7 @@ class Engine:
                     finally:  # also after Ctrl-C, since all ranks must begin the same rounds
                         borrow = self.schedule.max_delay == 0
                         with self._sending(starting):
-                            for fragment in starting:
-                                fragment.start_round(weights, self.steps, self.frozen, borrow=borrow)
+                            self._start_rounds(starting, weights, borrow)
                     arrays = self._end_rounds(ending, arrays, weights)
                 return self._after_rounds(starting, ending, arrays)
             finally:
@@ -267,7 +312,7 @@ class Engine:
         check_owner(self.kvstore, self._token)
         self._current_run.has_trained = True
         workers = len(self.kvstore.workers)  # the others may leave after the last round
-        with self.schedule.time.blocking(self._clock):
+        with self.schedule.time.blocking(self.clock):
             arrays = self._take_last_round(arrays)
             self.schedule.time.is_overlapped = False
         self._periodic.after_finish()
@@ -284,8 +329,10 @@ class Engine:
             if not self.schedule.is_idle:
                 fragment.local_steps += 1
         if not self.schedule.is_idle:
-            self.schedule.time.note_step_end(self._clock())
+            self.schedule.time.note_step_end(self.clock())
         self.schedule.count_step()
+        if not self.schedule.auto.is_saved:  # a later resume with "auto" would take an earlier job's for this one's
+            self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
         self._catch_up.entered_at_finish = False
         self._phase = Phase.TRAINING
 
@@ -297,10 +344,10 @@ class Engine:
 
     def _prepare_rounds(self, starting: list[Fragment]) -> None:
         deadline, last_step = self.settings.round_deadline, self._reports.advisor.last_step
-        agree_on_first_length(self.kvstore, self.schedule, self.partition.size, last_step, deadline, self._clock)
+        agree_on_first_length(self.kvstore, self.schedule, self.partition.size, last_step, deadline, self.clock)
         if starting:
             label = self._label if self._periodic.checkpoints.enabled else nullcontext
-            with label("gradkv::checkpoint"), self.schedule.time.waiting(self._clock):
+            with label("gradkv::checkpoint"), self.schedule.time.waiting(self.clock):
                 self._periodic.complete()
         if self.partition.first in starting:
             self._periodic.announce(self.steps)
@@ -318,14 +365,21 @@ class Engine:
             if self.partition.first in starting:
                 record_round(self.kvstore, self.steps)
 
+    def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], borrow: bool) -> None:
+        for fragment in fragments:
+            share = sum(array.size for array in fragment.global_weights.values()) / max(self.partition.size, 1)
+            stopwatch = self._times.stopwatch(self.steps, share)
+            fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow=borrow)
+
     def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
         """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
         if not fragments:
             return arrays
         try:
-            with self._label("gradkv::wait"), self.schedule.time.waiting(self._clock):
+            with self._label("gradkv::wait"), self.schedule.time.waiting(self.clock):
                 for fragment in fragments:
                     fragment.wait()
+                flights = {one: one.pending.stopwatch.flight() for one in fragments if one.pending is not None}
         except KVStoreError as error:
             if is_aborted(error):
                 self._synced = False
@@ -340,7 +394,7 @@ class Engine:
                 arrays = write(arrays, results)
         for fragment in fragments:
             if fragment.pending is not None:
-                self.schedule.note_round(fragment.pending.stopwatch.flight())
+                self.schedule.note_round(flights[fragment])
             fragment.end_round()
         self._catch_up.after_round(fragments)
         return arrays
@@ -383,8 +437,7 @@ class Engine:
             fragments = [fragment for fragment in self.partition if fragment.global_weights]
             self._catch_up.announce(fragments, self.steps, final=True)
             with self._label("gradkv::send"):
-                for fragment in fragments:
-                    fragment.start_round(weights, self.steps, self.frozen, borrow=True)
+                self._start_rounds(fragments, weights, borrow=True)
             record_round(self.kvstore, self.steps)
             arrays = self._end_rounds(fragments, arrays, weights)
             return self.catch_up(arrays)
@@ -427,7 +480,7 @@ class Engine:
         """Catch up, and return the global weights; None if a joiner's first step is still valid."""
         self._validate(arrays)
         self._periodic.checkpoints.discard()
-        schedule, clock = self.schedule, self._clock
+        schedule, clock = self.schedule, self.clock
         parts = schedule.parts_at(self.steps)
         with held(), self._label("gradkv::catch_up"), schedule.time.blocking(clock), schedule.time.waiting(clock):
             entry = self._catch_up.enter(self.steps, schedule.length_adapts)
@@ -494,7 +547,7 @@ class Engine:
 
     def follow_loaded_agreement(self) -> None:
         """Take the rounds' length from the `user_state` that the store has got from a checkpoint. All ranks call it."""
-        if self.schedule.auto is not None and self.schedule.length_adapts:
+        if self.schedule.auto.is_saved:
             self.partition.join()
             self.schedule.auto.define(self.kvstore)
             self.schedule.auto.after_round()

@@ -42,6 +42,7 @@ OUTLIER_FACTOR = 30.0
 
 Delay: TypeAlias = int | Literal["auto"]
 Interval: TypeAlias = int | Literal["auto"]
+AutoScaleSetting: TypeAlias = bool | Literal["diversity"] | None
 _Positive: TypeAlias = Annotated[int, Meta(ge=1)]
 
 
@@ -122,10 +123,10 @@ class Settings:
     outer_merge: Merge | None = _setting(
         None, 'the [merge](#the-scaled-merge): `"scaled"`, `"spectral"` or `"mean"`', must_match=True
     )
-    auto_scale: bool | None = _setting(
+    auto_scale: AutoScaleSetting = _setting(
         None,
         '[scales the job to its machines](#scaling-to-the-machines). `None` means on with `sync_every="auto"` under '
-        "PyTorch, unless an `outer_*` setting is given",
+        'PyTorch, unless an `outer_*` setting is given. `"diversity"` gives a fixed `sync_every` the same rule',
         must_match=True,
     )
     compression_params: Mapping[str, Any] | str | None = _setting(
@@ -211,6 +212,9 @@ class Settings:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "delay", check_delay(self.delay, self.sync_every))
+        may_scale = self.auto_scale is not False and {self.outer_lr, self.outer_momentum, self.outer_merge} == {None}
+        if self.divide_accumulation and self.sync_every != "auto" and may_scale:
+            object.__setattr__(self, "auto_scale", "diversity")  # the parts follow the diversity, and need the factors
 
     @classmethod
     def parse(cls, given: Mapping[str, Any], interface: Interface, owner: str = "LocalSteps") -> Settings:
@@ -259,6 +263,8 @@ class Settings:
     def check_codec(self) -> None:
         """Raise ParameterError if the codec is invalid, or does not suit the outer optimizer or the deadline."""
         _ = self.outer
+        if self.auto_scale == "diversity" and not self.follows_diversity:
+            raise wrong_parameter("LocalSteps", "auto_scale", "diversity", "True or False with an outer_lr")
         if self.round_deadline is None or self.compression_params is None:
             return
         for params in CompressionPolicy.parse(self.compression_params).all_params():
@@ -272,7 +278,7 @@ class Settings:
         outer = outer_optimizer(
             self.outer_lr, self.outer_momentum, self.sync_every, self.compression_params, self.outer_merge
         )
-        return with_auto_scale(outer, self.auto_scale, self._scales_by_default)
+        return with_auto_scale(outer, self.auto_scale and True, self._scales_by_default)
 
     @property
     def _scales_by_default(self) -> bool:
@@ -286,7 +292,7 @@ class Settings:
     @property
     def follows_diversity(self) -> bool:
         """Whether the scaling follows the gradient diversity. Only then can the job divide its accumulation."""
-        return self.sync_every == "auto" and self.outer == AUTO_SCALED_DEFAULT
+        return (self.sync_every == "auto" or self.auto_scale == "diversity") and self.outer == AUTO_SCALED_DEFAULT
 
     @property
     def may_split(self) -> bool:
@@ -298,6 +304,7 @@ class Settings:
         values = {name: getattr(self, name) for name, declaration in DECLARATIONS.items() if declaration.must_match}
         outer = self.outer.params
         codec = RAW if self.compression_params is None else parse_params(self.compression_params)
+        is_pinned_to_diversity = self.follows_diversity and self.sync_every != "auto"
         values |= {
             "fragments": "auto" if self.may_split else self.fragments or 1,
             "balance": bool(self.balance),
@@ -305,7 +312,7 @@ class Settings:
             "outer_momentum": outer["momentum"],
             "outer momentum warm-up": outer.get("momentum_warmup"),
             "outer_merge": outer.get("merge") or "mean",
-            "auto_scale": self.wants_auto_scale,
+            "auto_scale": "diversity" if is_pinned_to_diversity else self.wants_auto_scale,
             "compression_params": params_to_strings(codec) | {"type": type_name(codec)},
         }
         if keys and (self.fragments or 1) > 1:  # arrays are assigned to fragments by position
@@ -370,7 +377,7 @@ def check_delay(delay: object, sync_every: Interval) -> Delay:
 def check_division(owner: str, is_possible: bool) -> None:
     """Raise ParameterError for a `divide_accumulation=True` that cannot hold."""
     if not is_possible:
-        allowed = "False, unless the job has share_data, sync_every='auto', auto_scale and no outer_* setting"
+        allowed = "False, unless the job has share_data, no auto_scale=False and no outer_* setting"
         raise wrong_parameter(owner, "divide_accumulation", True, allowed)
 
 

@@ -31,6 +31,7 @@ from kvstore.network.addresses import (
 from kvstore.network.bandwidth import FAR
 from kvstore.network.security import INSPECT_EVERY, secret_for
 from kvstore.network.tunnel import LinkStatus, Tunnel
+from kvstore.timings import parse_timings
 
 _DIAGNOSE_AFTER = 2.0
 """Seconds without a connection after which its cause is looked for, and the time that this may take."""
@@ -64,6 +65,7 @@ class Links:
         self.listener: socket.socket | None = None
         """Where this process's gateway listens, until the first connection arrives and `start_gateway` is called."""
         self._config, self._may_move = config, may_move
+        self._timings = parse_timings(config.timings)
         self._links: dict[str, _Link] = {}
         self._tunnel: Tunnel | None = None
         self._forwarded: dict[str, str] = {}
@@ -189,7 +191,7 @@ class Links:
 
     def _move_if_far(self, link: _Link, round_trip: float) -> bool:
         if link.trial is None:
-            if round_trip >= FAR:
+            if self._timings.round_trip_of(round_trip) >= FAR:
                 link.trial = self._relay().open(*split_gateway(link.gateway))
             else:
                 link.gateway = ""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
@@ -37,7 +36,7 @@ from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
 from kvstore.bindings.torch.local_steps.replica.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.replica.layout import Layout, has_job
-from kvstore.bindings.torch.local_steps.replica.shard_settings import settings_for_shards
+from kvstore.bindings.torch.local_steps.replica.shard_settings import SHARDS_REASON, settings_for_shards
 from kvstore.bindings.torch.local_steps.replica.wrappers import contained_in, reshard
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
@@ -55,6 +54,7 @@ from kvstore.local_steps.outer.optimizer import Merge
 from kvstore.local_steps.resume.run_order import begin_run
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
+    AutoScaleSetting,
     Delay,
     FixedSettings,
     Interface,
@@ -116,7 +116,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
-        auto_scale: bool | None = None,
+        auto_scale: AutoScaleSetting = None,
         round_deadline: float | str | timedelta | None = None,
         outlier_factor: float | None = OUTLIER_FACTOR,
         replica_size: int | None = None,
@@ -138,6 +138,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             auto_scale: scales Adam's learning rate and beta1, and the outer momentum, to the job's machines; see
                 `scaling`. None means True with `sync_every='auto'`, unless an `outer_*` setting is given or the job
                 resumes from a checkpoint without it. The optimizer's `param_groups` keep the script's values.
+                'diversity' gives a fixed `sync_every` the rule of 'auto', which follows the gradient diversity.
             balance: None means True with `sync_every='auto'` and `share_data`, unless `group_spans_replicas`, once
                 the script has called `add_interval`. Until then it may rely on every value of `steps`.
             kvstore: a synchronous store, or the name of one; no other binding may use it.
@@ -264,13 +265,14 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         Returns:
             {'rounds': ..., 'total': {'raw_bytes', 'sent_bytes', 'pulled_bytes', 'wait_seconds'}}: the size of the
             pseudo-gradients before and after compression, the bytes received, and the time by which rounds delayed
-            training, including compression and stragglers. Since the constructor returned, this process has taken
-            'steps_per_second', and has spent the 'training_share' of its time outside of rounds.
+            training, including compression and stragglers. In the 'seconds' since the constructor returned, this
+            process has taken 'steps_per_second', and has spent the 'training_share' of its time outside of rounds.
             'total' also has 'straggler_seconds', the part of 'wait_seconds' that was spent waiting for other workers.
         """
-        seconds = time.monotonic() - self._steps.began
+        seconds = max(self._steps.clock() - self._steps.began, 1e-9)  # a modelled clock stands until the first step
         return {
             "rounds": self._link.status.rounds,
+            "seconds": seconds,
             "steps_per_second": self._steps.steps_taken / seconds,
             "training_share": 1 - self._steps.wait_seconds / seconds,
             "total": {
@@ -379,9 +381,10 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
                 their optimizers, and are set to the job's progress before each optimizer step. With `epochs`, create
                 them for the steps of `loader` alone: `epochs * math.ceil(len(loader) / accumulation_steps)`.
             accumulation_steps: the number of batches for each call of `step`.
-            divide_accumulation: True lets the machines divide those batches; it needs `sync_every='auto'`. Step after
+            divide_accumulation: True lets the machines divide those batches, and turns on `auto_scale`. Step after
                 the result's `accumulation_steps` batches, and divide the loss by that number. `steps` then stands
-                for the first machine's data in so many steps. None means True with `epochs`, if the settings allow it.
+                for the first machine's data in so many steps. None means True with `epochs`, if the job's scaling
+                follows the gradient diversity.
 
         Raises:
             ParameterError: an argument is invalid, or the loader's sampler cannot be shared.
@@ -390,10 +393,13 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             ConfigError: the data is shared already, or training has begun.
         """
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation)
+        if settings.divides and self._layout.job_per_shard:
+            raise refused("divide_accumulation", True, f"False {SHARDS_REASON}")
         schedulers = check_schedulers(scheduler)
         batch_size = partial(job_batch_size, self._layout.replica, self._link)
         data, per_batch = check_loader(loader, settings, self._has_deadline, batch_size)
         self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
+        self._steps.scale_optimizers(will_scale=bool(settings.divides))
         self._steps.note_obstacle()
         per_step = per_batch * settings.accumulation_steps
         compare_data(self._layout.replica, self._link, loader, data)

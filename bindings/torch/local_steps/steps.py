@@ -51,7 +51,8 @@ class ReplicaSteps:
         self.settings.add(optimizers.given)
         self.wait_seconds = 0.0
         self.steps_taken = 0
-        self.began = time.monotonic()
+        self.clock = time.monotonic if link.worker is None else link.worker.engine.clock
+        self.began = self.clock()
         self._layout = layout
         self._link = link
         self._parameters = parameters
@@ -63,9 +64,9 @@ class ReplicaSteps:
         self.inner_scaling = InnerScaling(lambda: link.scaling, self.schedules.hook)
         self.scale_optimizers()
 
-    def scale_optimizers(self) -> None:
+    def scale_optimizers(self, will_scale: bool = False) -> None:
         """Apply `auto_scale` to the optimizers that were given, or else to the registered ones."""
-        if self._link.status.scaling is None:
+        if self._link.status.scaling is None and not will_scale:
             return
         self.inner_scaling.add(self._optimizers.given)
         if not self._optimizers.are_given:
@@ -75,9 +76,8 @@ class ReplicaSteps:
 
     def note_obstacle(self) -> None:
         """Tell the worker whether `auto_scale` covers the optimizers that are known by now."""
-        worker = self._link.worker
-        if worker is not None and worker.engine.schedule.auto_scale is not None:
-            worker.engine.schedule.auto_scale.inner_obstacle = self.inner_scaling.obstacle
+        if self._link.worker is not None:
+            self._link.worker.engine.inner_obstacle = self.inner_scaling.obstacle
 
     def _count_step(self) -> None:
         self.steps_taken += 1
@@ -206,7 +206,7 @@ class ReplicaSteps:
     @contextmanager
     def round(self, step: int) -> Iterator[Worker | None]:
         """`WorkerLink.call`, with the part that every process of the replica has in a round."""
-        began = time.monotonic()
+        began = self.clock()
         times_left_out = self._link.status.times_left_out
         worker = self._link.worker
         if worker is not None:  # `sync_every="auto"` has to know the binding's overhead too
@@ -225,7 +225,7 @@ class ReplicaSteps:
                 recover(self._parameters, self._optimizers)
         finally:
             self.inner_scaling.order_hooks()  # a periodic checkpoint hooks the next optimizer step
-            now = time.monotonic()
+            now = self.clock()
             self.wait_seconds += now - began
             if worker is not None:
                 worker.engine.schedule.time.unblock(now)

@@ -34,6 +34,7 @@ from kvstore.local_steps.rounds.precision import in_job_dtype
 from kvstore.local_steps.rounds.pseudo_gradient import pseudo_gradients
 from kvstore.local_steps.rounds.round import Round
 from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.local_steps.timing.source import Stopwatch
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
@@ -88,7 +89,9 @@ class Fragment:
         norms = (distance(origins[key], current) for key, current in read({key: weights[key] for key in origins}))
         self._detector.first_step_norm = math.hypot(*norms)
 
-    def start_round(self, weights: Mapping[Key, Any], steps: int, frozen: Container[Key], *, borrow: bool) -> None:
+    def start_round(
+        self, weights: Mapping[Key, Any], steps: int, frozen: Container[Key], stopwatch: Stopwatch, *, borrow: bool
+    ) -> None:
         """Push the pseudo-gradient, and start to pull the new global weights. Errors surface in `wait`.
 
         With `borrow`, the round refers to the memory of `weights`. If it is still pending when training continues, call
@@ -97,7 +100,7 @@ class Fragment:
         on_device = self._on_device(weights, self.global_weights)
         on_host = dict(read({key: weights[key] for key in self.global_weights if key not in on_device}))
         sent = {key: on_device[key] if key in on_device else on_host[key] for key in self.global_weights}
-        round = Round(sent, borrowed=True)
+        round = Round(sent, borrowed=True, stopwatch=stopwatch)
         if not borrow:
             round.take_snapshot(self._spare)
         origins = {key: self.origin(key) for key in sent}

@@ -140,10 +140,15 @@ class Partition:
         elif is_resumed:
             piggyback.load_state(self._piggyback_states.get(piggyback.name))
 
-    def attach_balancer(self, balancer: Piggyback) -> None:
-        """It precedes the piggybacks that read it. It ignores a checkpoint's speeds, which may be other machines'."""
-        balancer.define(self._kv)
-        self.first.piggybacks.insert(0, balancer)
+    def attach_schedule(self) -> None:
+        """Send the schedule's tables. They come first and in its order, or one would read another's previous result."""
+        tables, attached = self._schedule.piggybacks, self.first.piggybacks
+        for piggyback in tables:
+            if piggyback is self._schedule.balancer and piggyback not in attached:
+                piggyback.define(self._kv)  # it ignores a checkpoint's speeds, which may be those of other machines
+            elif piggyback not in attached:
+                self.attach(piggyback, is_resumed=False)
+        attached[:] = [*tables, *(piggyback for piggyback in attached if piggyback not in tables)]
 
     def add_external_updates(self, weights: Mapping[Key, Any]) -> None:
         """Have the next rounds replace these global weights."""

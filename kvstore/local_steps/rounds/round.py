@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -10,41 +9,12 @@ import numpy as np
 
 from kvstore.compression.copies import copy_past_caches
 from kvstore.errors import KVStoreError
-from kvstore.local_steps.time_split import Flight
+from kvstore.local_steps.timing.source import Stopwatch
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from kvstore.values.contribution import Contribution
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import reason_for
-
-
-class Stopwatch:
-    """Measures how long an exchange takes, although its result is only read some steps later."""
-
-    def __init__(self) -> None:
-        self._started: float | None = None
-        self._stopped: float | None = None
-        self._idle_seconds = 0.0
-        self._push_seconds = 0.0
-
-    def start(self, handle: Handle) -> None:
-        self._started = time.monotonic()
-        handle.add_done_callback(self._stop)
-
-    def _stop(self, handle: Handle) -> None:
-        self._idle_seconds = handle.idle_seconds
-        self._push_seconds = handle.push_seconds
-        self._stopped = time.monotonic()
-
-    @property
-    def seconds(self) -> float | None:
-        """None if it was never started, as for a round from a checkpoint."""
-        if self._started is None:
-            return None
-        return (self._stopped or time.monotonic()) - self._started
-
-    def flight(self) -> Flight:
-        return Flight(self.seconds or 0.0, self._idle_seconds, self._push_seconds)
 
 
 @dataclass

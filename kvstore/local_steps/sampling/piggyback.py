@@ -18,7 +18,6 @@ from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount,
 from kvstore.local_steps.sampling.plan import Planner, Report
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
-from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import SETTINGS_TOPIC
@@ -167,9 +166,7 @@ class LedgerPiggyback(Piggyback):
 
     def offer(self, accumulation: int) -> None:
         """Let the job divide so many batches of this worker's step. With 1, it keeps the script's accumulation."""
-        self.accumulation = accumulation
-        if isinstance(self.schedule.auto, AutoLength):
-            self.schedule.auto.accumulation = accumulation
+        self.accumulation = self.schedule.auto.accumulation = accumulation
 
     @property
     def divides(self) -> bool:
@@ -184,9 +181,8 @@ class LedgerPiggyback(Piggyback):
     def start_division(self) -> None:
         """Fit the parts to the workers that begin the job, for a schedule that is new or was loaded."""
         self.offer(self.accumulation)
-        if isinstance(self.schedule.auto, AutoLength):
-            accumulation = min(self._initial_accumulations.values()) if self.divides else 1
-            self.schedule.auto.start_division(max(len(self._initial_throughputs), 1), accumulation)
+        accumulation = min(self._initial_accumulations.values()) if self.divides else 1
+        self.schedule.auto.start_division(max(len(self._initial_throughputs), 1), accumulation)
 
     def plan_start(self) -> None:
         """Plan the steps until the first round, from `step`. Call it again after a checkpoint was loaded."""

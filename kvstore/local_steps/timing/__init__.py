@@ -3,9 +3,9 @@
 | file | job |
 |---|---|
 | `schedule`, `grid` | the step count, and the steps at which rounds begin and end |
-| `auto_length_rule`, `length_agreement` | the rule of `sync_every="auto"`, and the piggyback that measures and agrees |
+| `source` | the times of steps and exchanges: measured, or from the job's model |
+| `auto_length_rule`, `length_agreement` | the rule for length, delay and fragments, and the piggyback that agrees |
 | `first_length` | the length of a large model's rounds before they are measured |
-| `auto_delay` | `delay="auto"` with a fixed length |
 | `speeds`, `balance` | the rule that gives stragglers fewer steps, and the piggyback with the workers' speeds |
 | `training_loop` | what the script's loop lets a straggler skip |
 | `advice`, `slow_links` | what the user is told about the schedule |

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import math
+from collections import deque
+from dataclasses import replace
 from statistics import median
 
 from kvstore.errors import listed_ranks
 from kvstore.local_steps.auto_scale.division import batches_per_step, disagreement
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import TimeSplit
-from kvstore.local_steps.timing.auto_delay import AutoDelay
-from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, Load
+from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, STALENESS_DIVISOR, Load
 from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.slow_links import harmful_links
-from kvstore.wording import setting
+from kvstore.wording import setting, settings
 
 HINT_SHARE = 0.1
 HINT_AFTER_SECONDS = 30.0
@@ -28,14 +31,19 @@ HARMLESS_LENGTH = 6
 """In longer rounds, added machines are worth markedly less."""
 REDUNDANT = 0.3
 """Below this `disagreement`, machines that cannot divide their accumulation are worth less than half their number."""
+STEADY_ROUNDS = 5
+"""The first choice rests on the first rounds, which are slow. One that has lasted so many rounds is worth pinning."""
 
 
 class Advisor:
     """`last_step`: where the run will end, if the script has said so."""
 
-    def __init__(self, schedule: Schedule) -> None:
+    def __init__(self, schedule: Schedule, given: Settings) -> None:
         self.last_step: int | None = None
         self._schedule = schedule
+        self._given = given
+        self._choices: deque[tuple[int, int]] = deque(maxlen=STEADY_ROUNDS)
+        self._has_reported_pin = self._has_reported_long_exchange = False
         self._hint = BlockingHint()
         self._reported_lengths: set[int] = set()
         self._has_reported_held = False
@@ -48,15 +56,39 @@ class Advisor:
     def after_round(self, workers: int) -> str | None:
         """Return what is due after a round of fragment 0, in a job that has so many workers now."""
         schedule, text = self._schedule, None
-        if isinstance(schedule.auto, AutoLength):
+        if schedule.length_adapts:
             text = self._chosen_length(schedule.auto)
-        elif isinstance(schedule.auto, AutoDelay):
-            text = schedule.auto.take_warning()
+        elif schedule.delay_adapts and schedule.max_delay:
+            text = self._long_exchange(schedule.auto)
         elif schedule.max_delay == 0 and schedule.length > 1:
             text = self._hint.after_round(schedule.time)
         if text is None and self.last_step is not None:
             text = self.too_few_rounds(self.last_step, workers)
         return text or self._held_by_straggler() or self._redundant_machines()
+
+    def pinning_settings(self, is_last_chance: bool = False) -> str | None:
+        """Return, once, the settings that fix what "auto" has chosen. Call it after each round of fragment 0."""
+        schedule, auto, given = self._schedule, self._schedule.auto, self._given
+        if self._has_reported_pin or not (schedule.length_adapts or (schedule.delay_adapts and schedule.max_delay)):
+            return None
+        length, fragments = auto.agreement.after, max(schedule.fragments, auto.fragments_at(auto.agreement.pivot))
+        if auto.costs:
+            self._choices.append((length, fragments))
+        if not is_last_chance and self._choices.count((length, fragments)) < STEADY_ROUNDS:
+            return None
+        self._has_reported_pin = True
+        pins: dict[str, object] = {"sync_every": length, "delay": schedule.delay_at(auto.agreement.pivot + length)}
+        if fragments > 1:
+            pins["fragments"] = fragments
+        if given.balance:
+            pins["balance"] = False
+        if schedule.adaptive is not None and auto.accumulation > 1:
+            pins["divide_accumulation"] = True
+        elif schedule.auto_scale is not None and not schedule.auto_scale.obstacle:
+            pins["auto_scale"] = "diversity" if schedule.adaptive else True
+        elif replace(given, sync_every=length).outer.params["momentum"] != given.outer.params["momentum"]:
+            pins["outer_momentum"] = 0  # a long fixed round would turn it on
+        return f"'auto' follows measured times, so runs differ. To repeat a run bit for bit, set {settings(**pins)}"
 
     def scaling(self) -> str | None:
         """Return what `auto_scale` applies, if that is due. Call it in each step."""
@@ -86,7 +118,7 @@ class Advisor:
     def server_link_suffices(self) -> bool:
         """Whether a faster link at the servers would gain little."""
         auto, time = self._schedule.auto, self._schedule.time
-        if not isinstance(auto, AutoLength):
+        if not self._schedule.length_adapts:
             return time.waited_seconds <= HINT_SHARE * time.training_seconds
         if not auto.costs:
             return True
@@ -100,7 +132,7 @@ class Advisor:
     def slow_link(self, rank: int, speaker: int) -> str | None:
         """Return, once for each worker, that its link harms the job. That worker says so, and the `speaker`."""
         auto = self._schedule.auto
-        if not isinstance(auto, AutoLength) or not auto.costs:
+        if not self._schedule.length_adapts or not auto.costs:
             return None
         if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
             return None
@@ -167,6 +199,20 @@ class Advisor:
             f"added machines hardly pay at this batch size: the updates of {machines:.3g} machines agree so much that "
             f"they count as {1 + typical * (machines - 1):.1f}. Use a smaller batch per device and more gradient "
             f"accumulation, which the job can divide among its machines with {setting('divide_accumulation', True)}"
+        )
+
+    def _long_exchange(self, auto: AutoLength) -> str | None:
+        """Return, once, that the link is too slow to hide the rounds of a fixed length."""
+        durations, longest = [math.ceil(cost.flight) for cost in auto.costs.values()], self._schedule.max_delay
+        will_split = auto.agreement.split_at > auto.job_step
+        # A straggler makes the others' rounds long, but not its own. A slow link makes all of them long.
+        if self._has_reported_long_exchange or will_split or min(durations, default=0) <= longest:
+            return None
+        self._has_reported_long_exchange = True
+        return (
+            f"a round takes as long as {max(durations)} steps, and delay='auto' overlaps at most {longest} of them "
+            f"with training, a third of sync_every={auto.agreement.after}. Training waits for the rest: "
+            f"{setting('sync_every', STALENESS_DIVISOR * max(durations))} or more would hide the rounds"
         )
 
     def _chosen_length(self, auto: AutoLength) -> str | None:

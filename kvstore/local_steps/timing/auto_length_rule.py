@@ -1,4 +1,4 @@
-"""The rule of `sync_every="auto"`: the shortest round that takes little time from training. Pure."""
+"""The rule for the rounds' length: the shortest that takes little time from training, or a pinned one. Pure."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from statistics import median_high
 from typing import NamedTuple
 
 from kvstore.local_steps.auto_scale.division import Division
-from kvstore.local_steps.timing.auto_delay import LEAST_SECONDS_TO_SPLIT, STALENESS_DIVISOR
 from kvstore.local_steps.timing.grid import Grid
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers
 
+STALENESS_DIVISOR = 3
+"""A result that is a third of `sync_every` late costs little accuracy, and one that is a whole round late much."""
+LEAST_SECONDS_TO_SPLIT = 2.0
+"""Each fragment pays for round trips and TCP's slow start again, which a shorter delay than this would not hide."""
 BLOCKED_SHARE = 0.09
 """The most of the time for which rounds may block training."""
 LOST_SHARE = 0.18
@@ -110,17 +113,23 @@ class Load(NamedTuple):
         return cls(flight, max(cost.overhead for cost in costs), median_high(cost.background for cost in costs))
 
 
+def longest_delay(length: int) -> int:
+    """Return the most steps that `delay="auto"` overlaps with a round of this length."""
+    return round(length / STALENESS_DIVISOR)
+
+
 @dataclass(frozen=True)
 class LengthRule:
     """`overlaps`: rounds have a delay. `fragments`: their number, unless the rule splits the model.
 
-    `parts`: so many steps divide the script's accumulation.
+    `parts`: so many steps divide the script's accumulation. `pinned`: a fixed `sync_every`, the only allowed length.
     """
 
     overlaps: bool = True
     fragments: int = 1
     may_split: bool = False
     parts: float = 1.0
+    pinned: int | None = None
 
     def first(self) -> Agreement:
         """The first round is as early as it can be, because speeds and costs are unknown until then."""
@@ -139,6 +148,8 @@ class LengthRule:
         speeds = [cost.speed for cost in costs]
         costs = [cost for cost in costs if not cost.stands_by]
         load = Load.of(costs)
+        if self.pinned is not None:
+            return current._replace(split_at=current.pivot) if self._needs_split(current, min(costs)) else current
         fragments = STALENESS_DIVISOR if current.split_at else self.fragments
         needed = self._needed(load, fragments)
         balanced = Speeds.of(speeds, self.overlapped_exchange(costs), fragments)
@@ -163,6 +174,12 @@ class LengthRule:
         if current.slack_rounds + 1 < current.backoff:
             return current._replace(slack_rounds=current.slack_rounds + 1)
         return current._replace(after=enough, has_shrunk=1, slack_rounds=0)
+
+    def _needs_split(self, current: Agreement, fastest: Costs) -> bool:
+        """Only fragments can hide an exchange that outlasts the delay of a pinned length."""
+        delay = longest_delay(current.after)
+        would_help = delay < fastest.flight <= delay * fastest.flight_seconds / LEAST_SECONDS_TO_SPLIT
+        return self.may_split and not current.split_at and would_help and current.after >= 2 * STALENESS_DIVISOR
 
     def overlapped_exchange(self, costs: Sequence[Costs]) -> float:
         """Return `Speeds.exchange`."""
@@ -199,9 +216,12 @@ class LengthRule:
     def allowed(self, steps: float) -> int:
         """Round up to a length of which the longest delay is a whole number of steps."""
         steps = max(steps, self.fragments)
-        return STALENESS_DIVISOR * math.ceil(steps / STALENESS_DIVISOR)
+        return self.pinned or STALENESS_DIVISOR * math.ceil(steps / STALENESS_DIVISOR)
 
     def resumed(self, saved: Agreement) -> Agreement:
         """Return a checkpoint's agreement for a job whose settings may differ."""
+        if self.pinned is not None and (saved.pivot % self.pinned or {saved.before, saved.after} != {self.pinned}):
+            # Scripts count on rounds at the multiples of a fixed length, which the saved pivot would shift.
+            saved = saved._replace(pivot=0, split_at=0)
         split_at = saved.split_at if self.may_split else 0
         return saved._replace(before=self.allowed(saved.before), after=self.allowed(saved.after), split_at=split_at)

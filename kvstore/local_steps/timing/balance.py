@@ -37,8 +37,11 @@ STANDBY_STEPS = 50
 class Balancer(Piggyback):
     """Sets one worker's steps per round. The table has each rank's steps per 1e6 seconds, or 0.
 
+    Its key is in checkpoints under `balance=True`, so its shape cannot change. `held` is a second table.
+
     Attributes:
-        may_skip: whether this worker's script allows it to skip step counts. Otherwise it sends its speed negated.
+        may_skip: whether this worker's script allows it to skip step counts.
+        held: whether any worker's script does not. The owner sends it too, and before this table.
         held_speeds: the measured speeds while the job is held, or else None.
         allows_standby: whether the caller counts idle steps while `own_steps` is 0. Otherwise that is at least 1.
         exchange, fragments: as in `Speeds`. The owner keeps them up to date.
@@ -50,6 +53,7 @@ class Balancer(Piggyback):
 
     def __init__(self, rank: int, workers: int, time: TimeSplit, key: str | None = SPEEDS) -> None:
         super().__init__(SPEEDS, (workers,) if key else (workers, 1), key=key)
+        self.held = Piggyback("held", (1,), bool)
         self.may_skip = True
         self.held_speeds: Speeds | None = None
         self.allows_standby = False
@@ -70,6 +74,14 @@ class Balancer(Piggyback):
         self._speeds = Speeds((1.0,) * workers)
         self._fewest_steps = 1
         self._previous = self._speeds, self._fewest_steps
+
+    @property
+    def may_skip(self) -> bool:
+        return not self.held.own[0]
+
+    @may_skip.setter
+    def may_skip(self, value: bool) -> None:
+        self.held.own[0] = not value
 
     @property
     def speed(self) -> int:
@@ -118,17 +130,17 @@ class Balancer(Piggyback):
             self._idle_steps = self.standby_rounds = 0
         elif lap.steps:
             self._note_standby(lap.steps)
-        self.own[self._rank] = self._speed if self.may_skip else -self._speed
+        self.own[self._rank] = self._speed
         return self.own
 
     def after_round(self) -> None:
         """Set this worker's steps per round, with immediate effect."""
         super().after_round()
-        speeds = abs(self.result).ravel().tolist()
+        speeds = self.result.ravel().tolist()
         # This worker's entry is 0 if the round has completed without it.
         speeds[self._rank] = self._speed or speeds[self._rank] or max(*speeds, 1)
         self.held_speeds = None
-        if not self.may_skip or self.result.min() < 0:
+        if not self.may_skip or self.held.result.any():
             self.held_speeds, speeds = Speeds.of(speeds), [min(speed, 1) for speed in speeds]
         self._previous = self._speeds, self._fewest_steps
         fragments = self.fragments if self.allows_standby else 1  # without standby, some are late in any case

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.store import KVStore
 
@@ -24,7 +23,7 @@ def agree_on_first_length(
 ) -> None:
     """Lengthen a large model's rounds before the first one. They would block training until they are measured."""
     auto = schedule.auto
-    if not (isinstance(auto, AutoLength) and auto.is_at_first_round) or parameters < LARGE_MODEL:
+    if not (schedule.length_adapts and auto.is_at_first_round) or parameters < LARGE_MODEL:
         return
     length = auto.rule.estimate(parameters, schedule.time.shortest_step)
     length = min(length, auto.rule.allowed(LONGEST_ESTIMATE))

@@ -1,6 +1,6 @@
-"""`sync_every="auto"`: workers measure their rounds, and agree on what `auto_length_rule` and `division` decide. Pure.
+"""Workers measure their rounds, and agree on what `auto_length_rule` and `division` decide. Pure.
 
-With each round, a worker sends the current `Agreement`, its accumulation and its `Costs`. The next agreement is a
+With each round, a worker sends a `_Row`: the current `Agreement`, its batches and its `Costs`. The next agreement is a
 function of that round's tables alone. So all workers reach the same one, and so does a worker that joins.
 
 A decision never moves the next round, for which a checkpoint may be announced. It sets the length and the parts of the
@@ -13,7 +13,7 @@ import math
 from collections import deque
 from dataclasses import replace
 from statistics import median_low
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -23,17 +23,37 @@ from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.division import next_division
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
-from kvstore.local_steps.timing.auto_delay import MARGIN, STALENESS_DIVISOR
-from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, Agreement, Costs, LengthRule
+from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, STALENESS_DIVISOR, Agreement, Costs, LengthRule
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import SCHEDULE
 
+MARGIN = 1.5
+"""Rounds vary with packet loss, and waiting for one costs more than a few steps of staleness."""
 _RECENT_ROUNDS = 3
-_ACCUMULATION = len(Agreement._fields)
-"""That column of the table."""
+
+
+class _Row(NamedTuple):
+    """One worker's cells of the table."""
+
+    agreement: Agreement
+    accumulation: int = 0
+    """The batches that the job may divide. 0 in the row that brings a checkpoint's agreement."""
+    has_new_parts: int = 0
+    """1 if the round's steps had other parts. Its diversity would change the parts a second time for one reason."""
+    costs: Costs = Costs()
+
+    def cells(self) -> list[int]:
+        costs = (math.ceil(cost * FIXED_POINT) for cost in self.costs)
+        return [*self.agreement, self.accumulation, self.has_new_parts, *costs]
+
+    @classmethod
+    def of(cls, cells: list[int]) -> _Row:
+        accumulation, has_new_parts, *costs = cells[len(Agreement._fields) :]
+        agreement = Agreement._make(cells[: len(Agreement._fields)])
+        return cls(agreement, accumulation, has_new_parts, Costs._make(cost / FIXED_POINT for cost in costs))
 
 
 class _Saved(msgspec.Struct):
@@ -55,8 +75,8 @@ class AutoLength(Piggyback):
     """
 
     def __init__(self, rule: LengthRule, rank: int, workers: int, time: TimeSplit) -> None:
-        super().__init__("length", (workers, _ACCUMULATION + 1 + len(Costs._fields)))
         self.agreement = rule.first()
+        super().__init__("length", (workers, len(_Row(self.agreement).cells())))
         self.may_split = rule.may_split
         self.job_step = 0
         self.costs: dict[int, Costs] = {}
@@ -73,16 +93,21 @@ class AutoLength(Piggyback):
         self._recent: deque[Costs] = deque(maxlen=_RECENT_ROUNDS)
         self._backgrounds: deque[float] = deque(maxlen=_RECENT_ROUNDS)
 
+    @property
+    def is_saved(self) -> bool:
+        """Whether checkpoints hold the agreement. A fixed length without the diversity has nothing to continue."""
+        return self.rule.pinned is None or self.diversity is not None
+
     def initial_table(self, kv: KVStore) -> NDArray:
         """A checkpoint's agreement goes through the servers, so that workers without that checkpoint get it too."""
         agreement = self.rule.first()
-        if text := kv.checkpoints.user_state.get(SCHEDULE):
+        if self.is_saved and (text := kv.checkpoints.user_state.get(SCHEDULE)):
             try:
                 agreement = self.rule.resumed(msgspec.json.decode(str(text), type=_Saved).agreement)
             except msgspec.DecodeError as error:
                 raise CheckpointError(f"the checkpoint's state of sync_every='auto' cannot be read: {error}") from error
         table = np.zeros_like(self.table)
-        table[0, : len(agreement)] = agreement
+        table[0] = _Row(agreement).cells()
         return table
 
     @property
@@ -96,7 +121,7 @@ class AutoLength(Piggyback):
         self.steps = length
 
     def user_state(self) -> dict[str, str]:
-        return {SCHEDULE: msgspec.json.encode(_Saved(2, self.agreement)).decode()}
+        return {SCHEDULE: msgspec.json.encode(_Saved(2, self.agreement)).decode()} if self.is_saved else {}
 
     @property
     def follows_diversity(self) -> bool:
@@ -120,6 +145,7 @@ class AutoLength(Piggyback):
     def forget_rounds(self) -> None:
         """The number of fragments has changed, so earlier rounds say nothing about the link."""
         self._recent.clear()
+        self.costs = {}
         self._flight = Flight()
 
     def fragments_at(self, step: int) -> int:
@@ -130,16 +156,14 @@ class AutoLength(Piggyback):
         pivot = grid.next_start(self.job_step)
         agreement = self.agreement._replace(pivot=pivot, before=grid.length(self.job_step), after=grid.length(pivot))
         agreement = agreement._replace(parts_before=parts)
-        # A negative one says that the round's diversity is that of other parts.
         accumulation = self.accumulation if self.follows_diversity else 1
-        if parts != self.agreement.parts_at(grid.last_start(self.job_step) - 1):
-            accumulation = -accumulation
+        has_new_parts = parts != self.agreement.parts_at(grid.last_start(self.job_step) - 1)
         costs = Costs()
         if grid.last_start(self.job_step) == self.job_step:  # else it is the extra round of `finish`
             costs = self._measure()
         if self.balancer is not None:
             costs = costs._replace(speed=self.balancer.speed)
-        self.own[self._rank] = [*agreement, accumulation, *(math.ceil(cost * FIXED_POINT) for cost in costs)]
+        self.own[self._rank] = _Row(agreement, accumulation, has_new_parts, costs).cells()
         return self.own
 
     def _measure(self) -> Costs:
@@ -178,22 +202,21 @@ class AutoLength(Piggyback):
 
     def after_round(self) -> None:
         super().after_round()
-        rows = {rank: row for rank, row in enumerate(self.result.tolist()) if any(row)}
+        rows = {rank: _Row.of(cells) for rank, cells in enumerate(self.result.tolist()) if any(cells)}
         if not rows:
             return
         # They differ only if a worker has missed a table. No worker has passed the latest pivot.
-        self.agreement = sent = max(Agreement._make(row[:_ACCUMULATION]) for row in rows.values())
-        if accumulations := [row[_ACCUMULATION] for row in rows.values() if row[_ACCUMULATION]]:  # else a checkpoint's
-            self._divide(min(map(abs, accumulations)), has_changed=min(accumulations) < 0)
-        costs = [Costs._make(cell / FIXED_POINT for cell in row[_ACCUMULATION + 1 :]) for row in rows.values()]
+        self.agreement = sent = max(row.agreement for row in rows.values())
+        if accumulations := [row.accumulation for row in rows.values() if row.accumulation]:
+            self._divide(min(accumulations), has_changed=any(row.has_new_parts for row in rows.values()))
         self.rule = replace(self.rule, parts=self.agreement.division.parts)
-        costs = [cost.in_steps_of(self.rule.parts) for cost in costs]
+        costs = [row.costs.in_steps_of(self.rule.parts) for row in rows.values()]
         self.steps = self.agreement.after
         training = [cost for cost in costs if not cost.stands_by]
         if training and all(cost.flight for cost in training):  # one that has just joined may be the straggler
             self.costs = {rank: cost for rank, cost in zip(rows, costs, strict=True) if not cost.stands_by}
             self.has_straggler = 2 * min(cost.speed for cost in costs) < max(cost.speed for cost in costs)
-            if self.balancer is not None:
+            if self.balancer is not None and self.rule.pinned is None:
                 self.balancer.exchange = self.rule.overlapped_exchange(training)
             self.agreement = self.rule.decide(self.agreement, costs)
             self.steps = math.ceil(MARGIN * max(cost.longest_flight for cost in costs))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.store import KVStore
@@ -12,10 +13,10 @@ log = logging.getLogger("kvstore")
 
 
 class Reports:
-    def __init__(self, kv: KVStore, schedule: Schedule) -> None:
+    def __init__(self, kv: KVStore, schedule: Schedule, settings: Settings) -> None:
         self._kv = kv
         self._schedule = schedule
-        self.advisor = Advisor(schedule)
+        self.advisor = Advisor(schedule, settings)
 
     def after_step(self) -> None:
         self._tell(self.advisor.scaling())
@@ -26,6 +27,7 @@ class Reports:
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
         self._tell(advisor.after_round(len(kv.workers)))
+        self._tell(advisor.pinning_settings())
         if slow_link := advisor.slow_link(kv.rank, speaker=kv.workers[0]):
             log.warning("%s", slow_link)
         if standby := advisor.standby(kv.rank):
@@ -33,6 +35,7 @@ class Reports:
 
     def after_finish(self, workers: int) -> None:
         self._tell(self.advisor.too_few_rounds(self.advisor.last_step or self._schedule.steps, workers))
+        self._tell(self.advisor.pinning_settings(is_last_chance=True))
 
     def _tell(self, advice: str | None) -> None:
         """One worker speaks for the job."""

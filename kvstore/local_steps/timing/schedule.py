@@ -1,7 +1,7 @@
 """`Schedule`: the steps at which one worker's rounds begin and end. Pure.
 
-It owns the step count, and the rounds' length, delay, balance, parts and fragments. Those that adapt follow the
-piggybacks `balancer`, `auto_scale`, `diversity` and `auto`, which the caller sends with the rounds of fragment 0.
+It owns the step count, and the rounds' length, delay, balance, parts and fragments. Those that adapt follow its
+`piggybacks`, which the caller sends with the rounds of fragment 0.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.settings import Delay, Settings, check_delay
 from kvstore.local_steps.time_split import Flight, TimeSplit
-from kvstore.local_steps.timing.auto_delay import AutoDelay, longest_delay
-from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, LengthRule
+from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, LengthRule, longest_delay
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.local_steps.timing.grid import Grid
 from kvstore.local_steps.timing.length_agreement import AutoLength
+from kvstore.piggyback import Piggyback
 from kvstore.validation import wrong_parameter
 from kvstore.values.work import Work
 
@@ -31,7 +31,7 @@ class Schedule:
 
     Attributes:
         fragments: their current number.
-        auto: the piggyback that adapts the rounds, if a setting is "auto".
+        auto: holds the rounds' length and parts, also fixed ones.
         period: the steps over which a plan counts throughput: a fixed `sync_every`, or about `AUTO_PERIOD`.
         is_idle: whether the steps that are counted now are ones that only other workers train.
     """
@@ -44,40 +44,38 @@ class Schedule:
         self.balancer: Balancer | None = None
         self.auto_scale: AutoScale | None = None
         self.diversity: Diversity | None = None
-        self.auto: AutoLength | AutoDelay | None = None
         self._delay = settings.delay
-        if settings.sync_every == "auto":
-            rule = LengthRule(settings.delay != 0, self.fragments, settings.may_split)
-            self.auto = AutoLength(rule, rank, workers, self.time)
-            self.period = rule.allowed(AUTO_PERIOD)
-        else:
-            self.period = settings.sync_every
-            if settings.delay == "auto" and self.max_delay > 0:
-                self.auto = AutoDelay(settings.sync_every, rank, workers, self.time, settings.may_split)
+        pinned = None if settings.sync_every == "auto" else settings.sync_every
+        rule = LengthRule(settings.delay != 0, self.fragments, settings.may_split, pinned=pinned)
+        self.auto = AutoLength(rule, rank, workers, self.time)
+        self.period = rule.allowed(AUTO_PERIOD)
+        self._is_timed = self.length_adapts or (self.delay_adapts and self.max_delay > 0)
         if settings.balance:
             self.balance_by(Balancer(rank, workers, self.time))
 
     def balance_by(self, balancer: Balancer) -> None:
-        self.balancer = balancer
+        self.balancer = self.auto.balancer = balancer
         balancer.fragments = self.fragments
-        if isinstance(self.auto, AutoLength):
-            self.auto.balancer = balancer
 
     def scale_by(self, auto_scale: AutoScale, diversity: Diversity | None) -> None:
-        """Only rounds of an automatic length follow a `diversity`."""
-        self.auto_scale = auto_scale
-        if isinstance(self.auto, AutoLength):
-            self.auto.auto_scale = auto_scale
-            self.auto.diversity = self.diversity = diversity
+        self.auto_scale = self.auto.auto_scale = auto_scale
+        self.diversity = self.auto.diversity = diversity
+
+    @property
+    def piggybacks(self) -> list[Piggyback]:
+        """The tables that the rounds have to carry. Each reads the earlier ones."""
+        auto = self.auto if self._is_timed or self.diversity else None
+        tables = self.balancer and self.balancer.held, self.balancer, self.auto_scale, self.diversity, auto
+        return [table for table in tables if table is not None]
 
     @property
     def adaptive(self) -> AutoLength | None:
         """`auto`, if the job's scaling and parts follow the gradient diversity."""
-        return self.auto if isinstance(self.auto, AutoLength) and self.auto.follows_diversity else None
+        return self.auto if self.auto.follows_diversity else None
 
     def parts_at(self, step: int) -> float:
         """Return into how many steps the script's accumulation is divided, for the step from this count."""
-        return self.auto.agreement.parts_at(step) / FIXED_POINT if isinstance(self.auto, AutoLength) else 1.0
+        return self.auto.agreement.parts_at(step) / FIXED_POINT
 
     @property
     def scaling(self) -> Scaling:
@@ -120,14 +118,16 @@ class Schedule:
 
     @property
     def length_adapts(self) -> bool:
-        return isinstance(self.auto, AutoLength)
+        return self.auto.rule.pinned is None
+
+    @property
+    def delay_adapts(self) -> bool:
+        return self._delay == "auto"
 
     @property
     def grid(self) -> Grid:
         """The rounds of fragment 0. The next one is certain; later ones may still move."""
-        if isinstance(self.auto, AutoLength):
-            return self.auto.agreement.grid
-        return Grid.regular(self.period)
+        return self.auto.agreement.grid
 
     @property
     def length(self) -> int:
@@ -148,15 +148,17 @@ class Schedule:
         The preceding round's length limits it too. So it never exceeds what the plan of the data has counted on.
         The first round is exempt, since it comes early also where the exchange needs many steps.
         """
+        if self._delay != "auto":
+            return self._delay
         grid = self.grid
         start = grid.last_start(step)
         preceding, length = grid.length(start - 1), grid.length(start)
         is_first = start == preceding
-        return longest_delay(self._delay, length if is_first else min(preceding, length))
+        return longest_delay(length if is_first else min(preceding, length))
 
     def delay_at(self, step: int) -> int:
         longest = self.max_delay_at(step)
-        return longest if self.auto is None else min(self.auto.steps, longest)
+        return min(self.auto.steps, longest) if self.delay_adapts else longest
 
     def set_delay(self, delay: Delay) -> None:
         """Use a fixed delay from now on. Raises ParameterError."""
@@ -166,7 +168,7 @@ class Schedule:
         if self.length_adapts or checked == "auto":
             allowed = "a number of steps, with a fixed sync_every; pass anything else to the constructor"
             raise wrong_parameter("LocalSteps", "delay", delay, allowed)
-        self._delay, self.auto = checked, None
+        self._delay, self.auto.may_split = checked, False
 
     @property
     def rounds_synchronize_all(self) -> bool:
@@ -187,9 +189,7 @@ class Schedule:
         self.move_to(steps)
 
     def move_to(self, steps: int) -> None:
-        self.steps = steps
-        if self.auto is not None:
-            self.auto.job_step = steps
+        self.steps = self.auto.job_step = steps
 
     def common_step(self) -> int:
         """Return the first step count, from this one on, that all workers have. With `balance` they skip some."""
@@ -212,7 +212,7 @@ class Schedule:
         step = self.next_step(self.steps)
         start = self.last_start(fragment, step)
         starts = start > self.steps  # with `balance`, a step may pass the count at which a round begins
-        if fragment and self.auto is not None and self.auto.may_split and self.auto.fragments_at(start) == 1:
+        if fragment and self.auto.may_split and self.auto.fragments_at(start) == 1:
             starts = False  # a straggler's step reaches the split from a count at which this fragment did not exist
         if not (starts or is_pending):
             return False, False
@@ -222,12 +222,11 @@ class Schedule:
 
     def note_round(self, flight: Flight) -> None:
         self.time.note_round(flight)
-        if self.auto is not None:
-            self.auto.note_round(flight)
+        self.auto.note_round(flight)
 
     def update_fragments(self) -> bool:
         """Set `fragments` for the next step, and return whether it has changed."""
-        if self.auto is None or not self.auto.may_split:
+        if not self.auto.may_split:
             return False
         count = self.auto.fragments_at(self.next_step(self.steps))
         if count == self.fragments:

@@ -25,6 +25,7 @@ from kvstore.errors import AddressError, KVStoreError
 from kvstore.network.addresses import advertised_host, host_fingerprint, join_tcp, parse_ports
 from kvstore.network.nccl_interface import nccl_interface
 from kvstore.network.tunnel import FAR, LinkStatus, Tunnel
+from kvstore.timings import timings_in_environment
 
 log = logging.getLogger("kvstore")
 
@@ -55,12 +56,12 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
 
     Every rank calls it. `timeout` is the process group's. Raises as `exchange`, and ParameterError for a bad variable.
     """
-    round_trip = channel.round_trip()
+    round_trip = _counted(channel.round_trip())
     if round_trip < FAR:
         return channel
     machines = channel.find_hosts(host_fingerprint())
     rechecks = range(int(_DOUBTFUL_ROUND_TRIP / round_trip))
-    if len(machines) == 1 or any(channel.round_trip() < FAR for _ in rechecks):  # the ranks were merely busy
+    if len(machines) == 1 or any(_counted(channel.round_trip()) < FAR for _ in rechecks):  # the ranks were merely busy
         return channel
     config = _settings()
     secret = channel.all_gather(secrets.token_hex(32), "the secret of the streams", str)[0]
@@ -78,6 +79,10 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
         channel.close()
 
     return StreamChannel(channel.rank, streams, timeout.total_seconds(), config.dead_after, release, channel.ranks)
+
+
+def _counted(round_trip: float) -> float:
+    return timings_in_environment().round_trip_of(round_trip)
 
 
 def _settings() -> Config:
@@ -163,8 +168,8 @@ def _connect(
             return None
         time.sleep(_POLL_SECONDS)
     directions = [direction for direction in chosen.values() if direction is not None]
-    if all(links[dialer][dialed].round_trip < FAR for dialer, dialed in directions):  # the ranks were merely busy
-        return None
+    if all(_counted(links[dialer][dialed].round_trip) < FAR for dialer, dialed in directions):
+        return None  # the ranks were merely busy
     streams = {sum(direction) - rank: ends.pop(direction) for direction in directions if rank in direction}
     for unused in ends.values():
         unused.close()

@@ -18,7 +18,6 @@ from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.sampling.ledger import BatchCount
 from kvstore.local_steps.sampling.piggyback import data_settings
 from kvstore.local_steps.sampling.plan import Planner
-from kvstore.local_steps.settings import check_division
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
 from kvstore.values.progress import DESCRIPTION
@@ -85,9 +84,7 @@ def start_sharing(
     ledger = None
     with link.call() as worker:
         if worker is not None and replica.position == 0:
-            if settings is not None and settings.divides:
-                check_division("share_data", worker.engine.settings.follows_diversity)
-            worker.engine.share_samples(size, seed, job_runs_loop)
+            worker.engine.share_samples(size, seed, job_runs_loop, settings is not None and bool(settings.divides))
             ledger = worker.engine.ledger
             if ledger is not None and settings is not None:
                 parts = size.parts if isinstance(size, BatchCount) else 1  # throughputs are whole numbers

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from weakref import WeakKeyDictionary
@@ -138,10 +137,11 @@ class Worker:
 
     def note_step(self, settings: Sequence[float]) -> None:
         """Call it before `step`, if this worker has trained in that step. `settings`: see `JobChecks`."""
+        self.engine.note_training()
         schedule = self.engine.schedule
         self.checks.note_step(schedule.steps, settings)
         if schedule.balancer is not None:
-            seconds = schedule.time.seconds_in_step(time.monotonic())
+            seconds = schedule.time.seconds_in_step(self.engine.clock())
             job_seconds = schedule.time.training_seconds + schedule.time.blocked_seconds
             self.checks.note_duration(seconds, schedule.balancer.is_common_step(schedule.steps), job_seconds)
 

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from kvstore.errors import ParameterError
-from kvstore.local_steps.timing.auto_length_rule import Agreement, LengthRule
 from tests.bindings.torch.local_steps.data.test_share_stream import Numbers
 from tests.bindings.torch.local_steps.optim.test_auto_scale import AUTO, by_hand, resumed, run
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch
@@ -15,21 +14,16 @@ from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch
 pytestmark = pytest.mark.slow
 
 SIZE = 1600
-
-
-@pytest.fixture(autouse=True)
-def steady_rounds(monkeypatch):
-    monkeypatch.setattr(LengthRule, "first", lambda rule: Agreement(0, 6, 6, follows_diversity=1))
-    monkeypatch.setattr(LengthRule, "decide", lambda rule, current, costs: current._replace(after=6))
+PINNED = {"sync_every": 6, "delay": 2}
 
 
 class Loop:
     """With `noise`, the machines' gradients are unrelated. `steps` has the samples of each."""
 
-    def __init__(self, store, noise=0.0, accumulation=4, divide=True, optimizer=torch.optim.Adam, **end):
+    def __init__(self, store, noise=0.0, accumulation=4, divide=True, optimizer=torch.optim.Adam, rounds=PINNED, **end):
         self.weight, self.noise, self.steps = torch.nn.Parameter(torch.zeros(1000)), noise, []
         self.optimizer = optimizer([self.weight], lr=0.01)
-        self.local = LocalSteps([("weight", self.weight)], "auto", store, optimizer=self.optimizer)
+        self.local = LocalSteps([("weight", self.weight)], kvstore=store, optimizer=self.optimizer, **rounds)
         self.local.register_state(self.optimizer)
         self.loader = self.local.share_data(
             torch.utils.data.DataLoader(range(SIZE), batch_size=2),

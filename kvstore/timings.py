@@ -1,0 +1,69 @@
+"""`Timings`: the job setting that replaces measured times by a model, so that tests and benchmarks repeat."""
+
+from __future__ import annotations
+
+import os
+from functools import lru_cache
+from typing import Annotated, TypeAlias
+
+import msgspec
+
+from kvstore.validation import wrong_parameter
+
+VARIABLE = "KVSTORE_TIMINGS"
+_Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
+_Positive: TypeAlias = Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]
+_AtLeastOne = msgspec.Meta(min_length=1)
+
+
+class Durations(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """In seconds. A list has a value for each rank, and its last one also holds for all further ranks."""
+
+    step: _Positive | Annotated[tuple[_Positive, ...], _AtLeastOne] | None = None
+    exchange: _Seconds | Annotated[tuple[_Seconds, ...], _AtLeastOne] | None = None
+    latency: _Seconds | None = None
+    overhead: _Seconds | None = None
+
+
+class Timings(Durations, frozen=True):
+    """docs/reference/timings.md describes the entries. With a `step`, nothing is measured."""
+
+    jitter: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
+    changes: dict[int, Durations] = msgspec.field(default_factory=dict)
+    round_trip: _Seconds | None = None
+    scale: _Positive = 1.0
+
+    def __post_init__(self) -> None:
+        if self.step is None and (self.exchange or self.latency or self.overhead or self.jitter or self.changes):
+            raise ValueError("`exchange`, `latency`, `overhead`, `jitter` and `changes` need a `step`")
+        if self.step is not None and self.scale != 1:
+            raise ValueError("`scale` applies to measured times, so it excludes a `step`")
+
+    def seconds(self, name: str, rank: int, step: int) -> float:
+        """Return one of the `Durations` of this worker, at this step count."""
+        value = getattr(self, name)
+        for start, change in sorted(self.changes.items()):
+            if start <= step and getattr(change, name) is not None:
+                value = getattr(change, name)
+        return float(value[min(rank, len(value) - 1)] if isinstance(value, tuple) else value or 0)
+
+    def round_trip_of(self, measured: float) -> float:
+        """Return the round-trip time that decides whether a link is far. A busy machine can measure a near one so."""
+        if self.round_trip is not None:
+            return self.round_trip
+        return measured if self.step is None else 0.0
+
+
+@lru_cache(maxsize=8)
+def parse_timings(text: str) -> Timings:
+    """Raises ParameterError."""
+    try:
+        return msgspec.json.decode(text.strip() or "{}", type=Timings)
+    except msgspec.DecodeError as error:
+        allowed = f'JSON such as {{"step": 1, "exchange": 2}}, with the entries {", ".join(Timings.__struct_fields__)}'
+        raise wrong_parameter(VARIABLE, "timings", text, f"{allowed} ({error})") from None
+
+
+def timings_in_environment() -> Timings:
+    """For a process that has no `Config`."""
+    return parse_timings(os.environ.get(VARIABLE, ""))
