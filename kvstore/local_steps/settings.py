@@ -203,7 +203,7 @@ class Settings:
     divide_accumulation: bool | None = _setting(
         None,
         "lets the machines [divide the gradient accumulation](#dividing-the-accumulation). `None` means on with "
-        '`share_data` and `sync_every="auto"`, in a job that ends by epochs',
+        '`share_data` and `sync_every="auto"` or `auto_scale="diversity"`, in a job that ends by epochs',
         Interface.CALLBACKS | Interface.LAUNCH,
     )
     gather_within_replica: bool = _setting(
