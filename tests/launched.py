@@ -27,6 +27,8 @@ PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subproce
 TOKEN = r"gradkv\d+_\S+"
 VARIABLES = {"KVSTORE_KERNELS": "numba", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 """For small jobs on one host. The fork servers have loaded these kernels."""
+TIMINGS = {"KVSTORE_TIMINGS": '{"step": 0.5, "exchange": 1}'}
+"""The quick start's job: 25 million parameters at two bits each, over 100 Mbit/s. "auto" chooses rounds of 6 steps."""
 
 
 class Command:
@@ -117,12 +119,13 @@ def torchrun(python, processes):
     return [*python, "-m", "torch.distributed.run", *options, *python]
 
 
-def run(*command: str, timeout: float = 300, kernels: str = "numba", folder: Path = ROOT) -> str:
+def run(*command: str, timeout: float = 300, kernels: str = "numba", folder: Path = ROOT, **variables: str) -> str:
     """The output of a script that starts a job in `folder`; it has to end well, within `timeout` seconds.
 
     `kernels`: with "auto", tensors on a GPU are encoded there.
     """
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("DMLC_", "KVSTORE_"))}
+    environment |= variables
     process = subprocess.Popen(
         [sys.executable, *command], cwd=folder, text=True,
         env={**environment, "OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": kernels, "KVSTORE_JOIN_TIMEOUT": "200"},

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import python_blocks
-from tests.docs.rounds import STEADY_ROUNDS
-from tests.launched import ROOT, run, run_program
+from tests.launched import ROOT, TIMINGS, run, run_program
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.gate,
     pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone"),
 ]
 
@@ -56,14 +56,14 @@ def check(folder: Path) -> None:
 
 def test_compression_under_torchrun(tmp_path, preloaded):
     assert PROGRAM.count("# added") == 2
-    run_program("torchrun --nproc-per-node 2 train.py", write(PROGRAM, tmp_path), preloaded, folder=tmp_path)
+    run_program("torchrun --nproc-per-node 2 train.py", write(PROGRAM, tmp_path), preloaded, folder=tmp_path, **TIMINGS)
     check(tmp_path)
 
 
 def test_local_steps_under_lightnings_launcher(tmp_path, preloaded):
     lines = iter(filter(None, LOCAL_STEPS.splitlines()))
     code = re.sub(r".*# added", lambda _: next(lines), PROGRAM)
-    program = write(FORKING.format(python=preloaded) + STEADY_ROUNDS + code, tmp_path)
+    program = write(FORKING.format(python=preloaded) + code, tmp_path)
     assert PROGRAM.startswith("# python train.py") and not list(lines)
-    run(*preloaded[1:], str(program), folder=tmp_path)
+    run(*preloaded[1:], str(program), folder=tmp_path, **TIMINGS)
     check(tmp_path)

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.server.measure.plan import RULE
 from tests.docs.markdown import python_blocks
-from tests.launched import run_program
+from tests.launched import TIMINGS, run_program
 
 pytestmark = pytest.mark.fresh_processes
 
@@ -25,7 +25,7 @@ def test_program(command: str, text: str, tmp_path: Path, request: pytest.Fixtur
     python = request.getfixturevalue("preloaded") if "import torch" in text else [sys.executable]
     program = tmp_path / "train.py"
     program.write_text(text)
-    run_program(command, program, python, kernels="auto")
+    run_program(command, program, python, kernels="auto", **TIMINGS)
 
 
 def test_programs_are_found() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import python_blocks
-from tests.launched import ROOT, run_program
+from tests.launched import ROOT, TIMINGS, run_program
 
 PAGES = (
     "begin/start", "how_to/ddp_hook", "how_to/local_steps", "how_to/torch", "how_to/fsdp2", "how_to/sparse",
@@ -24,7 +24,7 @@ def test_program(number: int, tmp_path: Path, preloaded: list[str]) -> None:
     first, code = PROGRAMS[number].strip().split("\n", 1)
     path = tmp_path / "train.py"
     path.write_text(code)
-    output = run_program(first.removeprefix("# "), path, preloaded)
+    output = run_program(first.removeprefix("# "), path, preloaded, **TIMINGS)
     # Workers write to one stream: their lines may run into each other.
     last = [line for line in output.splitlines() if "epoch" not in line]
     losses = re.findall(r"loss (\d\.\d{4})", "\n".join(last))

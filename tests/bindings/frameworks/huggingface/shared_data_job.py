@@ -23,7 +23,6 @@ from kvstore.bindings.accelerate import use_local_steps
 from kvstore.bindings.huggingface import CompressionCallback, automatic
 from kvstore.bindings.huggingface.internals import callbacks_of
 from kvstore.errors import ConfigError, ParameterError
-from kvstore.local_steps.timing.balance import Balancer
 
 SIZE = 48
 DATA = [{"number": torch.tensor([float(number)])} for number in range(SIZE)]
@@ -135,12 +134,8 @@ def check_the_trainers_checkpoint_resumes_exactly():
 
 
 def check_a_straggler_logs_with_the_others():
-    def half_speed_on_rank_1(self):
-        self.own[self._rank] = 2 - self._rank
-        return self.own
-
-    with mock.patch.object(Balancer, "before_round", half_speed_on_rank_1):
-        trainer, events = shared(settings={"balance": True}, logging_steps=8, max_steps=24)
+    """The job's timings give rank 1 half the speed."""
+    trainer, events = shared(settings={"balance": True}, logging_steps=8, max_steps=24)
     assert (7 in events.rates, 6 in events.rates) == (True, dist.get_rank() == 0)  # it trains the last step of a pair
     assert [log["step"] for log in trainer.state.log_history if "loss" in log] == [8, 16, 24]
 

@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -11,8 +12,7 @@ import pytest
 
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.docs.markdown import python_blocks
-from tests.docs.rounds import STEADY_ROUNDS
-from tests.launched import ROOT, free_port, run, run_program, run_ranks
+from tests.launched import ROOT, TIMINGS, free_port, run, run_program, run_ranks
 
 pytestmark = [
     pytest.mark.slow,
@@ -44,7 +44,8 @@ def test_accelerate(scenario, request, preloaded):
 
 
 @scenarios_of(SHARED_DATA)
-def test_shared_data(scenario, request, preloaded):
+def test_shared_data(scenario, request, preloaded, monkeypatch):
+    monkeypatch.setenv("KVSTORE_TIMINGS", '{"step": [1, 2]}')
     assert_passes(request, SHARED_DATA, lambda arguments, folder: run_ranks([*preloaded, *arguments], folder))
 
 
@@ -54,6 +55,7 @@ def test_one_trainer_per_worker(scenario, request, preloaded):
     assert_passes(request, LAUNCH, lambda arguments, folder: run(*launch, *arguments))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("number", [0, 1])
 @pytest.mark.parametrize("page", ["huggingface", "accelerate"])
 def test_the_guides_programs_train_one_model(page, number, preloaded, tmp_path, monkeypatch):
@@ -61,19 +63,30 @@ def test_the_guides_programs_train_one_model(page, number, preloaded, tmp_path, 
     added_lines = {"huggingface": (2, 2), "accelerate": (3, 4)}
     assert len(programs(page)) == 2 and code.count("  # added") == added_lines[page][number]
     program = tmp_path / "train.py"
-    program.write_text(STEADY_ROUNDS + code + FINGERPRINT)
+    program.write_text(code + FINGERPRINT)
     monkeypatch.setenv("ACCELERATE_USE_CPU", "1")
     if page == "huggingface":
-        output = run_program(first.removeprefix("# "), program, preloaded, folder=tmp_path)
+        output = run_program(first.removeprefix("# "), program, preloaded, folder=tmp_path, **TIMINGS)
     else:
         assert first.startswith("# accelerate launch ")
         options = [*shlex.split(first)[3:-1], "--main_process_port", str(free_port()), "--no_python"]
         launch = [*preloaded[1:], "-m", "accelerate.commands.launch", *options]
-        output = run(*launch, *preloaded, str(program), folder=tmp_path)
+        output = run(*launch, *preloaded, str(program), folder=tmp_path, **TIMINGS)
     one, other = re.findall(r"weights (\w{40})", output)
     assert one == other and "single process" not in output
     losses = re.findall(r"final loss (\d+\.\d{3})", output)
     assert len(losses) == 2 and all(float(loss) < 1 for loss in losses), output  # over 4 at first
+
+
+@pytest.mark.real_clock
+def test_a_script_without_gradkv_chooses_its_rounds_by_measured_times(tmp_path):
+    """A preloaded Python would miss the launcher's `sitecustomize`."""
+    (tmp_path / "train.py").write_text(re.sub(r".*# added\n", "", programs("huggingface")[1]) + FINGERPRINT)
+    line = "gradkv launch --local-steps -n 2 -- python train.py"
+    output = run_program(line, tmp_path / "train.py", [sys.executable], folder=tmp_path)
+    one, other = re.findall(r"weights (\w{40})", output)
+    losses = re.findall(r"final loss (\d+\.\d{3})", output)
+    assert one == other and len(losses) == 2 and all(float(loss) < 2 for loss in losses), output
 
 
 @pytest.mark.parametrize("page", ["huggingface", "accelerate"])
