@@ -11,7 +11,6 @@ import torch
 
 from kvstore.config import ENVIRONMENT
 from tests.bindings.lightning.test_one_worker import pl  # noqa: F401
-from tests.bindings.torch.local_steps.data.test_divide_accumulation import steady_rounds  # noqa: F401
 
 pytestmark = [
     pytest.mark.slow,
@@ -77,7 +76,7 @@ def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path
         return fit(pl, tmp_path / str(store.rank), callback, end)
 
     steps_alone, alone = fit(pl, tmp_path, None, end)
-    stores = make_job(3).stores
+    stores = make_job(3, timings={"step": 1, "exchange": 0.6}).stores
     monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")
     with ThreadPoolExecutor(3) as pool:
         (steps, events), *_ = pool.map(machine, stores)

@@ -13,7 +13,6 @@ from kvstore.bindings.huggingface import LocalStepsCallback  # noqa: E402
 from kvstore.errors import ConfigError, ParameterError  # noqa: E402
 from tests.bindings.frameworks.huggingface.test_claims import train_together  # noqa: E402
 from tests.bindings.frameworks.huggingface.test_job_progress import Events  # noqa: E402
-from tests.bindings.torch.local_steps.data.test_divide_accumulation import steady_rounds  # noqa: E402, F401
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +75,8 @@ def trainer_of(folder, store, kind=transformers.Trainer, arguments=None, **setti
 
 
 def run_job(make_job, folder, *args, **settings):
-    trainers = [trainer_of(folder, store, *args, **settings) for store in make_job(3).stores]
+    stores = make_job(3, timings={"step": 1, "exchange": 0.6}).stores
+    trainers = [trainer_of(folder, store, *args, **settings) for store in stores]
     assert train_together(trainers) == [None] * 3
     return trainers[0].steps
 

@@ -13,7 +13,6 @@ from kvstore.checkpoint.periodic import latest_whole, resume_text  # noqa: E402
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError  # noqa: E402
 from kvstore.values.tally import Tally  # noqa: E402
 from tests.bindings.frameworks.huggingface.test_job_progress import DATA, Model, trainer_of  # noqa: E402
-from tests.bindings.torch.local_steps.worker.test_stragglers import clock  # noqa: E402, F401
 from tests.kvstore.conftest import wait_for_snapshot  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -94,25 +93,23 @@ class Events(transformers.TrainerCallback):
 
 
 @pytest.mark.parametrize("seconds", [3, 40], ids=["a straggler", "on standby"])
-def test_callbacks_get_every_step_on_a_slow_machine(make_job, tmp_path, clock, seconds):  # noqa: F811
-    class Pace(transformers.TrainerCallback):
-        def __init__(self, seconds):
-            self.seconds, self.steps = seconds, 0
+def test_callbacks_get_every_step_on_a_slow_machine(make_job, tmp_path, seconds):
+    class Count(transformers.TrainerCallback):
+        steps = 0
 
         def on_optimizer_step(self, args, state, control, **others):
-            clock.now += self.seconds
             self.steps += 1
 
-    trainers, paces, watchers = [], [Pace(1), Pace(seconds)], []
-    for store, pace in zip(make_job(2).stores, paces, strict=True):
+    trainers, counts, watchers = [], [Count(), Count()], []
+    for store, count in zip(make_job(2, timings={"step": [1, seconds]}).stores, counts, strict=True):
         args = transformers.TrainingArguments(str(tmp_path / str(store.rank)), max_steps=60, use_cpu=True, **QUIET)
         watchers += (earlier := Events()), (later := Events())
-        trainers.append(transformers.Trainer(Model(1, 1), args, train_dataset=DATA, callbacks=[pace, earlier]))
+        trainers.append(transformers.Trainer(Model(1, 1), args, train_dataset=DATA, callbacks=[count, earlier]))
         settings = {"sync_every": 6, "delay": 1, "balance": True, "auto_scale": True}
         LocalStepsCallback(kvstore=store, share_data=True, **settings).attach(trainers[-1])
         trainers[-1].add_callback(later)
     assert train_together(trainers) == [None, None]
-    assert paces[0].steps == 60 and paces[1].steps < (30 if seconds == 3 else 15)
+    assert counts[0].steps == 60 and counts[1].steps < (30 if seconds == 3 else 15)
     for watcher in watchers:
         assert watcher.events == [event for step in range(60) for event in (("begin", step), ("end", step + 1))]
     assert all(sum("loss" in row for row in trainer.state.log_history) == 1 for trainer in trainers)
