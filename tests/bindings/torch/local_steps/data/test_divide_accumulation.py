@@ -1,20 +1,27 @@
 """`divide_accumulation` in plain loops, in jobs of threads."""
 
 from collections import Counter
+from functools import partial
 from itertools import groupby
 
 import numpy as np
 import pytest
 
-from kvstore.errors import ParameterError
+from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.errors import ConfigError, MismatchError, ParameterError
 from tests.bindings.torch.local_steps.data.test_share_stream import Numbers
-from tests.bindings.torch.local_steps.optim.test_auto_scale import AUTO, by_hand, resumed, run
+from tests.bindings.torch.local_steps.optim.test_auto_scale import by_hand, resumed, run
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch
+from tests.kvstore.conftest import wait_for_snapshot
 
 pytestmark = pytest.mark.slow
 
 SIZE = 1600
 PINNED = {"sync_every": 6, "delay": 2}
+ADAPTIVE = {"sync_every": "auto"}
+TIMINGS = {"step": 1, "exchange": 0.5}
+"""With these, automatic rounds settle at 6 steps while the accumulation has 4 parts."""
+each_length = pytest.mark.parametrize("rounds", [PINNED, ADAPTIVE], ids=["pinned", "auto"])
 
 
 class Loop:
@@ -43,6 +50,8 @@ class Loop:
             self.optimizer.step()
             self.steps.append(samples)
             self.local.step()
+            if self.local.kvstore.checkpoints.periodic:
+                wait_for_snapshot(self.local.kvstore)
             samples = []
             if self.local.steps == until:
                 return self
@@ -59,9 +68,12 @@ def assert_one_epoch(loops):
     assert len(times) == SIZE and times.total() <= SIZE + 2 * 8 * len(loops)
 
 
+@each_length
 @pytest.mark.parametrize(("noise", "batches"), [(0, [1]), (100, [1, 2, 4])])
-def test_the_accumulation_follows_the_machines_agreement(make_job, caplog, noise, batches):
-    loops = make_job(4, 1).parallel(lambda store: Loop(store, noise).train())
+def test_the_accumulation_follows_the_machines_agreement(make_job, caplog, noise, batches, rounds):
+    loops = make_job(4, 1, timings=TIMINGS).parallel(lambda store: Loop(store, noise, rounds=rounds).train())
+    assert loops[0].local.scaling.lr_factor == pytest.approx(4**0.25 if noise else 4**-0.5)
+    assert ("divide_accumulation=True" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
     assert [loop.batches for loop in loops] == [batches] * 4
     assert loops[0].loader.initial_steps == SIZE / 8
     assert_one_epoch(loops)
@@ -74,20 +86,30 @@ def test_the_smallest_accumulation_limits_the_parts(make_job):
     assert_one_epoch(loops)
 
 
-def test_an_optimizer_without_a_rule_keeps_the_accumulation_after_a_restart(make_job):
+@each_length
+def test_an_optimizer_without_a_rule_keeps_the_accumulation_after_a_restart(make_job, rounds):
     def work(store):
-        loop = Loop(store, optimizer=torch.optim.SGD)
+        loop = Loop(store, optimizer=torch.optim.SGD, rounds=rounds)
         loop.local.restart(20)
         return loop.train().batches
 
-    assert make_job(2, 1).parallel(work) == [[4], [4]]
+    assert make_job(2, 1, timings=TIMINGS).parallel(work) == [[4], [4]]
 
 
 @pytest.mark.parametrize("settings", [{"divide": False}, {"divide": None, "steps": 20}, {"optimizer": torch.optim.SGD}])
 def test_other_jobs_keep_the_scripts_accumulation(make_job, settings):
-    loop, _ = make_job(2, 1).parallel(lambda store: Loop(store, **settings).train())
+    loop, _ = make_job(2, 1, timings=TIMINGS).parallel(lambda store: Loop(store, rounds=ADAPTIVE, **settings).train())
     assert (loop.batches, loop.local.steps) == ([4], settings.get("steps", 100))
     assert not loop.loader.divides_accumulation
+
+
+@pytest.mark.parametrize(
+    ("auto_scale", "batches", "factor"), [(None, 4, 1), (True, 4, 2**0.25), ("diversity", 2, 2**-0.5)]
+)
+def test_a_fixed_length_divides_by_default_only_if_it_follows_the_diversity(make_job, auto_scale, batches, factor):
+    rounds = PINNED | {"auto_scale": auto_scale}
+    loop, _ = make_job(2, 1).parallel(lambda store: Loop(store, divide=None, rounds=rounds).train(until=20))
+    assert (loop.batches, loop.local.scaling.lr_factor) == ([batches], pytest.approx(factor))
 
 
 def test_one_machine_trains_as_it_does_alone(make_job):
@@ -109,15 +131,16 @@ def test_a_loop_that_counts_its_own_batches_keeps_them(make_job, caplog):
     assert_one_epoch(loops)
 
 
+@each_length
 @pytest.mark.parametrize(("machines", "batches"), [(4, 2), (2, 4), (1, 4)])
-def test_a_resumed_job_keeps_its_batch(make_job, tmp_path, machines, batches):
+def test_a_resumed_job_keeps_its_batch(make_job, tmp_path, machines, batches, rounds):
     def save(store):
         loop = Loop(store, noise=100).train(until=15)
         loop.local.save_checkpoint(tmp_path)
         return loop.loader.accumulation_steps
 
     def load(store):
-        loop = Loop(store)
+        loop = Loop(store, rounds=rounds)
         loop.local.load_checkpoint(tmp_path)
         return loop.loader.accumulation_steps, loop.loader.initial_steps
 
@@ -125,16 +148,80 @@ def test_a_resumed_job_keeps_its_batch(make_job, tmp_path, machines, batches):
     assert make_job(machines, 1).parallel(load) == [(batches, SIZE / 8)] * machines
 
 
+@pytest.mark.parametrize("until", [8, 13, 30])
+def test_a_pinned_job_resumes_bit_for_bit(make_job, tmp_path, until):
+    def save(store):
+        loop = Loop(store, noise=100).train(until=until)
+        loop.local.save_checkpoint(tmp_path)
+        return loop.train()
+
+    def load(store):
+        loop = Loop(store, noise=100)
+        loop.local.load_checkpoint(tmp_path)
+        return loop.train()
+
+    for whole, later in zip(make_job(4, 1).parallel(save), make_job(4, 1).parallel(load), strict=True):
+        assert later.steps == whole.steps[until:] and torch.equal(later.weight, whole.weight)
+
+
+@each_length
+def test_a_pinned_job_continues_a_periodic_checkpoint(make_job, tmp_path, rounds):
+    """After "auto", its rounds begin at the multiples of its own length."""
+    settings = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 1, "timings": TIMINGS}
+    earlier = make_job(4, 1, **settings).parallel(lambda store: Loop(store, 100, rounds=rounds).train(until=40))
+
+    def resume(store):
+        loop = Loop(store, 100, rounds={"sync_every": 7, "delay": 2})
+        began, batches = loop.local.steps, loop.loader.accumulation_steps
+        assert began > 30 and batches == 4 and loop.local.next_round % 7 == 0
+        assert loop.local.scaling.lr_factor == pytest.approx(4**0.25)
+        loop.steps += earlier[store.rank].steps[:began]
+        return loop.train()
+
+    assert_one_epoch(make_job(4, 1, resume=resume_text(latest_whole(tmp_path)), **settings).parallel(resume))
+
+
+def test_the_outer_momentum_of_a_pinned_job_survives_a_periodic_checkpoint(make_job, tmp_path):
+    rounds = {"sync_every": 6, "compression_params": None}
+    job = make_job(4, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1)
+    job.parallel(lambda store: Loop(store, 100, rounds=rounds).train(until=20))
+    resuming = make_job(4, 1, resume=resume_text(latest_whole(tmp_path)))
+    whole, later = (one.parallel(lambda kv: Loop(kv, 100, rounds=rounds).train()) for one in (make_job(4, 1), resuming))
+    assert 0 < len(later[0].steps) < len(whole[0].steps) and torch.equal(later[0].weight, whole[0].weight)
+
+
+def test_a_fixed_length_refuses_a_division_that_only_some_ask_for(make_job):
+    def work(store):
+        with pytest.raises(MismatchError, match="divide_accumulation"):
+            Loop(store, divide=store.rank == 0)
+
+    make_job(2, 1).parallel(work)
+
+
+def test_a_fixed_length_refuses_a_division_after_loading(tmp_path):
+    local = LocalSteps(torch.nn.Linear(1, 1), kvstore="device", optimizer=(), **PINNED)
+    local.load_state_dict({"steps": 3, "sent": {}})
+    with pytest.raises(ConfigError, match="before loading a checkpoint"):
+        local.share_data(torch.utils.data.DataLoader(range(8)), epochs=1, divide_accumulation=True)
+
+
 @pytest.mark.parametrize("kind", ["periodic", "saved"])
 def test_a_checkpoint_of_an_earlier_release_keeps_its_rule(make_job, tmp_path, kind):
-    earlier_rule = by_hand(make_job, **AUTO)[-1]
-    assert run(make_job(3, 1), **AUTO)[-1] != pytest.approx(earlier_rule, rel=1e-3)
+    make_job = partial(make_job, timings={"step": 1, "overhead": 0.5})  # rounds of 6 steps, as in the checkpoint
+    earlier_rule = by_hand(make_job, sync_every=6)[-1]
+    assert run(make_job(3, 1), sync_every=6, auto_scale="diversity")[-1] != pytest.approx(earlier_rule, rel=1e-3)
     np.testing.assert_allclose(resumed(make_job, tmp_path, "scaled", kind)[1], earlier_rule, rtol=1e-9)
 
 
 @pytest.mark.parametrize(
     ("settings", "dataset"),
-    [({"sync_every": 3}, range(8)), ({"auto_scale": False}, range(8)), ({"outer_lr": 0.5}, range(8)), ({}, None)],
+    [
+        ({"sync_every": 3, "auto_scale": False}, range(8)),
+        ({"sync_every": 3, "outer_momentum": 0.5}, range(8)),
+        ({"auto_scale": False}, range(8)),
+        ({"outer_lr": 0.5}, range(8)),
+        ({}, None),
+    ],
 )
 def test_a_job_that_cannot_divide_refuses_the_setting(settings, dataset):
     local = LocalSteps(torch.nn.Linear(1, 1), kvstore="device", optimizer=(), **{"sync_every": "auto"} | settings)
