@@ -26,6 +26,8 @@ from kvstore.server.shard.node import ServerStateMachine
 from kvstore.shared_types import Role
 
 T = TypeVar("T")
+NO_WAITS = {"step": 1}
+"""The `timings` of a test that counts warnings. On a busy machine, measured ones lead to advice on blocked time."""
 
 
 class Job:
@@ -146,10 +148,12 @@ def make_job() -> Iterator[Callable[..., Job]]:
         job.close()
 
 
+LARGE_SIZE = 80_000
+LARGE_STEP = auto_length_rule.SECONDS_PER_PARAMETER * LARGE_SIZE / 10
+"""The first exchange of `LARGE_SIZE` parameters is assumed to take 10 steps of so many seconds."""
+
+
 @pytest.fixture
 def large_model(monkeypatch):
-    """Its exchange is assumed to take 10 s."""
-    estimate = auto_length_rule.LengthRule.estimate
-    monkeypatch.setattr(auto_length_rule, "SECONDS_PER_PARAMETER", 10.0)
-    monkeypatch.setattr(first_length, "LARGE_MODEL", 0)
-    monkeypatch.setattr(auto_length_rule.LengthRule, "estimate", lambda rule, _, step: estimate(rule, 1, step))
+    """`LARGE_SIZE` parameters count as a large model. Each round of a really large one takes seconds of CPU time."""
+    monkeypatch.setattr(first_length, "LARGE_MODEL", LARGE_SIZE)

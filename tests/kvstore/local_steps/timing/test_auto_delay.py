@@ -1,77 +1,84 @@
 """Rounds overlap with training: `delay="auto"`, its advice, and the encoding in the background."""
 
 import threading
-from types import SimpleNamespace
+import time
 
 import numpy as np
 import pytest
 
 import kvstore
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.local_steps import engine
-from kvstore.local_steps.rounds.round import Stopwatch
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import Flight, TimeSplit
-from kvstore.local_steps.timing.advice import BlockingHint
-from kvstore.local_steps.timing.auto_delay import AutoDelay, longest_delay
+from kvstore.local_steps.timing.advice import Advisor, BlockingHint
+from kvstore.local_steps.timing.schedule import Schedule
+from kvstore.local_steps.timing.source import Stopwatch
+from kvstore.runtime.handle import Handle
 from tests.kvstore.conftest import make_job
-from tests.kvstore.local_steps.timing.test_balance import Clock
 
 __all__ = ["make_job"]
 
 EVERY = 30
 
 
-def delays_after(rounds, sync_every=EVERY):
-    """Return each worker's policy and the delay after each round. A round lists its seconds on each worker."""
-    times = [TimeSplit(0.0) for _ in rounds[0]]
-    policies = [AutoDelay(sync_every, rank, len(times), time) for rank, time in enumerate(times)]
-    delays = []
-    for number, durations in enumerate(rounds, 1):
-        for time in times:  # a step takes a second
-            time.steps += sync_every
-            time.training_seconds = number * sync_every
-        table = sum(policy.before_round() for policy in policies)
-        for policy, seconds in zip(policies, durations, strict=True):
-            policy.table[:] = table
-            policy.after_round()
-            policy.note_round(Flight(seconds))
-        (delay,) = {policy.steps for policy in policies}
-        delays.append(delay)
-    return policies, delays
+class PinnedJob:
+    """The schedules of a fixed length with `delay="auto"`. `delays` and `advice` have an entry for each round."""
+
+    def __init__(self, rounds, sync_every=EVERY, fragments=1, step_seconds=1.0):
+        """Each of the `rounds` lists its duration on each worker, in steps."""
+        settings, workers = Settings(sync_every, "auto", fragments=fragments), len(rounds[0])
+        self.schedules = [Schedule(settings, rank, workers, 0.0) for rank in range(workers)]
+        self.delays, self.advice = [], []
+        advisor = Advisor(self.schedules[0], settings)
+        for durations in rounds:
+            for schedule in self.schedules:
+                for _ in range(sync_every):
+                    schedule.count_step()
+                schedule.time.block(schedule.steps * step_seconds)
+                schedule.time.unblock(schedule.steps * step_seconds)
+            table = sum(schedule.auto.before_round() for schedule in self.schedules)
+            for schedule, steps in zip(self.schedules, durations, strict=True):
+                schedule.auto.table[:] = table
+                schedule.auto.after_round()
+                schedule.note_round(Flight(steps * step_seconds))
+            (delay,) = {schedule.delay_at(schedule.steps) for schedule in self.schedules}
+            self.delays.append(delay)
+            self.advice.append(advisor.after_round(workers))
 
 
 @pytest.mark.parametrize(("sync_every", "longest"), [(1, 0), (2, 1), (4, 1), (10, 3), (40, 13), (100, 33)])
 def test_the_longest_delay_is_about_a_third_of_a_round(sync_every, longest):
-    assert longest_delay("auto", sync_every) == longest
+    assert Schedule(Settings(sync_every, "auto"), 0, 1, 0.0).max_delay == longest
 
 
-def test_the_delay_rises_at_once_and_falls_after_two_short_rounds():
-    _, delays = delays_after([[seconds] for seconds in (2, 2, 4, 0.01, 0.01, 100, 2)])
-    assert delays == [10, 3, 3, 6, 6, 1, 10]
+def test_the_delay_rises_at_once_and_falls_after_three_short_rounds():
+    """A duration is sent with the next round, and the first one alone does not count."""
+    job = PinnedJob([[steps] for steps in (2, 2, 4, 0.01, 0.01, 0.01, 100, 2)])
+    assert job.delays == [10, 10, 3, 6, 6, 6, 1, 10]
 
 
 def test_the_slowest_link_decides():
-    assert delays_after([[1, 4, 2]] * 3)[1] == [10, 6, 6]
+    assert PinnedJob([[1, 4, 2]] * 4).delays == [10, 10, 6, 6]
 
 
 def test_a_worker_that_joins_gets_the_delay_from_the_table():
-    (policy, _), delays = delays_after([[2, 4]] * 3)
-    joiner = AutoDelay(EVERY, 1, 2, TimeSplit(0.0))
-    joiner.table[:] = policy.table
-    joiner.after_round()
-    assert joiner.steps == delays[-1] == 6
+    job, joiner = PinnedJob([[2, 4]] * 3), Schedule(Settings(EVERY, "auto", fragments=1), 1, 2, 0.0)
+    joiner.move_to(3 * EVERY)
+    joiner.auto.table[:] = job.schedules[0].auto.table
+    joiner.auto.after_round()
+    assert joiner.delay_at(joiner.steps) == job.delays[-1] == 6
 
 
 def test_a_slow_link_is_reported_once_with_the_interval_that_would_do():
-    (policy, _), _ = delays_after([[24, 25]] * 3)
-    assert "25 steps" in (warning := policy.take_warning()) and "sync_every=75 or more" in warning
-    assert policy.take_warning() is None
-    assert delays_after([[24, 25]] * 5, sync_every=75)[0][0].take_warning() is None
+    first, second, warning, *later = PinnedJob([[24, 25]] * 5).advice
+    assert "25 steps" in warning and "sync_every=75 or more" in warning
+    assert [first, second, *later] == [None] * 4
+    assert PinnedJob([[24, 25]] * 5, sync_every=75).advice == [None] * 5
 
 
 @pytest.mark.parametrize("rounds", [[[25, 2]] * 4, [[25, 25], [2, 2], [2, 2]], [[25, 25]] * 2])
 def test_a_straggler_or_one_long_round_is_not_blamed_on_the_link(rounds):
-    assert delays_after(rounds)[0][0].take_warning() is None
+    assert PinnedJob(rounds).advice == [None] * len(rounds)
 
 
 @pytest.mark.parametrize(
@@ -79,39 +86,27 @@ def test_a_straggler_or_one_long_round_is_not_blamed_on_the_link(rounds):
     [(20, [5] * 6, 3), (20, [2] * 6, None), (20, [60, 1, 1, 1], None), (1, [1] * 10, None), (1, [1] * 20, 16)],
 )
 def test_the_hint_comes_once_if_rounds_block_for_a_tenth_of_the_time(training, blocked, hinted_round):
-    time, hint, now, hinted = TimeSplit(0.0), BlockingHint(), 0.0, []
+    split, hint, now, hinted = TimeSplit(0.0), BlockingHint(), 0.0, []
     for number, seconds in enumerate(blocked, 1):
-        time.block(now + training)
+        split.block(now + training)
         now += training + seconds
-        time.unblock(now)
-        if hint.after_round(time):
+        split.unblock(now)
+        if hint.after_round(split):
             hinted.append(number)
     assert hinted == ([hinted_round] if hinted_round else [])
 
 
-@pytest.fixture
-def clock(monkeypatch):
-    """Each worker sets `now`, and `round_seconds` for the duration that its rounds seem to have."""
-    clock = Clock()
-    monkeypatch.setattr(engine, "time", clock)
-    monkeypatch.setattr(Stopwatch, "seconds", property(lambda _: getattr(clock, "round_seconds", None)))
-    return clock
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("fragments", "delays"), [(1, [10, 10, 3, 3, 3, 10, 10]), (2, [10, 3, 3, 3, 3, 10, 10])])
-def test_all_ranks_apply_each_round_in_the_same_step_and_lose_no_progress(make_job, clock, caplog, fragments, delays):
+@pytest.mark.parametrize(("fragments", "delays"), [(1, [10, 10, 10, 3, 3, 10, 10]), (2, [10, 10, 3, 3, 3, 10, 10])])
+def test_all_ranks_apply_each_round_in_the_same_step_and_lose_no_progress(make_job, caplog, fragments, delays):
     """A round's duration is sent with the first fragment's next round, and sets the delay of the one after that."""
 
     def train(store):
         weights = {"w": np.zeros(1000, np.float32), "b": np.zeros(3, np.float32)}
         settings = {"outer_momentum": 0, "compression_params": None, "fragments": fragments}
         local = kvstore.LocalSteps(store, weights, EVERY, delay="auto", **settings)
-        clock.round_seconds, applied = (1.0, 2.0)[store.rank], []
+        applied = []
         while local.steps < 8 * EVERY:
-            clock.now += 1.0
-            if local.steps == 3 * EVERY + 20:
-                clock.round_seconds = (20.0, 22.0)[store.rank]
             for array in weights.values():
                 array += 1.0 + 2 * store.rank
             before = weights["w"][0]
@@ -121,30 +116,24 @@ def test_all_ranks_apply_each_round_in_the_same_step_and_lose_no_progress(make_j
         local.finish(weights)
         return applied, np.concatenate(list(weights.values()))
 
-    for applied, weights in make_job(2, 1).parallel(train):
+    timings = {"step": 1, "exchange": [1, 2], "changes": {3 * EVERY + 20: {"exchange": [20, 22]}}}
+    for applied, weights in make_job(2, 1, timings=timings).parallel(train):
         assert applied == delays
         assert (weights == 2 * 8 * EVERY).all()
-    (warning,) = [text for text in caplog.messages if "delay" in text]
+    (warning,) = [text for text in caplog.messages if "delay" in text and "bit for bit" not in text]
     assert "sync_every=66 or more" in warning
 
 
 @pytest.mark.slow
-def test_only_one_rank_gives_the_hint(make_job, clock, caplog, monkeypatch):
+def test_only_one_rank_gives_the_hint(make_job, caplog):
     def train(store):
         weights = {"w": np.zeros(10, np.float32)}
-        local, pushpull = kvstore.LocalSteps(store, weights, 8), store.pushpull_async
-
-        def slow(*given, **named):
-            clock.now += 2.0
-            return pushpull(*given, **named)
-
-        monkeypatch.setattr(store, "pushpull_async", slow)
+        local = kvstore.LocalSteps(store, weights, 8)
         for _ in range(80):
-            clock.now += 1.0
             weights["w"] += store.rank
             local.step(weights)
 
-    make_job(2, 1).parallel(train)
+    make_job(2, 1, timings={"step": 1, "exchange": 2}).parallel(train)
     (hint,) = [text for text in caplog.messages if "delay='auto'" in text]
     assert "20 % of the time" in hint
 
@@ -227,22 +216,31 @@ def test_a_codec_that_fails_in_the_background_fails_the_round_on_all_ranks(make_
     assert "a fault of the codec" in caplog.text
 
 
+def test_a_round_is_timed_until_its_result_arrives_not_until_it_is_applied():
+    stopwatch, handle = Stopwatch(), Handle("a round")
+    before_start = time.monotonic()
+    stopwatch.start(handle)
+    after_start = time.monotonic()
+    time.sleep(0.01)  # the exchange
+    handle.idle_seconds, handle.push_seconds = 0.002, 0.003
+    before_result = time.monotonic()
+    handle.resolve(None)
+    after_result = time.monotonic()
+    time.sleep(0.01)  # the rest of the delay
+    flight = stopwatch.flight()
+    assert before_result - after_start <= flight.seconds <= after_result - before_start
+    assert (flight.idle_seconds, flight.push_seconds) == (0.002, 0.003)
+
+
 @pytest.mark.slow
-def test_a_round_is_timed_until_its_result_arrives_not_until_it_is_applied(make_job, may_encode, monkeypatch):
-    now, durations = [0.0], []
-    monkeypatch.setattr("kvstore.local_steps.rounds.round.time", SimpleNamespace(monotonic=lambda: now[0]))
-    monkeypatch.setattr(AutoDelay, "note_round", lambda _, flight: durations.append(flight.seconds))
+def test_a_job_without_a_model_measures_its_rounds(make_job, caplog):
+    """The third round carries two measurements, whatever their values are."""
 
     def train(store):
         weights = {"w": np.zeros(10, np.float32)}
-        local = kvstore.LocalSteps(store, weights, 3, delay="auto", compression_params=None)
-        for _ in range(3):
+        local = kvstore.LocalSteps(store, weights, "auto", compression_params=None)
+        for _ in range(10):
             local.step(weights)
-        now[0] = 2.0
-        may_encode.set()
-        store.barrier()  # waits for the round, and then for an answer of its own
-        now[0] = 9.0
-        local.step(weights)
 
-    make_job(1, 1).parallel(train)
-    assert durations == [2.0]
+    make_job(2, 1).parallel(train)
+    assert caplog.text.count("sync_every='auto' chose rounds of") == 1

@@ -134,7 +134,7 @@ def test_steps_of_varying_time_are_not_taken_for_background_work():
 def advice_on_links(machines):
     """Return what each worker says, and whether the first machine's link is free of blame."""
     job, said = Job(*machines), {}
-    advisors = [Advisor(machine.schedule) for machine in machines]
+    advisors = [Advisor(machine.schedule, AUTO) for machine in machines]
     for _ in range(30):
         job.round()
         for rank, advisor in enumerate(advisors):
@@ -219,7 +219,7 @@ def test_the_model_is_split_only_if_that_shortens_the_rounds(costs, fragments):
 
 def test_the_first_choice_and_large_changes_are_reported():
     job = Job(machine := Machine(up=3.9))
-    advisor, said = Advisor(machine.schedule), []
+    advisor, said = Advisor(machine.schedule, AUTO), []
     for seconds in [3.9] * 8 + [5.5] * 8 + [19.9] * 8:
         machine.up = seconds
         job.round()
@@ -233,7 +233,7 @@ def test_the_first_choice_and_large_changes_are_reported():
     [(100, 75, 8, True), (20, 75, 8, True), (20, 160, 8, False), (100, 75, 1, False), (4, 12, 8, False)],
 )
 def test_a_run_of_few_rounds_is_reported_once(length, steps, workers, warns):
-    advisor = Advisor(Schedule(Settings(length), 0, workers, 0.0))
+    advisor = Advisor(Schedule(Settings(length), 0, workers, 0.0), Settings(length))
     advisor.last_step = steps
     assert ("sync_every='auto'" in (advisor.after_round(workers) or "")) == warns
     assert advisor.too_few_rounds(steps, workers) is None

@@ -1,41 +1,38 @@
 """`sync_every="auto"` with real stores, in threads: joins, fragments, balance and checkpoints."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import CheckpointError, MismatchError, ParameterError
-from kvstore.local_steps import engine
-from kvstore.local_steps.rounds.round import Stopwatch
-from kvstore.local_steps.time_split import Flight
-from tests.kvstore.conftest import wait_for_snapshot
+from kvstore.local_steps.timing.auto_length_rule import SECONDS_PER_PARAMETER
+from kvstore.local_steps.timing.first_length import LARGE_MODEL
+from tests.kvstore.conftest import LARGE_SIZE, LARGE_STEP, wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import replace, together
 from tests.kvstore.local_steps.timing.test_automatic_fragments import Trainer, assert_no_progress_is_lost
-from tests.kvstore.local_steps.timing.test_balance import Clock
 
 pytestmark = pytest.mark.slow
 
 each_setting = pytest.mark.parametrize("settings", [{}, {"fragments": 1}, {"fragments": 4}, {"delay": 0}], ids=str)
 
+TIMINGS = {"step": 1, "exchange": 9, "changes": {150: {"exchange": 0.3}}}
+LARGE_TIMINGS = {"step": LARGE_STEP, "exchange": 9 * LARGE_STEP, "changes": {150: {"exchange": 0.3 * LARGE_STEP}}}
+
 
 @pytest.fixture
-def clock(monkeypatch):
-    clock = Clock()
-    monkeypatch.setattr(engine, "time", clock)
-    monkeypatch.setattr(Stopwatch, "flight", lambda _: Flight(getattr(clock, "flight", 0.0)))
-    return clock
+def make_job(make_job):
+    return partial(make_job, timings=TIMINGS)
 
 
 class Auto(Trainer):
-    """The link takes 9 s for the whole model until step 150, and then 0.3 s."""
-
-    def __init__(self, store, clock, **settings):
-        super().__init__(store, clock, sync_every="auto", **{"delay": None} | settings)
+    def __init__(self, store, **settings):
+        super().__init__(store, sync_every="auto", **{"delay": None} | settings)
         self.lengths = {}
 
     def step(self):
-        self.clock.flight = (9 if self.local.steps < 150 else 0.3) / self.local._engine.schedule.fragments
         super().step()
         self.lengths[self.local.steps] = self.local.sync_every
 
@@ -47,8 +44,8 @@ def assert_agree(first, second):
 
 
 @each_setting
-def test_rounds_grow_and_shrink_on_all_ranks_and_lose_no_progress(make_job, clock, caplog, settings):
-    trainers = make_job(2, 2).parallel(lambda store: Auto(store, clock, **settings).finish(20).finish(37).finish(901))
+def test_rounds_grow_and_shrink_on_all_ranks_and_lose_no_progress(make_job, caplog, settings):
+    trainers = make_job(2, 2).parallel(lambda store: Auto(store, **settings).finish(20).finish(37).finish(901))
     assert_agree(*trainers)
     assert_no_progress_is_lost(trainers, 901)
     lengths = trainers[0].lengths
@@ -56,34 +53,34 @@ def test_rounds_grow_and_shrink_on_all_ranks_and_lose_no_progress(make_job, cloc
     assert caplog.text.count(f"chose rounds of {lengths[100]} steps") == 1
 
 
-def test_a_balanced_straggler_meets_the_others_at_every_round(make_job, clock):
-    def train(store):
-        trainer = Auto(store, clock, balance=True, fragments=1)
-        trainer.step_seconds = (1.0, 2.0)[store.rank]
-        return trainer.finish(402)
-
-    fast, slow = make_job(2, 1).parallel(train)
+def test_a_balanced_straggler_meets_the_others_at_every_round(make_job):
+    job = make_job(2, 1, timings=TIMINGS | {"step": [1, 2]})
+    fast, slow = job.parallel(lambda store: Auto(store, balance=True, fragments=1).finish(402))
     assert_agree(fast, slow)
     assert fast.lengths[100] >= 3 * 9 and fast.lengths[400] == 3
     assert [step for step in slow.lengths if step > 390] == [393, 396, 399, 402]
-    assert slow.now <= fast.now
+    assert 2 * slow.taken <= fast.taken
+
+
+def assert_a_joiner_agrees(job, lost_at, total, **settings):
+    other, _ = job.parallel(lambda store: Auto(store, **settings).train(lost_at))
+    joiner = Auto(replace(job, 1), **settings)
+    together(lambda: other.finish(total), lambda: joiner.finish(total))
+    assert_agree(other, joiner)
+    return joiner
 
 
 @each_setting
 @pytest.mark.parametrize("lost_at", [2, 3, 10, 11, 19, 23, 29, 190])
-def test_a_worker_that_joins_has_the_same_rounds(make_job, clock, settings, lost_at):
-    job = make_job(2, 2, min_workers=2)
-    other, _ = job.parallel(lambda store: Auto(store, clock, **settings).train(lost_at))
-    joiner = Auto(replace(job, 1), clock, **settings)
-    together(lambda: other.finish(300), lambda: joiner.finish(300))
-    assert_agree(other, joiner)
+def test_a_worker_that_joins_has_the_same_rounds(make_job, settings, lost_at):
+    assert_a_joiner_agrees(make_job(2, 2, min_workers=2), lost_at, 300, **settings)
 
 
 @each_setting
 @pytest.mark.parametrize("workers", [2, 3])
-def test_a_resumed_job_begins_with_its_rounds(make_job, clock, tmp_path, settings, workers):
+def test_a_resumed_job_begins_with_its_rounds(make_job, tmp_path, settings, workers):
     def train(store):
-        trainer = Auto(store, clock, **settings)
+        trainer = Auto(store, **settings)
         while trainer.local.steps < 90:
             trainer.step()
             wait_for_snapshot(store)
@@ -91,70 +88,79 @@ def test_a_resumed_job_begins_with_its_rounds(make_job, clock, tmp_path, setting
 
     length, _ = make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=1).parallel(train)
     resumed = make_job(workers, 1, resume=resume_text(latest_whole(tmp_path)))
-    trainers = resumed.parallel(lambda store: Auto(store, clock, **settings).finish(140))
+    trainers = resumed.parallel(lambda store: Auto(store, **settings).finish(140))
     assert length > 6 and set(trainers[-1].lengths.values()) == {length}
     assert_agree(trainers[0], trainers[-1])
     if workers == 2:
         assert_no_progress_is_lost(trainers, 140)
 
 
-@pytest.mark.parametrize("saved_at", [2, 10, 19, 23, 49])
-@pytest.mark.parametrize("is_new_job", [False, True])
-def test_a_saved_job_continues_with_its_rounds(make_job, clock, tmp_path, saved_at, is_new_job):
+def assert_a_loaded_job_continues(job, loading_job, path, saved_at, **settings):
     def save(store):
-        trainer = Auto(store, clock).train(saved_at)
+        trainer = Auto(store, **settings).train(saved_at)
         saved = trainer.local.state_dict(), {name: array.copy() for name, array in trainer.weights.items()}
-        store.save(tmp_path / "store")
+        store.save(path)
         return trainer.finish(230), saved
 
     def load(store):
         before, (state, weights) = earlier[store.rank]
-        trainer = Auto(store, clock) if is_new_job else before
-        store.load(tmp_path / "store")
+        trainer = before if loading_job is job else Auto(store, **settings)
+        store.load(path)
         trainer.local.load_state_dict(state)
         trainer.weights = weights
         assert trainer.local.sync_every == before.lengths[saved_at]
         return trainer.finish(100)
 
-    job = make_job(2, 1)
     earlier = job.parallel(save)
-    assert_no_progress_is_lost((make_job(2, 1) if is_new_job else job).parallel(load), 100)
+    assert_no_progress_is_lost(loading_job.parallel(load), 100)
 
 
-def test_a_large_model_overlaps_even_its_first_round(make_job, clock, large_model):
+@pytest.mark.parametrize("saved_at", [2, 10, 19, 23, 49])
+@pytest.mark.parametrize("is_new_job", [False, True])
+def test_a_saved_job_continues_with_its_rounds(make_job, tmp_path, saved_at, is_new_job):
+    job = make_job(2, 1)
+    assert_a_loaded_job_continues(job, make_job(2, 1) if is_new_job else job, tmp_path / "store", saved_at)
+
+
+def test_a_large_model_overlaps_even_its_first_round(make_job, large_model):
     def train(store):
-        trainer = Auto(store, clock)
-        trainer.step_seconds = 50.0  # the first step compiles
-        trainer.train(1).step_seconds = (0.5, 1.0)[store.rank]
-        trainer.train(3)
+        trainer = Auto(store, untrained=LARGE_SIZE).train(3)
         assert (trainer.local.sync_every, trainer.local.delay) == (39, 13), "by the slower worker's steps"
         assert not trainer.train(14).local.writes_next and trainer.train(15).local.writes_next
         return trainer.finish(500)
 
-    trainers = make_job(2, 1).parallel(train)
+    after_compiling = {1: {"step": [LARGE_STEP / 2, LARGE_STEP]}}
+    timings = LARGE_TIMINGS | {"step": 50 * LARGE_STEP, "changes": LARGE_TIMINGS["changes"] | after_compiling}
+    trainers = make_job(2, 1, timings=timings).parallel(train)
     assert_agree(*trainers)
     assert_no_progress_is_lost(trainers, 500)
     assert trainers[0].lengths[500] == 3
 
 
-def test_a_large_model_that_restarts_at_a_later_step_gets_the_estimate_too(make_job, clock, large_model):
+def test_a_large_model_that_restarts_at_a_later_step_gets_the_estimate_too(make_job):
     def train(store):
-        trainer = Auto(store, clock)
+        trainer = Auto(store, untrained=LARGE_MODEL)
         trainer.local.restart(trainer.weights, 99)
-        return trainer.finish(200).lengths[102]
+        return trainer.train(102).lengths[102]
 
-    assert make_job(2, 1).parallel(train) == [39, 39]
+    timings = {"step": SECONDS_PER_PARAMETER * LARGE_MODEL / 10}  # the exchange is assumed to take 10 steps
+    assert make_job(2, 1, timings=timings).parallel(train) == [39, 39]
 
 
-@each_setting
+@pytest.mark.parametrize(
+    ("settings", "length"), [({}, 39), ({"fragments": 1}, 39), ({"fragments": 4}, 12), ({"delay": 0}, 99)], ids=str
+)
 @pytest.mark.parametrize("lost_at", [1, 3, 8])
-def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, clock, large_model, settings, lost_at):
-    test_a_worker_that_joins_has_the_same_rounds(make_job, clock, settings, lost_at)
+def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, large_model, settings, length, lost_at):
+    job = make_job(2, 2, min_workers=2, timings=LARGE_TIMINGS)
+    joiner = assert_a_joiner_agrees(job, lost_at, 300, untrained=LARGE_SIZE, **settings)
+    assert joiner.lengths[min(step for step in joiner.lengths if step > 6)] == length
 
 
 @pytest.mark.parametrize("saved_at", [2, 3, 8])
-def test_a_large_model_is_saved_in_its_first_round(make_job, clock, large_model, tmp_path, saved_at):
-    test_a_saved_job_continues_with_its_rounds(make_job, clock, tmp_path, saved_at, is_new_job=True)
+def test_a_large_model_is_saved_in_its_first_round(make_job, large_model, tmp_path, saved_at):
+    jobs = [make_job(2, 1, timings=LARGE_TIMINGS) for _ in range(2)]
+    assert_a_loaded_job_continues(*jobs, tmp_path / "store", saved_at, untrained=LARGE_SIZE)
 
 
 def alone(**settings):
@@ -169,9 +175,9 @@ def loaded(saved, path):
     return local
 
 
-def test_a_second_run_measures_its_own_rounds(make_job, clock):
+def test_a_second_run_measures_its_own_rounds(make_job):
     def train(store):
-        return Auto(store, clock).finish(50).lengths, Auto(store, clock).finish(50).lengths
+        return Auto(store).finish(50).lengths, Auto(store).finish(50).lengths
 
     for first, second in make_job(2, 1).parallel(train):
         assert first == second
@@ -208,9 +214,9 @@ def test_a_wrong_delay_cannot_be_set_later(sync_every, delay):
         local.delay = delay
 
 
-def test_checkpoints_are_announced_a_round_ahead_once_a_delay_is_set(make_job, clock, tmp_path, monkeypatch):
+def test_checkpoints_are_announced_a_round_ahead_once_a_delay_is_set(make_job, tmp_path, monkeypatch):
     def train(store):
-        trainer, announced = Trainer(store, clock, delay=0), []
+        trainer, announced = Trainer(store, delay=0), []
         monkeypatch.setattr(store.checkpoints.steps, "announce", lambda _, step, rounds_ahead: announced.append(step))
         trainer.train(9).local.delay = 2
         trainer.train(20)

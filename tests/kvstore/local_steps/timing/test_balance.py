@@ -1,15 +1,13 @@
-"""Workers of different speed come to the rounds of `LocalSteps` at the same time. Each test has a clock of its own."""
+"""Workers of different speed come to the rounds of `LocalSteps` at the same time."""
 
 from __future__ import annotations
 
-import threading
 from typing import Any
 
 import numpy as np
 import pytest
 
 import kvstore
-from kvstore.local_steps import engine
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing import balance
@@ -23,25 +21,9 @@ SECONDS = (1.0, 1.0, 2.0, 4.0)
 """What a step takes on each worker."""
 
 
-class Clock(threading.local):
-    """Every thread, which is a worker, has its own time."""
-
-    now = 0.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    clock = Clock()
-    monkeypatch.setattr(engine, "time", clock)
-    return clock
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"delay": 8}, {"fragments": 2, "delay": 3}, {"compression_params": None}])
-def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, settings: dict[str, Any]) -> None:
+def test_nobody_waits_after_the_first_round(make_job: Any, settings: dict[str, Any]) -> None:
     every, rounds = 20, 6
 
     def train(store: Any) -> tuple[list[float], float]:
@@ -49,14 +31,13 @@ def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, setting
         local = kvstore.LocalSteps(store, weights, every, learning_rate=1.0, momentum=0.0, balance=True, **settings)
         computed = [0.0] * rounds
         while local.steps < rounds * every:
-            clock.now += SECONDS[store.rank]
             computed[local.steps // every] += SECONDS[store.rank]
             for array in weights.values():
                 array += 1.0
             local.step(weights)
         return computed, float(weights["w"].mean())
 
-    found = make_job(4, 1).parallel(train)
+    found = make_job(4, 1, timings={"step": SECONDS}).parallel(train)
     for (computed, _), seconds in zip(found, SECONDS, strict=True):
         assert computed[0] == every * seconds, "nobody knows the others yet"
         assert computed[2:] == pytest.approx([every] * (rounds - 2), abs=SECONDS[-1])
