@@ -1,0 +1,38 @@
+"""The gate runs a job of every framework and binding."""
+
+from __future__ import annotations
+
+import re
+from importlib.util import find_spec
+
+import pytest
+
+from tests.conftest import GATE, QUICK
+from tests.launched import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.gate]
+
+JOBS = {
+    "the DDP hook": ("bindings/torch/test_three_ways.py", "hook"),
+    "DistributedOptimizer": ("bindings/torch/test_three_ways.py", "optimizer"),
+    "LocalSteps": ("bindings/torch/test_three_ways.py", "local_steps"),
+    "the Trainer": ("bindings/frameworks/huggingface/test_jobs.py", "huggingface"),
+    "accelerate": ("bindings/frameworks/huggingface/test_jobs.py", "accelerate"),
+    "Lightning": ("docs/test_lightning_page.py", "local_steps"),
+    "JAX": ("bindings/test_jax.py", "two_workers"),
+    "MXNet's store": ("bindings/test_mxnet_like.py", "dist_sync"),
+    "Gluon's Trainer": ("bindings/torch/test_trainer.py", "same_weights"),
+    "MXNet's Module": ("bindings/torch/test_module.py", "fit"),
+    "the C API": ("bindings/c_api/test_build.py", "over_servers"),
+}
+"""The file of each one's job, and a part of that test's name."""
+
+
+@pytest.mark.skipif(not find_spec("transformers"), reason="scripts/test --gate installs the frameworks")
+def test_each_framework_has_a_job_in_the_gate(preloaded: list[str]) -> None:
+    files = sorted({f"tests/{file}" for file, _ in JOBS.values()})
+    listed = run(*preloaded[1:], "-m", "pytest", "--collect-only", "-q", "-m", f"({QUICK}) or ({GATE})", *files)
+    missing = [
+        name for name, (file, part) in JOBS.items() if not re.search(f"^tests/{file}::.*{part}", listed, re.MULTILINE)
+    ]
+    assert missing == [], listed
