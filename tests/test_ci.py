@@ -27,6 +27,7 @@ echo "$line${GRADKV_VENV:+ in ${GRADKV_VENV##*/}}" >>"$LOG"
 VENV_SH = """ROOT="$PWD" VENV="$PWD/.venv"
 make_test_venv() { install "${VENV##*/}" quick; }
 make_slow_test_venv() { install "${VENV##*/}" slow; }
+make_venv() { install "${VENV##*/}" "$@"; }
 _pip() { install "${VENV##*/}" "$@"; }
 """
 STUBS = (
@@ -84,6 +85,11 @@ def test_the_stages_run_what_the_whole_run_does(script: Script) -> None:
     assert sorted(whole.checks) == ["check", "test", cuda, REAL_CLOCK, SLOW, "test-pythons --wheel"]
     assert {SLOW if call.startswith(SLOW) else call for call in staged.checks} == {*whole.checks, GATE}
     assert whole.calls[-1] == REAL_CLOCK
+
+
+def test_no_package_is_installed_while_the_slow_tests_run(script: Script) -> None:
+    calls = script.run().calls
+    assert calls.index("install .venv slow") < calls.index("install .venv release") < calls.index(SLOW)
 
 
 @pytest.mark.parametrize("failing", ["", "check", "test", GATE])
