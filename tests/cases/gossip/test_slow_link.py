@@ -13,7 +13,7 @@ import pytest
 from scripts.bench.network import FIRST, Link, Network, execute, hosts, made
 from tests.scripts.test_network import needs_root
 
-pytestmark = [pytest.mark.fresh_processes, pytest.mark.slow, needs_root]
+pytestmark = [pytest.mark.fresh_processes, pytest.mark.slow, pytest.mark.real_clock, needs_root]
 
 WORKER = """
 import json, sys
@@ -32,9 +32,8 @@ model["w"][:] = kv.rank
 for _ in range(2):
     kv.pushpull(model, out=model)
 kv.barrier()
-# The sender's count would include what the link drops until TCP has found the lower rate.
-ratio = traffic()[0] / kv.stats()["total"]["received_bytes"]
-print(json.dumps([np.unique(model["w"]).tolist(), kv.stats()["rounds"], ratio]))
+# The kernel's count of sent bytes would include what the link drops until TCP has found the lower rate.
+print(json.dumps([np.unique(model["w"]).tolist(), kv.stats(), traffic()[0]]))
 """
 
 
@@ -57,6 +56,8 @@ def test_exchanges_cross_a_link_that_has_become_slow_and_are_sent_once() -> None
         for worker in workers:
             print(file=worker.stdin, flush=True)
         results = [json.loads(worker.communicate(timeout=120)[0]) for worker in workers]
-    for values, rounds, ratio in results:
-        assert (values, rounds) == ([0.5], {"done": 6, "idle": 0, "failed": 0, "undone": 0})
-        assert 1 < ratio < 1.1, "headers count too; one exchange sent twice would add a sixth"
+    for values, stats, carried in results:
+        assert (values, stats["rounds"]) == ([0.5], {"done": 6, "idle": 0, "failed": 0, "undone": 0})
+        assert stats["total"]["sent_bytes"] == stats["total"]["received_bytes"] == 6 * 500_000
+        # Over the slow exchanges alone, the acknowledgements of TCP's recovery would reach this bound.
+        assert 1 < carried / (6 * 500_000) < 1.1, "headers count too; one exchange sent twice would add a sixth"
