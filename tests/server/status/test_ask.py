@@ -119,6 +119,7 @@ def test_ask_status(keys: bool) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_clock
 def test_ask_ignores_answers_to_other_questions() -> None:
     answered: list[int] = []
 
@@ -153,6 +154,7 @@ def test_ask_bad_address(endpoint: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_clock
 def test_ask_job_asks_all_servers_at_once(mute: str) -> None:
     """Each of two servers answers once the other was asked too; others never do."""
     both = threading.Barrier(2)
@@ -217,11 +219,21 @@ def test_check_names_the_unknown_host() -> None:
     assert "no-such-host.invalid" in failure.text and "resolve" in failure.text
 
 
+@pytest.mark.real_clock
 def test_check_notices_silence(mute: str) -> None:
     began = time.monotonic()
     failure = only_failure(check_job(config(mute), 10.0))  # it has the last tenth to give its reason
     assert f"{mute} accepts connections but does not respond" in failure.text
     assert time.monotonic() - began < 15.0
+
+
+def test_check_keeps_a_tenth_of_its_timeout_to_give_the_reason(mute: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A question that took all the time would be cut off, and the finding would blame the name service."""
+    job = scheduler_status([member(Role.SERVER, 0, mute)], workers=0)(AskStatus(sequence=1))
+    ask = mock.Mock(side_effect=[job, OperationTimeoutError("silence")])
+    monkeypatch.setattr("kvstore.server.status.ask.ask_status", ask)
+    assert f"{mute} accepts connections but does not respond" in only_failure(check_job(config(mute), 1000.0)).text
+    assert [800 < call.args[1] <= 900 for call in ask.call_args_list] == [True, True]
 
 
 def test_check_is_bounded_though_name_resolution_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -240,7 +252,13 @@ def test_check_is_given_the_address_of_a_server() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["dead", "mute", "unknown host", "another job", "lost", "missing", "worker lost"])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "dead", pytest.param("mute", marks=pytest.mark.real_clock), "unknown host", "another job", "lost", "missing",
+        "worker lost",
+    ],
+)  # fmt: skip
 def test_check_finds_the_one_that_is_not_well(fault: str, dead: str, mute: str) -> None:
     server, worker = Role.SERVER, Role.WORKER
     with ExitStack() as stack:
@@ -259,11 +277,12 @@ def test_check_finds_the_one_that_is_not_well(fault: str, dead: str, mute: str) 
         if fault != "worker lost":
             members.append(member(worker, 0))
         endpoint = stack.enter_context(process(scheduler_status(members, servers=2)))
-        failure = only_failure(check_job(config(endpoint), 30.0))
+        failure = only_failure(check_job(config(endpoint), 10.0 if fault == "mute" else 30.0))
     assert (failure.role, failure.rank) == who
     assert text in failure.text
 
 
+@pytest.mark.real_clock
 def test_within_keeps_the_order_and_the_deadline() -> None:
     released = threading.Event()
     first, late, last = within(1.0, [lambda: 1, lambda: int(released.wait()), lambda: 3])
