@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from kvstore.local_steps.timing.auto_length_rule import Agreement, LengthRule
 from tests.cases.conftest import run_job
 from tests.kvstore.conftest import large_model, make_job
 
@@ -63,9 +62,3 @@ def regression() -> Iterator[Regression]:
     torch.set_num_threads(1)
     yield Regression(torch)
     torch.set_num_threads(threads)
-
-
-@pytest.fixture
-def recorded_rounds(monkeypatch):
-    """The rounds of sync_every="auto" depend on timing. In recorded trajectories, they are 6 steps long."""
-    monkeypatch.setattr(LengthRule, "first", lambda rule: Agreement(0, 6, 6))

@@ -10,18 +10,20 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("recorded_rounds")]
+pytestmark = [pytest.mark.slow, pytest.mark.gate]
 
 RECORDED = Path(__file__).with_name("trajectories.json")
+FAST_LINK = {"step": 1, "exchange": 0.1}
 CASES = {
     "default, two workers": (2, {"sync_every": 3}),
     "default, delayed": (3, {"sync_every": 3, "delay": 1}),
     "scaled, with momentum": (3, {"sync_every": 3, "outer_merge": "scaled", "outer_momentum": 0.4}),
-    "scaled, automatic": (3, {"sync_every": "auto", "delay": 0, "outer_merge": "scaled"}),
+    "scaled, automatic": (3, {"sync_every": 6, "outer_merge": "scaled"}),
     "spectral": (3, {"sync_every": 3, "outer_merge": "spectral"}),
     "mean": (3, {"sync_every": 3, "outer_merge": "mean"}),
-    "DiLoCo, automatic": (3, {"sync_every": "auto", "delay": 0, "outer_lr": 0.7, "outer_momentum": 0.9}),
+    "DiLoCo, automatic": (3, {"sync_every": 6, "outer_lr": 0.7, "outer_momentum": 0.9}),
 }
+"""The automatic rounds of that release had 6 steps."""
 
 
 class Regression:
@@ -58,4 +60,12 @@ def recorded(case):
 def test_the_weights_follow_the_recorded_trajectory(make_job, case):
     workers, settings = CASES[case]
     found = make_job(workers, 1).parallel(lambda store: trajectory(store, **settings))
+    np.testing.assert_allclose(found[0], recorded(case), rtol=1e-9)
+
+
+@pytest.mark.parametrize("case", [case for case, (_, settings) in CASES.items() if settings["sync_every"] == 3])
+def test_automatic_rounds_on_a_fast_link_follow_the_trajectory_of_three_steps(make_job, case):
+    workers, settings = CASES[case]
+    settings = settings | {"sync_every": "auto", "delay": "auto" if "delay" in settings else 0, "auto_scale": False}
+    found = make_job(workers, 1, timings=FAST_LINK).parallel(lambda store: trajectory(store, **settings))
     np.testing.assert_allclose(found[0], recorded(case), rtol=1e-9)

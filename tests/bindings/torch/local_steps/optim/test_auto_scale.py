@@ -13,13 +13,26 @@ import pytest
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import MismatchError, ParameterError
 from kvstore.local_steps.auto_scale.rule import Scaling
-from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, Regression, recorded, torch, trajectory
+from tests.bindings.torch.local_steps.test_trajectories import (
+    FAST_LINK,
+    LocalSteps,
+    Regression,
+    recorded,
+    torch,
+    trajectory,
+)
 from tests.kvstore.local_steps.resume.test_catch_up import replace
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("recorded_rounds")]
+pytestmark = pytest.mark.slow
 
 AUTO = {"sync_every": "auto", "delay": 0}
 CHECKPOINTS = Path(__file__).with_name("checkpoints")
+
+
+@pytest.fixture
+def make_job(make_job):
+    """Automatic rounds have 3 steps. Those of a checkpoint keep their 6 steps until after step 18."""
+    return partial(make_job, timings=FAST_LINK)
 
 
 def run(job, **settings):
@@ -35,17 +48,22 @@ def by_hand(make_job, **settings):
     return run(make_job(3, 1), optimizer=optimizer, outer_merge="scaled", outer_momentum=1 - 3**-0.25, **settings)
 
 
-@pytest.mark.parametrize(
-    ("timing", "auto_scale"), [(AUTO, None), ({"sync_every": 3, "delay": 1}, True)], ids=["auto", "fixed"]
-)
-def test_it_equals_the_rule_applied_by_hand(make_job, caplog, timing, auto_scale):
-    found = run(make_job(3, 2), auto_scale=auto_scale, **timing)
+@pytest.mark.parametrize("timing", [{"sync_every": 6}, {"sync_every": 3, "delay": 1}], ids=["blocking", "delayed"])
+def test_it_equals_the_rule_applied_by_hand(make_job, caplog, timing):
+    found = run(make_job(3, 2), auto_scale=True, **timing)
     assert caplog.text.count("auto_scale for 3 machines, counted by speed: learning rate x 1.32") == 1
     np.testing.assert_allclose(found, by_hand(make_job, **timing), rtol=1e-9)
 
 
+def test_automatic_rounds_turn_it_on_and_follow_the_diversity(make_job, caplog):
+    found = run(make_job(3, 2), **AUTO)
+    assert caplog.text.count("auto_scale for 3 machines, counted by speed: learning rate up to x 1.32") == 1
+    np.testing.assert_allclose(found, run(make_job(3, 1), sync_every=3, auto_scale="diversity"), rtol=1e-9)
+
+
 def test_one_setting_turns_it_off(make_job, caplog):
-    np.testing.assert_allclose(run(make_job(3, 1), auto_scale=False, **AUTO), recorded("scaled, automatic"), rtol=1e-9)
+    found = run(make_job(3, 1), sync_every="auto", auto_scale=False)
+    np.testing.assert_allclose(found, recorded("default, delayed"), rtol=1e-9)
     assert "auto_scale" not in caplog.text
 
 
@@ -129,7 +147,7 @@ class TestResume:
 
     def test_a_scaled_checkpoint_continues_its_run(self, make_job, tmp_path, kind):
         _, weights, _ = resumed(make_job, tmp_path, "scaled", kind)
-        np.testing.assert_allclose(weights, by_hand(make_job, **AUTO)[-1], rtol=1e-9)
+        np.testing.assert_allclose(weights, by_hand(make_job, sync_every=6)[-1], rtol=1e-9)
 
     def test_the_setting_turns_it_on(self, make_job, tmp_path, kind):
         machines, _, on_servers = resumed(make_job, tmp_path, "unscaled", kind, auto_scale=True)

@@ -6,7 +6,6 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.local_steps.timing.balance import Balancer
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import replace
 
@@ -59,13 +58,13 @@ ORDERS = pytest.mark.parametrize("order", ["schedulers first", "local.step first
 class Script:
     """`rates` has both optimizers' rates in each step. One scheduler steps in every step, the other once per epoch."""
 
-    def __init__(self, store, order="schedulers first", **settings):
+    def __init__(self, store, order="schedulers first", registers_epochs=True, **settings):
         net, self.rates, self.order = torch.nn.Linear(1, 1), {}, order
         self.optimizers = [torch.optim.SGD([parameter], 1.0) for parameter in net.parameters()]
         self.per_step = lr_scheduler.ExponentialLR(self.optimizers[0], 0.9)
         self.per_epoch = lr_scheduler.StepLR(self.optimizers[1], 1, 0.5)
         self.local = LocalSteps(net, 4, store, None, optimizer=self.optimizers, **settings)
-        self.local.register_state(*self.optimizers, self.per_step, self.per_epoch)
+        self.local.register_state(*self.optimizers, self.per_step, *[self.per_epoch] * registers_epochs)
 
     def train(self, until):
         while (step := self.local.steps) < until:
@@ -114,22 +113,19 @@ def test_the_first_step_after_a_resume_without_files_has_the_jobs_rates(make_job
 
 
 @ORDERS
-def test_a_straggler_under_balance_has_the_rates_of_the_jobs_step(make_job, monkeypatch, caplog, order):
-    def half_speed_on_rank_0(self):
-        self.own[self._rank] = 1 + self._rank
-        return self.own
-
-    monkeypatch.setattr(Balancer, "before_round", half_speed_on_rank_0)
-    slow, fast = make_job(2).parallel(lambda store: Script(store, order, balance=True).train(24))
+def test_a_straggler_under_balance_has_the_rates_of_the_jobs_step(make_job, caplog, order):
+    job = make_job(2, timings={"step": [2, 1]})
+    slow, fast = job.parallel(lambda store: Script(store, order, balance=True).train(24))
     assert list(slow.rates) == [0, 1, 2, 3, *range(4, 24, 2)]  # it skips the last step of every epoch
     slow.check_rates(list(slow.rates), epoch_steps=[8, 16, 20])
     fast.check_rates(range(24))
     assert "may be behind" not in caplog.text
 
 
-def test_a_scheduler_whose_position_no_worker_knows_is_named(make_job, monkeypatch, caplog):
-    monkeypatch.setattr(Balancer, "next_step", lambda self, steps, grid: steps + 2)
-    make_job(2).parallel(lambda store: Script(store, balance=True).train(16))
+def test_a_scheduler_whose_position_no_worker_knows_is_named(make_job, caplog):
+    """The only worker that takes all steps has not registered the scheduler of the epochs."""
+    job = make_job(3, timings={"step": [2, 2, 1]})
+    job.parallel(lambda store: Script(store, registers_epochs=store.rank < 2, balance=True).train(16))
     assert caplog.text.count("its StepLR is at step 0") == 2 and "ExponentialLR" not in caplog.text
 
 
