@@ -44,11 +44,9 @@ class Net(pl.LightningModule):
             raise RuntimeError("pre-empted")
         if step == options.get("waits_at"):
             os.write(1, b"waits for a joiner\n")
-            while not Path("arrived").exists():
+            while not Path("entered").exists():
                 time.sleep(0.05)
-        Path("arrived" if options.get("joins") else "started").touch()
-        if "waits_at" in options and step >= options["waits_at"] and not Path("entered").exists():
-            time.sleep(0.3)  # a joiner needs rounds to enter
+        Path("started").touch()
         if options.get("joins") and len(report["steps"]) > 1:
             Path("entered").touch()
 

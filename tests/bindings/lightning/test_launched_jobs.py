@@ -175,7 +175,8 @@ def test_early_stopping_on_one_machine_stops_all_at_the_next_round(job, flags):
     assert first["end"][1] == 12
 
 
-def test_replicas_may_take_different_numbers_of_steps(job):
+def test_replicas_may_take_different_numbers_of_steps(job, monkeypatch):
+    monkeypatch.setenv("KVSTORE_TIMINGS", '{"step": [1, 2]}')
     settings = [{"balance": True}, {"round_deadline": 60, "delay": 1}]
     runs = [{"callback": {"share_data": True, **setting}} for setting in settings]
     job.launch(TWO, 1, runs, trainer={"max_epochs": 3})
