@@ -47,6 +47,9 @@ MANY_SEEDS = 2
 def pytest_configure(config: pytest.Config) -> None:
     """Choose the seed and start the fork servers, once for all processes of xdist, which inherit variables."""
     gc.set_threshold(GC_THRESHOLD)
+    # The scripts install no bytecode. Unless it is cached, each process takes seconds to compile PyTorch's modules.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    sys.dont_write_bytecode = False
     if "PYTEST_XDIST_WORKER" not in os.environ:
         os.environ[SEED] = str(choose_seed(os.environ.pop("KVSTORE_TEST_SEED", "")))  # workers would warn of that name
         # The tests' programs import from `tests` too.
