@@ -1,9 +1,11 @@
-"""Extend the record of public names, which `tests/kvstore/old_files/test_public_names.py` checks.
+"""Update the records of public names, which `tests/kvstore/old_files/test_public_names.py` checks.
 
-    python scripts/tools/public_names.py
+    python scripts/tools/public_names.py              after adding a public name, or changing a provisional one
+    python scripts/tools/public_names.py --release    also makes permanent those of an earlier version
 
-Run it after adding a public name, with the frameworks installed, and commit the result. It only adds lines. A function
-or class gets a line for each signature that it has had, in which `name=` is an optional parameter.
+Run it with the frameworks installed, and commit the result. A name that is not permanent is recorded as provisional,
+after the version that introduces it. A function or class gets a line for each signature that it has had, in which
+`name=` is an optional parameter.
 
 Public are the names of `MODULES`, and those that README.md and docs/ present: by an autodoc directive, an import
 statement, a full path in backticks, or a link from the name to its source file.
@@ -11,17 +13,19 @@ statement, a full path in backticks, or a link from the name to its source file.
 
 from __future__ import annotations
 
+import hashlib
 import importlib
 import inspect
 import pkgutil
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from inspect import Parameter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import click
 import msgspec
 
 import kvstore
@@ -32,7 +36,8 @@ from kvstore.optimizer import spec
 from kvstore.server.cli import cli
 
 ROOT = Path(__file__).resolve().parents[2]
-RECORD = ROOT / "tests" / "kvstore" / "old_files" / "public_names.txt"
+PERMANENT = ROOT / "tests" / "kvstore" / "old_files" / "public_names.txt"
+PROVISIONAL = PERMANENT.with_name("provisional_names.txt")
 MODULES = {
     "kvstore": (), "kvstore.optimizer": (), "kvstore.gossip.store": ("GossipStore",),
     "kvstore.compression.codec": ("Codec", "Context", "FusedFeedback", "Params", "Payload", "parameter_error"),
@@ -176,11 +181,41 @@ def current_lines() -> set[str]:
     return {*other_lines(), *documented_lines(), *(line for name in MODULES for line in module_lines(name))}
 
 
-def main() -> None:
-    before = set(RECORD.read_text().splitlines())
-    lines = before | current_lines()
-    RECORD.write_text("".join(f"{line}\n" for line in sorted(lines)))
-    print(f"{len(lines) - len(before)} lines added to {RECORD}")
+def with_checksum(lines: Iterable[str]) -> str:
+    """Return the permanent record's text. Without the checksum, a name could go unnoticed together with its line."""
+    text = "".join(f"{line}\n" for line in sorted(lines))
+    return f"# Only `public_names.py --release` writes this file. {hashlib.sha256(text.encode()).hexdigest()}\n{text}"
+
+
+def read_permanent() -> set[str]:
+    text = PERMANENT.read_text()
+    lines = {*text.splitlines()[1:]}
+    if text != with_checksum(lines):
+        raise click.ClickException(f"{PERMANENT} was edited, but its names are permanent: restore it from git")
+    return lines
+
+
+def read_provisional() -> dict[str, str]:
+    """Return each provisional line, and the version that introduced it."""
+    return {line: version for version, line in (row.split(" ", 1) for row in PROVISIONAL.read_text().splitlines())}
+
+
+def record(current: set[str], version: str, release: bool) -> None:
+    permanent, before = read_permanent(), read_provisional()
+    provisional = {line: before.get(line, version) for line in current - permanent}
+    promoted = {line for line, since in provisional.items() if release and since != version}
+    PERMANENT.write_text(with_checksum(permanent | promoted))
+    PROVISIONAL.write_text("".join(sorted(f"{provisional[line]} {line}\n" for line in provisional.keys() - promoted)))
+    changes = {"provisional": provisional.keys() - before, "dropped": before.keys() - current, "permanent": promoted}
+    for change, lines in changes.items():
+        for line in sorted(lines):
+            print(f"{change}: {line}")
+
+
+@click.command(help="Update the records of public names.")
+@click.option("--release", is_flag=True, help="Make the provisional names of earlier versions permanent.")
+def main(release: bool) -> None:
+    record(current_lines(), kvstore.__version__, release)
 
 
 if __name__ == "__main__":
