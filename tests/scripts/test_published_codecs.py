@@ -65,12 +65,13 @@ def test_one_level_keeps_the_elements_that_theory_expects_in_a_bucket_of_several
 def test_two_bit(monkeypatch, tmp_path):
     twobit = command_module("twobit")
     monkeypatch.setattr(twobit, "JOBS", {"LSTM": {"job": Job("LSTM", twobit.TWO_BIT, link=FAST)}})
+    # On a busy machine the server may seem far. The codes, nearly all zero, would then be deflated.
+    monkeypatch.setenv("KVSTORE_TIMINGS", '{"round_trip": 0}')
     output = run(twobit, tmp_path)
 
     assert "kvstore-server launch -n 2 --remote-workers 1 " in output
     *_, sent, received = numbers(output, "job")
-    # On a busy machine the server may seem far. Messages are then deflated, and nearly all of these codes are zero.
-    assert LSTM_MEGABYTES / 16 < sent < LSTM_MEGABYTES / 13 or sent < LSTM_MEGABYTES / 160, output
+    assert LSTM_MEGABYTES / 16 < sent < LSTM_MEGABYTES / 13, output
     assert 0 < received < LSTM_MEGABYTES / 6  # lossless pulls
 
     assert numbers(output, "MLP | uncompressed")[0] == 32
