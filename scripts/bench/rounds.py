@@ -7,6 +7,7 @@
 
 A step sleeps, as the host does while a GPU computes, and AdamW takes a real step once in each round. Edit detection is
 on. The time in `local.step()` counts as lost. Rounds of a fixed length block. The worker that loses most is shown.
+With --parts, the machines share data and divide an accumulation of so many batches. --step-seconds is one batch's time.
 
 An exchange lasts from the moment at which the last worker begins its push until all have the result. Its limit is the
 time of 2.05 bits per parameter and remote worker, with both directions in use at once, plus a round trip.
@@ -23,6 +24,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterable
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -33,7 +35,6 @@ import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from kvstore.local_steps.settings import Interval
-from kvstore.local_steps.timing import auto_length_rule
 from kvstore.runtime.handle import Handle
 from kvstore.server.measure import plan
 from kvstore.store import KVStore
@@ -103,22 +104,30 @@ def work(
 
     from kvstore.bindings.torch import LocalSteps
 
-    # Random gradients would end a real division. This is all that the choice of the rounds knows of one.
-    patch.object(auto_length_rule, "TIGHT_LENGTH", parts * auto_length_rule.TIGHT_LENGTH).start()
     torch.manual_seed(0)
     shapes = shapes_of(model, millions)
     weights = torch.nn.ParameterList(0.02 * torch.randn(shape) for shape in shapes)
     optimizer = torch.optim.AdamW(weights.parameters(), fused=True)
-    local = LocalSteps(weights, optimizer=optimizer, sync_every=sync_every)
+    local = LocalSteps(weights, optimizer=optimizer, sync_every=sync_every, balance=False)
     local.register_state(optimizer)
+    batches: Iterable[object] = range(steps)
+    if parts > 1:  # each step gets one batch of the accumulation
+        loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.arange(steps * local.num_replicas)))
+        batches = local.share_data(loader, epochs=1, accumulation_steps=parts, divide_accumulation=True)
+    common = torch.Generator().manual_seed(0)
     torch.manual_seed(1 + local.replica)
     exchanges = record_exchanges(local.kvstore)
 
+    def gradient(shape: tuple[int, int]) -> torch.Tensor:
+        """Unrelated gradients would end the division."""
+        own = torch.randn(shape)
+        return own if parts == 1 else own + 2 * torch.randn(shape, generator=common)
+
     lost, starts = [], [0]
-    while local.steps < steps:
+    for _ in batches:
         began = time.perf_counter()
         if local.steps + 1 == local.next_round:
-            gradients = {shape: torch.randn(shape) for shape in set(shapes)}
+            gradients = {shape: gradient(shape) for shape in set(shapes)}
             for parameter, shape in zip(weights, shapes, strict=True):
                 parameter.grad = gradients[shape]
             optimizer.step()
@@ -186,6 +195,8 @@ def main(
         return
     if os.geteuid() != 0:
         raise click.UsageError("only root can emulate a link")
+    if options["parts"] > machines:
+        raise click.UsageError("a job has no more parts than machines: lower --parts, or raise --machines")
     link = replace(PROFILES[profile], up=rate, down=rate) if rate else PROFILES[profile]
     with tempfile.TemporaryDirectory() as folder:
         flags = ["--checkpoint-dir", folder] if checkpoints else []

@@ -171,6 +171,13 @@ def test_options_reach_the_run_and_losses_need_no_baseline(report):
     command.train.assert_called_once_with(Run("tuned", 0, 1.0, {"optim": "sgd"}, "local", options))
 
 
+def test_an_exchange_selects_modelled_timings_and_needs_no_padding(report):
+    (line,) = report("--speeds 1,0.5 --exchange 8 --losses-only")
+    options = command.train.call_args.args[0].options
+    assert (options["timings"], options["step_seconds"]) == ({"step": [1 / 8, 1 / 4], "exchange": 1}, [0, 0])
+    assert line.endswith("3 rounds, own steps [9, 1]")
+
+
 @pytest.mark.parametrize(
     ("options", "error"),
     [("--set delay", "NAME=VALUE"), ("--speeds 1,2", "needs --step-time"), ("--arg seed=1", "use --seed")],

@@ -12,8 +12,11 @@ are worth N * S machines. With --speeds, N is their sum, with the fastest as 1. 
 
 `local` is a real job on loopback, by default with sync_every="auto". `ddp` has N times the batch, the learning rate
 times the square root of N, a warm-up, and the better of Adam's beta1 and beta1 ** N. `alone` prints one machine's runs.
---rate-factor and --arg apply to all three. With --exchange, the job chooses its rounds and their delay as on a link
-on which an exchange takes that long; 0.6 is a typical job across an ocean. A task's number is the size of its step.
+--rate-factor and --arg apply to all three. A task's number is the size of its step.
+
+With --exchange, the job's timings are modelled: it chooses its rounds, their delay and each worker's steps as on a link
+on which an exchange takes that long; 0.6 is a typical job across an ocean. Otherwise it measures them, and --speeds
+needs steps that are padded to --step-time. That padding also gives the job's samples per second.
 
 Fine-tuned language models also report their loss on unrelated text, beside one machine's at the same held-out loss.
 The tasks dpo, letters_2048, pairs_128, resnet and t5 are held out: do not use them to choose defaults.
@@ -42,6 +45,7 @@ ROOT = Path(__file__).resolve().parents[3]
 TASKS = sorted(path.stem for path in Path(__file__).with_name("tasks").glob("*.py"))
 FILE = click.Path(dir_okay=False, path_type=Path)
 POSITIVE = click.FloatRange(0, math.inf, min_open=True, max_open=True)
+DEFAULTS = {"sync_every": "auto"}
 CONSTANTS = {"True": True, "False": False, "None": None}
 NOT_ARGUMENTS = {
     "learning_rate": "use --rate-factor",
@@ -89,7 +93,7 @@ def train(run: Run) -> dict[str, Any]:
 @click.option("--rate-factor", type=POSITIVE, default=1.0, help="Multiplies the task's learning rate.")
 @click.option("--speeds", "jobs", multiple=True, callback=parse_speeds, help="Such as 1,0.1. Replaces --workers.")
 @click.option("--step-time", type=click.FloatRange(0), default=0.0, help="Pad the fastest worker's steps (seconds).")
-@click.option("--exchange", type=POSITIVE, help="Let rounds act as if an exchange took so many of the script's steps.")
+@click.option("--exchange", type=POSITIVE, help="Model an exchange of so many of the fastest worker's steps.")
 @click.option("--part", "parts", type=click.IntRange(1), multiple=True, default=[1, 2], help="Divides `alone`'s data.")
 @click.option("--losses-only", is_flag=True, help="Run no baselines, and print no worth.")
 @click.option("--results", type=FILE, default="worth.jsonl", help="Is reused for the same settings and code.")
@@ -115,15 +119,10 @@ def main(
     for name, remedy in NOT_ARGUMENTS.items():
         if name in arguments:
             raise click.UsageError(f"--arg cannot set {name}: {remedy}")
-    if jobs and (not step_time or "ddp" in methods):
-        raise click.UsageError("--speeds needs --step-time, and does not apply to --method ddp")
+    if jobs and (not (step_time or exchange) or "ddp" in methods):
+        raise click.UsageError("--speeds needs --step-time or --exchange, and does not apply to --method ddp")
     if picture is not None and (losses_only or not compared):
         raise click.UsageError("--plot needs worths: omit --losses-only, and use --method local or ddp")
-
-    if exchange and (jobs or "sync_every" in settings):
-        raise click.UsageError("--exchange is for equal machines and sync_every='auto': omit --speeds and that --set")
-    # Workers that share cores seem to differ in speed.
-    defaults = {"sync_every": "auto"} | ({"balance": False} if exchange else {})
 
     report = Report(Cache(results, ROOT, train), losses_only)
     if "alone" in methods:
@@ -138,7 +137,7 @@ def main(
             if method == "ddp":
                 by_seed = [report.ddp(run, len(speeds)) for run in runs]
             else:
-                by_seed = [report.local(run, speeds, step_time, exchange, defaults | settings) for run in runs]
+                by_seed = [report.local(run, speeds, step_time, exchange, DEFAULTS | settings) for run in runs]
             medians.append(median_worth(by_seed))
             worths.setdefault((task, method), {})[sum(speeds)] = medians[-1]
             if len(seeds) > 1 and not losses_only:

@@ -30,13 +30,16 @@ class Report:
         """Return the job's worth. `speeds` are relative to the fastest worker, whose steps take `step_time`."""
         options: dict[str, Any] = {"settings": settings, "step_seconds": [step_time / speed for speed in speeds]}
         if exchange:
-            options["exchange"] = exchange
+            # The exchange counts as 1 s, because the job may split the model into fragments from 6 s on.
+            options["timings"] = {"step": [1 / exchange / speed for speed in speeds], "exchange": 1}
         result = self.cache.result(replace(run, method="local", options=options))
         notes = [f"{result['rounds']} rounds"]
         if "accumulation" in result:
             notes.append("batches (steps) " + " ".join(f"{size} ({steps})" for size, steps in result["accumulation"]))
         if step_time:
-            notes += [f"{result['samples_per_second']:.1f} samples/s", f"own steps {result['own_steps']}"]
+            notes.append(f"{result['samples_per_second']:.1f} samples/s")
+        if step_time or min(speeds) < 1:
+            notes.append(f"own steps {result['own_steps']}")
         if result["overruns"]:
             notes.append(f"{result['overruns']} steps overran --step-time")
         return self._compare(run, f"local x{len(speeds)}", sum(speeds), result, notes)

@@ -17,7 +17,7 @@ from typing import Any
 import click
 
 from scripts.bench.network import FIRST, Hosts, hosts, traffic
-from scripts.bench.speedup.case import Case
+from scripts.bench.speedup.case import TYPICAL_STEP_SECONDS, Case
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT = 900.0
@@ -29,6 +29,8 @@ def measure(case: Case, seed: int, epochs: float, folder: Path) -> dict[str, Any
     """Return the measured fields of a `Result`. `folder` keeps each machine's log and timeline."""
     path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     variables = {"PYTHONPATH": path, "PYTHONSAFEPATH": "1", "HF_HUB_OFFLINE": "1"}
+    # The limit for fragments is in seconds, so the job has to count an emulated step as a typical one.
+    variables["KVSTORE_TIMINGS"] = json.dumps({"scale": TYPICAL_STEP_SECONDS / case.step_time})
     with (
         tempfile.TemporaryDirectory() as checkpoints,
         case.network() as network,

@@ -12,14 +12,11 @@ import sys
 import time
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
-from kvstore.local_steps.timing import auto_length_rule
-from kvstore.local_steps.timing.auto_delay import LEAST_SECONDS_TO_SPLIT
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.pace import Pace
 from scripts.accuracy.worth.train import evaluate, trainer_of
-from scripts.bench.speedup.case import TRAINABLE_PARAMETERS, TYPICAL_STEP_SECONDS, one_machine
+from scripts.bench.speedup.case import TRAINABLE_PARAMETERS, one_machine
 
 BARRIER_TIMEOUT = 900.0
 
@@ -59,9 +56,6 @@ def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float)
     task = load_task(run.task_module, seed)
     if (count := sum(one.numel() for one in task.model.parameters() if one.requires_grad)) != TRAINABLE_PARAMETERS:
         raise SystemExit(f"the task trains {count} parameters: update TRAINABLE_PARAMETERS, which scales the link")
-    # The limit for fragments is in seconds, so it has to shrink with the emulated step.
-    scaled_limit = LEAST_SECONDS_TO_SPLIT * step_time / TYPICAL_STEP_SECONDS
-    patch.object(auto_length_rule, "LEAST_SECONDS_TO_SPLIT", scaled_limit).start()
     barrier(folder / "loaded", machine)
     record: dict[str, Any] = {"cpu_at_start": time.process_time()}
     with trainer_of(task, run.arguments | {"seed": seed, "num_train_epochs": epochs}) as trainer:

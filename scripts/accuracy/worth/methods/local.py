@@ -15,8 +15,6 @@ import kvstore
 from kvstore.bindings.huggingface import LocalStepsCallback
 from kvstore.config import environment_of
 from kvstore.launchers.supervised import Share, Supervised
-from kvstore.local_steps.timing.auto_length_rule import Costs
-from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.server.launch.plan import new_job
 from scripts.accuracy.worth.forked import in_processes
 from scripts.accuracy.worth.pace import Pace
@@ -29,14 +27,17 @@ def train(
     arguments: dict[str, Any],
     settings: dict[str, Any],
     step_seconds: list[float],
-    exchange: float | None = None,
+    timings: dict[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """`settings` are the callback's. `step_seconds` has each worker's shortest time for one of the script's steps."""
+    """`settings` are the callback's. `step_seconds` has each worker's shortest time for one of the script's steps.
+
+    With `timings`, the job chooses its rounds by that model, whatever its steps take.
+    """
 
     def worker(job: dict[str, Any], rank: int) -> dict[str, Any]:
         os.environ.update(environment_of(worker_id=rank, **job))
-        if exchange is not None:
-            hold_exchange(exchange)
+        if timings is not None:
+            os.environ.update(environment_of(timings=timings))
         with trainer_of(task, arguments) as trainer:
             pace, callback = Pace(step_seconds[rank]), LocalStepsCallback(share_data=True, **settings)
             trainer.add_callback(pace)
@@ -62,17 +63,6 @@ def train(
         "own_steps": [own["steps"] for own in workers],
         "overruns": sum(own["overruns"] for own in workers),
     }
-
-
-def hold_exchange(steps: float) -> None:
-    """Have this process report an exchange of so many of the script's steps, and no other costs, in every round."""
-    measure = AutoLength._measure
-
-    def held(auto: AutoLength) -> Costs:
-        has_measured = measure(auto).flight > 0
-        return Costs(flight=steps, transfer=steps, longest_flight=steps) if has_measured else Costs()
-
-    AutoLength._measure = held  # type: ignore[method-assign, assignment]
 
 
 @contextmanager
