@@ -14,6 +14,7 @@ STEPS_ALONE = 240
 """Of a run of epochs on one machine. A run that ends at a step has half as many."""
 SLOTS = 4
 SLOW_MACHINE = 1
+PINNED = {"sync_every": 6, "delay": 2}
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -21,7 +22,8 @@ class Command(msgspec.Struct, frozen=True):
 
     `interval`: a callback, or the loop, acts at its multiples. `declares_interval`: a loop passes it to `add_interval`.
     `prefetch`: in batches; 0 for a loader without a process. `load`: the framework's checkpoint to resume from.
-    `divides`: a run of steps, or a plain loop, turns `divide_accumulation` on.
+    `divides`: a run of steps, or a plain loop, turns `divide_accumulation` on. `is_pinned`: the rounds are `PINNED`.
+    `slowness`, `exchange`: the modelled times of `SLOW_MACHINE`'s step and of an exchange, in the others' steps.
     """
 
     loop: str
@@ -37,6 +39,8 @@ class Command(msgspec.Struct, frozen=True):
     load: str = ""
     slowness: float = 1.0
     divides: bool = False
+    is_pinned: bool = False
+    exchange: float = 0.6
 
     @property
     def samples(self):
@@ -107,6 +111,11 @@ def draw(seed):
         slowness=chance.choice((1.0, 2.5)),
         divides=seed % 3 > 0,
     )
+    if seed % 7 == 0:
+        division = {"divides": True, "optimizer": "adamw", "accumulation": max(command.accumulation, 4)}
+        command = msgspec.structs.replace(command, is_pinned=True, **division)
+    elif not command.may_divide:  # in divided steps, such exchanges would leave too few rounds for the events
+        command = msgspec.structs.replace(command, exchange=(0.6, 2.0, 3.0)[seed // 3 % 3])
     share = chance.choice((0.25, 0.6)) if start == "plain checkpoint" else 0.0
     kinds = chance.choices(("join", "join", "leave", "preempt", "resume", "resume"), k=chance.randint(1, 3))
     if start == "job's checkpoint":

@@ -1,5 +1,6 @@
 """Runs a draw's command on one machine without gradkv, and as a job on machines with disks of their own."""
 
+import json
 import os
 import re
 import shutil
@@ -16,11 +17,13 @@ from kvstore.checkpoint.periodic import complete, parts_in
 from scripts.tools.spot.driver import GRADKV, NO_LIMIT, POLL_SECONDS
 from scripts.tools.spot.history import MACHINE, Gate, History
 from scripts.tools.spot.machines import environment, machines
-from tests.whole_job.draw import FROM_FRAMEWORK, SLOTS, TAKEOVERS
+from tests.whole_job.draw import FROM_FRAMEWORK, SLOTS, SLOW_MACHINE, TAKEOVERS
 
 SCRIPT = str(Path(__file__).with_name("training.py"))
 LEAD = 6
 """The gate stands so many steps ahead of the job, so an event's moment does not depend on the computer's load."""
+CREEP = 0.1, 2.0
+"""The first and the longest interval in seconds at which the gate moves, while a signal or a file is on its way."""
 STUCK = 120.0
 VARIABLES = {"KVSTORE_DEAD_AFTER": "8", "KVSTORE_DASHBOARD": "off", "PYTHONUNBUFFERED": "1"}
 
@@ -87,7 +90,8 @@ class _Driver:
             self.command = msgspec.structs.replace(self.command, load=path)
         self.launch(range(self.draw.machines))
         for event in self.draw.events:
-            self.wait(event, lambda event=event: self.is_ready_for(event) or self.is_near_the_end())
+            self.wait(event, lambda event=event: self.is_due(event) or self.is_near_the_end())
+            self.wait(event, lambda event=event: self.is_ready_for(event) or self.is_near_the_end(), creeps=True)
             if self.is_near_the_end():
                 assert event.share >= 0.5, f"the job has nearly ended, and was never ready for {event}"
             else:
@@ -117,13 +121,14 @@ class _Driver:
         self.is_ending |= is_near or self.history.is_finishing
         return self.is_ending
 
+    def is_due(self, event):
+        has_saved = event.kind not in ("reload", FROM_FRAMEWORK) or notes(self.history, "saved", event.machines[0])
+        return self.has_had_a_round() and self.progress >= event.share * self.command.steps_alone and has_saved
+
     def is_ready_for(self, event):
         if event.kind == "resume" and not complete(parts_in(self.machines[self.first].work / self.directory)):
             return False
-        if event.kind in TAKEOVERS and not all(map(self.has_copy, event.machines)):
-            return False
-        has_saved = event.kind not in ("reload", FROM_FRAMEWORK) or notes(self.history, "saved", event.machines[0])
-        return self.has_had_a_round() and self.progress >= event.share * self.command.steps_alone and has_saved
+        return event.kind not in TAKEOVERS or all(map(self.has_copy, event.machines))
 
     def has_had_a_round(self):
         """Joiners wait for one."""
@@ -143,9 +148,11 @@ class _Driver:
         if event.kind == "join":
             self.boot(number, "join", self.tokens()[-1])
             self.wait(event, lambda: any(one.machine == number for one in self.history.records), advances=False)
+            self.admit([number])
         elif event.kind == "leave":
             self.present.remove(number)
             self.machines[number].command.terminate()
+            self.wait(event, lambda: not self.machines[number].pids() or self.is_near_the_end(), creeps=True)
         elif event.kind == "preempt":
             self.present.remove(number)
             self.machines[number].power_off()
@@ -154,6 +161,17 @@ class _Driver:
         else:
             self.resume(event)
 
+    def admit(self, numbers):
+        """Let the job run while these joiners take their first step, and then hold it until they have entered."""
+
+        def has_entered(number):
+            own = [one.kind for one in self.history.records if (one.run, one.machine) == (self.gate.run, number)]
+            return "step" in own and bool({"step", "wait"}.intersection(own[own.index("step") + 1 :]))
+
+        self.gate.step += LEAD
+        self.gate.write(self.folder)
+        self.wait("the entry", lambda: all(map(has_entered, numbers)) or self.history.is_finishing, advances=False)
+
     def take_over(self, event):
         """Do what the new first machine's `join` says."""
         lost, new = self.machines[self.first], self.machines[event.machines[0]]
@@ -161,7 +179,7 @@ class _Driver:
         earlier = new.output.read_text().count("\n  gradkv launch")
         if event.kind.endswith("SIGTERM"):
             lost.command.terminate()
-            self.wait("the stop", lambda: not lost.pids())
+            self.wait("the stop", lambda: not lost.pids(), creeps=True)
         lost.destroy()
         self.wait("the advice", lambda: new.output.read_text().count("\n  gradkv launch") > earlier, advances=False)
         stopped, self.present = [self.machines[number] for number in self.present], set()
@@ -186,6 +204,7 @@ class _Driver:
             self.present = {self.first}  # the job may end with the round that the others wait for
         else:
             self.wait(event, have_started, advances=False)
+            self.admit(event.machines[1:])
 
     def load_from(self, machine):
         """Have the command load that machine's last checkpoint, which also has to resume without gradkv."""
@@ -201,7 +220,7 @@ class _Driver:
         stopped, self.present = [self.machines[number] for number in sorted(self.present)], set()
         for machine in stopped:
             machine.command.terminate()
-        self.wait("the stop", lambda: not any(machine.pids() for machine in stopped))
+        self.wait("the stop", lambda: not any(machine.pids() for machine in stopped), creeps=True)
         changes = {"rate": {"rate": 3 * self.command.rate}, "optimizer": {"optimizer": "other", "load": ""}}
         self.command = msgspec.structs.replace(self.command, **changes.get(event.change, {}))
         if event.kind == "reload":
@@ -221,21 +240,33 @@ class _Driver:
         with suppress(OSError):
             self.earlier_jobs |= {one.job for one in parts_in(first.work / self.directory)}
         self.launchers.append(self.first)
-        self.boot(self.first, *(arguments or ["launch", *options.split()]))
+        if arguments:  # a takeover's command has the job's timings
+            self.boot(self.first, *arguments)
+        else:
+            self.boot(self.first, "launch", *options.split(), timings=self.timings(numbers))
         self.wait("the token", lambda: len(self.tokens()) > known)
         for number in numbers[1:]:
             self.boot(number, "join", self.tokens()[-1])
 
-    def boot(self, number, *arguments):
-        self.machines[number].boot([*GRADKV, *arguments, "--", *self.python, SCRIPT])
+    def timings(self, numbers):
+        """The list is by rank, which machines get in the order of their arrival. The token carries it to joiners."""
+        by_rank = [*numbers, *range(max(numbers) + 1, max(numbers) + 1 + SLOTS - len(numbers))]
+        steps = [self.command.slowness if number == SLOW_MACHINE else 1 for number in by_rank]
+        return {"step": steps, "exchange": self.command.exchange}
+
+    def boot(self, number, *arguments, timings=None):
+        variables = ["env", f"KVSTORE_TIMINGS={json.dumps(timings)}"] if timings else []
+        self.machines[number].boot([*variables, *GRADKV, *arguments, "--", *self.python, SCRIPT])
         self.present.add(number)
 
     def tokens(self):
         output = self.machines[self.first].output
         return re.findall(r"gradkv join (\S+) --", output.read_text()) if output.exists() else []
 
-    def wait(self, what, is_done, advances=True):
+    def wait(self, what, is_done, advances=True, creeps=False):
+        """`creeps`: it takes real time and perhaps some steps, so the job must not use up all its steps meanwhile."""
         known, deadline = 0, 0.0
+        interval, moved_at = CREEP[0] * creeps, time.monotonic()
         while True:
             exited = [number for number in self.present if self.machines[number].exit_code is not None]
             self.history.update()
@@ -245,7 +276,9 @@ class _Driver:
             if len(self.history.records) + 1 > known:
                 known, deadline = len(self.history.records) + 1, time.monotonic() + STUCK
             assert time.monotonic() < deadline, f"nothing happens before {what}: {self.describe(self.first)}"
-            if advances and self.history.run == self.gate.run and self.history.step + LEAD > self.gate.step:
+            may_move = advances and time.monotonic() >= moved_at + interval
+            if may_move and self.history.run == self.gate.run and self.history.step + LEAD > self.gate.step:
+                interval, moved_at = min(2 * interval, CREEP[1]), time.monotonic()
                 self.gate.step = self.history.step + LEAD
                 self.gate.write(self.folder)
             time.sleep(POLL_SECONDS)

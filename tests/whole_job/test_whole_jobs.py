@@ -18,7 +18,7 @@ from tests.whole_job.runs import run_alone, run_job
 
 pytestmark = pytest.mark.slow
 
-IN_CI = "3 17 20 27 41 44 48 52 62 71"
+IN_CI = "3 17 20 27 41 44 48 52 62 71 602 3038"
 
 
 @needs_root
@@ -45,3 +45,5 @@ def test_the_draws_of_ci_have_every_loop_start_event_and_change():
     assert {event.kind for event in events} == {"join", "leave", "preempt", "resume", "reload", *TAKEOVERS}
     assert {event.change for event in events} == set(CHANGES)
     assert {one.command.may_divide for one in draws} == {True, False}
+    pinned = [{event.kind for event in one.events} for one in draws if one.command.is_pinned]
+    assert pinned == [{"join", "preempt", "resume"}] * 2

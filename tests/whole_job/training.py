@@ -1,6 +1,6 @@
 """The command of a draw, in four loops. Each uses gradkv only under its launcher.
 
-A probe logs each optimizer step, holds it at the driver's gate, and gives it the duration of a real one.
+A probe logs each optimizer step, and holds it at the driver's gate.
 """
 
 import hashlib
@@ -15,16 +15,14 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from scripts.tools.spot.history import FOLDER, MACHINE, Gate, Record
 from tests.whole_job import other_package
-from tests.whole_job.draw import BATCH_SIZE, SLOW_MACHINE, WEIGHT_DECAY, Command
+from tests.whole_job.draw import BATCH_SIZE, PINNED, WEIGHT_DECAY, Command
 
-STEP_SECONDS = 0.04
-LONGEST_ROUND = 12
-"""An overloaded computer would choose rounds of half the job, in which a draw's events cannot happen as drawn."""
 IN_JOB = "DMLC_PS_ROOT_URI" in os.environ
 LOG, OWN_MACHINE = Path(os.environ[FOLDER]), int(os.environ[MACHINE])
 GATE = Gate.read(LOG)
 COMMAND = msgspec.convert(GATE.settings, Command)
 END = {"epochs": COMMAND.epochs} if COMMAND.epochs else {"steps": COMMAND.steps_alone}
+ROUNDS = PINNED if COMMAND.is_pinned else {"sync_every": "auto"}
 DIVISION = {"divide_accumulation": True} if COMMAND.divides else {}
 LOAD = COMMAND.load if COMMAND.load and Path(COMMAND.load).exists() else None
 ROWS = [{"index": index} for index in range(COMMAND.size)]
@@ -32,13 +30,6 @@ ROWS = [{"index": index} for index in range(COMMAND.size)]
 
 def log(kind, **fields):
     Record(kind, OWN_MACHINE, os.getpid(), GATE.run, **fields).append_to(LOG)
-
-
-def limit_rounds():
-    from kvstore.local_steps.timing.auto_length_rule import LengthRule
-
-    allowed = LengthRule.allowed
-    LengthRule.allowed = lambda rule, steps: allowed(rule, min(steps, LONGEST_ROUND))
 
 
 class Probe:
@@ -63,7 +54,6 @@ class Probe:
         group = optimizer.param_groups[0]
         values = {"settings": [*group.get("betas", [group.get("momentum")]), group["weight_decay"]]}
         if IN_JOB:
-            time.sleep(STEP_SECONDS * (COMMAND.slowness if OWN_MACHINE == SLOW_MACHINE else 1))
             values |= {"round": self.local().sync_every, "random": torch.rand(1, dtype=torch.float64).item()}
         updates = int(optimizer.state[group["params"][0]].get("step", 0))
         log("step", step=self.steps, rate=group["lr"], samples=self.samples, updates=updates, values=values)
@@ -162,7 +152,7 @@ def with_trainer(model):
     if IN_JOB:
         from kvstore.bindings.huggingface import LocalStepsCallback
 
-        callback = LocalStepsCallback(sync_every="auto", share_data=True, **DIVISION)
+        callback = LocalStepsCallback(**ROUNDS, share_data=True, **DIVISION)
         callback.attach(trainer)
         probe.local = lambda: callback.local
     trainer.train(resume_from_checkpoint=LOAD)
@@ -178,7 +168,7 @@ def with_bare(model):
     if IN_JOB:
         from kvstore.bindings.torch import LocalSteps
 
-        local = LocalSteps(model, optimizer=optimizer, sync_every="auto")
+        local = LocalSteps(model, optimizer=optimizer, **ROUNDS)
         probe.local = lambda: local
         local.register_state(optimizer, scheduler)
         driven = scheduler if COMMAND.samples else ()
@@ -229,7 +219,7 @@ def with_accelerate(model):
     if IN_JOB:
         from kvstore.bindings.accelerate import use_local_steps
 
-        handle = use_local_steps(accelerator, model, optimizer, "auto")
+        handle = use_local_steps(accelerator, model, optimizer, **ROUNDS)
         probe.local = lambda: handle.local
         loader = handle.share_data(loader, **END, **DIVISION)
         if COMMAND.declares_interval:
@@ -279,7 +269,7 @@ def with_lightning(model):
     if IN_JOB:
         from kvstore.bindings.lightning import LocalStepsCallback
 
-        callbacks.append(callback := LocalStepsCallback("auto", share_data=True, **DIVISION))
+        callbacks.append(callback := LocalStepsCallback(**ROUNDS, share_data=True, **DIVISION))
         probe.local = lambda: callback.local
     pl.Trainer(
         accelerator="cpu",
@@ -295,8 +285,6 @@ def with_lightning(model):
 
 
 if __name__ == "__main__":
-    if IN_JOB:
-        limit_rounds()
     probe, trained = Probe(), Model()
     {"trainer": with_trainer, "bare": with_bare, "accelerate": with_accelerate, "lightning": with_lightning}[
         COMMAND.loop
