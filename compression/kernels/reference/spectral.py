@@ -7,6 +7,8 @@ multiple of `BLOCK`. Square matrices are padded with zeros to (count, height, BL
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from kvstore.compression.codec import Array
@@ -17,12 +19,6 @@ PARTS = 16
 """A dot product is summed in this many interleaved parts, which are then added by halving."""
 STEPS = np.array([(1.8206, 1.6386), (1.7777, 1.4544), (1.6968, 1.1523), (1.5545, 0.7436), (1.3731, 0.3999)], np.float32)
 """With each (a, b), m (a - b m)^4 maps what is left of the interval [1e-4, 1] to the narrowest one that ends at 1."""
-
-
-def aligned_empty(size: int) -> Array:
-    """Return a flat float32 array that begins at a cache line, so that no vector of `PARTS` elements spans two."""
-    spare = np.empty(size + PARTS, np.float32)
-    return spare[-spare.ctypes.data // 4 % PARTS :][:size]
 
 
 def gram_matrices(blocks: Array) -> Array:
@@ -37,12 +33,19 @@ def gram_matrices(blocks: Array) -> Array:
     return grams
 
 
+def _product(squares: Array, blocks: Array) -> Array:
+    total = np.zeros_like(blocks)
+    for k in range(blocks.shape[1]):
+        total += squares[:, :, k, None] * blocks[:, None, k]
+    return total
+
+
 def multiply(squares: Array, blocks: Array) -> None:
     """Replace each block X by S X."""
     blocks[...] = _product(squares, blocks)
 
 
-def inverse_fourth_roots(grams: Array) -> Array:
+def inverse_fourth_roots(grams: Array, product: Callable[[Array, Array], Array] = _product) -> Array:
     """Return G^(-1/4) for symmetric matrices with eigenvalues from 0 to 1, by a coupled Newton iteration.
 
     It is accurate to 3 % for eigenvalues above 1e-4. For smaller ones it levels off at 12, which limits the gain of
@@ -52,15 +55,8 @@ def inverse_fourth_roots(grams: Array) -> Array:
     roots = rest = grams
     for number, (a, b) in enumerate(STEPS):
         step = a * identity - b * rest
-        roots = _product(step, roots) if number else step
+        roots = product(step, roots) if number else step
         if number + 1 < len(STEPS):
-            square = _product(step, step)
-            rest = _product(square, _product(rest, square))
+            square = product(step, step)
+            rest = product(square, product(rest, square))
     return roots
-
-
-def _product(squares: Array, blocks: Array) -> Array:
-    total = np.zeros_like(blocks)
-    for k in range(blocks.shape[1]):
-        total += squares[:, :, k, None] * blocks[:, None, k]
-    return total

@@ -15,7 +15,7 @@ import numpy as np
 
 from kvstore.compression.codec import chunk_length
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.reference.spectral import BLOCK, aligned_empty
+from kvstore.compression.kernels.reference.spectral import BLOCK
 from kvstore.local_steps.outer.matrices import whole_rows
 from kvstore.optimizer.spec import Array
 
@@ -90,8 +90,8 @@ def flatten_spectrum(matrix: Array) -> None:
     live = rows if len(rows) < len(matrix) else slice(None)  # a slice needs no copy
     count, columns = math.ceil(len(rows) / BLOCK), matrix.shape[1]
     height, width = 8 * math.ceil(len(rows) / count / 8), BLOCK * math.ceil(columns / BLOCK)
-    padded = aligned_empty(count * height * width).reshape(-1, width)
-    padded[: len(rows), :columns], padded[len(rows) :], padded[:, columns:] = matrix[live], 0, 0
+    padded = np.zeros((count * height, width), np.float32)
+    padded[: len(rows), :columns] = matrix[live]
     _flatten_blocks(padded.reshape(count, height, width))
     matrix[live] = padded[: len(rows), :columns]
 
