@@ -5,8 +5,6 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.local_steps.timing.balance import Balancer
-from kvstore.local_steps.timing.speeds import Speeds
 from tests.kvstore.conftest import make_job, wait_for_snapshot
 from tests.kvstore.local_steps.test_diloco import advance, start
 
@@ -44,10 +42,8 @@ def test_the_last_round_is_the_mean_and_happens_once(make_job):
 
 
 @pytest.mark.parametrize("settings", [{"delay": 4}, {"fragments": 2}, {"fragments": 2, "delay": 2, "balance": True}])
-def test_workers_end_with_the_same_weights_and_can_continue(make_job, monkeypatch, settings):
+def test_workers_end_with_the_same_weights_and_can_continue(make_job, settings):
     """With `balance`, rank 1 takes two steps per round, and so passes the second fragment's turn at step 13."""
-    if "balance" in settings:
-        monkeypatch.setattr(Balancer, "after_round", lambda self: setattr(self, "_speeds", Speeds((1, 1 / 3))))
 
     def train(store):
         weights, found = start(), []
@@ -57,7 +53,7 @@ def test_workers_end_with_the_same_weights_and_can_continue(make_job, monkeypatc
             found.append(listed(local.finish(weights)))
         return found
 
-    first, second = make_job(2, 1).parallel(train)
+    first, second = make_job(2, 1, timings={"step": [1, 3]}).parallel(train)
     assert first == second
     assert first[0] != first[1] != first[2]
 

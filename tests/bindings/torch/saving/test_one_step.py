@@ -1,13 +1,12 @@
 """A periodic checkpoint of `LocalSteps` holds the state of one step, whatever the schedule of its rounds."""
 
 import threading
+from functools import partial
 
 import numpy as np
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.local_steps.rounds.round import Stopwatch
-from kvstore.local_steps.timing.balance import Balancer
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -28,10 +27,9 @@ SCHEDULES = [
 ]
 
 
-@pytest.fixture(autouse=True)
-def _short_rounds(monkeypatch):
+def timings_for(schedule):
     """With these, the automatic delay falls from two steps to one."""
-    monkeypatch.setattr(Stopwatch, "seconds", 1e-9)
+    return {"step": 1} if schedule.get("delay") == "auto" else None
 
 
 def name(schedule):
@@ -113,6 +111,7 @@ def test_all_state_is_of_the_same_step(make_job, tmp_path, schedule, scheduler_l
         script = Script(store, scheduler_last, **schedule)
         return [script.local.steps, store.user_state["count"], *script.positions()], script.train(30).counted()
 
+    make_job = partial(make_job, timings=timings_for(schedule))
     make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(first)
     for positions, counted in make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(resumed):
         assert positions == [18] * 6
@@ -120,11 +119,7 @@ def test_all_state_is_of_the_same_step(make_job, tmp_path, schedule, scheduler_l
 
 
 @pytest.mark.parametrize("schedule", [{}, {"delay": 2, "fragments": 3}, {"delay": 5}], ids=name)
-def test_a_slower_worker_saves_its_state_at_the_same_round(make_job, tmp_path, monkeypatch, schedule):
-    def fixed_speeds(self):
-        self.own[self._rank] = (3, 1)[self._rank]
-        return self.own
-
+def test_a_slower_worker_saves_its_state_at_the_same_round(make_job, tmp_path, schedule):
     def first(store):
         script = Script(store, balance=True, **schedule)
         positions = script.train(18).positions()
@@ -136,7 +131,7 @@ def test_a_slower_worker_saves_its_state_at_the_same_round(make_job, tmp_path, m
         script = Script(store, balance=True, **schedule)
         return script.local.steps, script.positions(), script.train(30).counted(), script.count.value
 
-    monkeypatch.setattr(Balancer, "before_round", fixed_speeds)
+    make_job = partial(make_job, timings={"step": [1, 3]})
     expected = make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every=3).parallel(first)
     steps, positions, counted, taken = zip(
         *make_job(2, resume=resume_text(latest_whole(tmp_path))).parallel(resumed), strict=True

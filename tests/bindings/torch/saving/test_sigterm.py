@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.runtime.termination import Stop
-from tests.bindings.torch.saving.test_one_step import EVERY, SCHEDULES, Script, assert_counted_once, name
+from tests.bindings.torch.saving.test_one_step import EVERY, SCHEDULES, Script, assert_counted_once, name, timings_for
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.launched import GRADKV, Commands
 
@@ -33,7 +33,8 @@ def assert_resumes_at(make_job, folder, step, **settings):
         script = Script(store, **settings)
         return [script.local.steps, store.user_state["count"], *script.positions()], script.train(30).counted()
 
-    for positions, counted in make_job(2, 1, resume=resume_text(latest_whole(folder))).parallel(resumed):
+    job = make_job(2, 1, resume=resume_text(latest_whole(folder)), timings=timings_for(settings))
+    for positions, counted in job.parallel(resumed):
         assert positions == [step] * 6
         assert_counted_once(counted, 60)
 
@@ -41,7 +42,7 @@ def assert_resumes_at(make_job, folder, step, **settings):
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=name)
 def test_the_last_round_is_written_without_another_step(make_job, tmp_path, schedule):
     settings = {"scheduler_last": True, **schedule}
-    job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
+    job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER, timings=timings_for(schedule))
     job.parallel(lambda store: Script(store, **settings).train(3 * EVERY - 1))
     assert not list(tmp_path.iterdir())
     job.parallel(save)

@@ -16,6 +16,7 @@ from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.values.contribution import PseudoGradient
 
 SLOTS, STEP_SECONDS, EXCHANGE_SECONDS = 8, 12.0, 7.2
+AUTO = Settings("auto", "auto", fragments=1)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +89,7 @@ class Job:
 
     def join(self):
         rank = len(self.schedules)
-        schedule = Schedule(Settings("auto", "auto", fragments=1), rank, SLOTS, self.now)
+        schedule = Schedule(AUTO, rank, SLOTS, self.now)
         schedule.scale_by(AutoScale(rank, SLOTS, 1, schedule.time), Diversity(rank, SLOTS))
         schedule.auto.accumulation = self.accumulation
         if self.schedules and self.schedules[0].steps:
@@ -152,7 +153,7 @@ def test_joiners_get_the_parts_and_raise_them():
 @pytest.mark.parametrize(("accumulation", "agree", "times"), [(1, True, 1), (1, False, 0), (8, True, 0)])
 def test_machines_that_hardly_pay_are_reported_once(accumulation, agree, times):
     job = Job(8, accumulation)
-    advisor, texts = Advisor(job.schedules[0]), []
+    advisor, texts = Advisor(job.schedules[0], AUTO), []
     for _ in range(30):
         job.round(agree)
         texts.append(advisor.after_round(8) or "")

@@ -73,4 +73,5 @@ def test_scripts_with_arrays_ask_for_it_and_read_the_factors(make_job, every, au
         weights["w"] += 1
         return local.scaling, local.finish(local.step(weights))["w"].item()
 
-    assert make_job(2, 1).parallel(train) == [(expected, pytest.approx(1 + expected.outer_momentum))] * 2
+    job = make_job(2, 1, timings={"step": 1})
+    assert job.parallel(train) == [(expected, pytest.approx(1 + expected.outer_momentum))] * 2

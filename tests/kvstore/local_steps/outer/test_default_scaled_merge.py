@@ -106,7 +106,7 @@ def noise(seed):
 )
 def test_four_independent_workers_go_twice_as_far_as_their_mean(make_job, settings):
     mean = np.mean([noise(rank) for rank in range(4)], axis=0)
-    steps = step_in(make_job(4, 2, chunk_elements=16384), noise, **settings)
+    steps = step_in(make_job(4, 2, chunk_elements=16384, timings={"step": 1}), noise, **settings)
     np.testing.assert_allclose(steps @ mean / (mean @ mean), 2, rtol=0.08)
 
 

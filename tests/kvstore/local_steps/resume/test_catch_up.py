@@ -52,6 +52,11 @@ class Trainer:
         return self.store.stats()["total"]["pulled_bytes"]
 
 
+def timings_for(schedule):
+    """With `balance`, rank 1 takes every second step."""
+    return {"step": [1, 2]} if "balance" in schedule else None
+
+
 def together(*calls):
     with ThreadPoolExecutor(len(calls)) as pool:
         return [future.result() for future in [pool.submit(call) for call in calls]]
@@ -75,7 +80,7 @@ def replace(job, rank):
 
 @each_schedule
 def test_late_worker_catches_up_from_compressed_updates_and_takes_part_again(make_job, caplog, schedule):
-    job = make_job(2, 2, chunk_elements=4096)
+    job = make_job(2, 2, chunk_elements=4096, timings=timings_for(schedule))
     punctual, late = job.parallel(lambda store: Trainer(store, round_deadline="300ms", **schedule))
     punctual.train(16)
     assert "worker 1 missed the round deadline of 0.3 s" in caplog.text
@@ -92,7 +97,7 @@ def test_late_worker_catches_up_from_compressed_updates_and_takes_part_again(mak
 
 @each_schedule
 def test_worker_that_is_late_until_the_end_gets_the_final_weights(make_job, schedule):
-    job = make_job(2, 2, chunk_elements=4096)
+    job = make_job(2, 2, chunk_elements=4096, timings=timings_for(schedule))
     punctual, late = job.parallel(lambda store: Trainer(store, round_deadline=0.1, **schedule))
     end = punctual.finish(14).local.steps
     job.stores[0].close()
@@ -148,7 +153,7 @@ def test_deadline_ends_with_the_local_steps_that_set_it(make_job):
 @each_schedule
 @pytest.mark.parametrize("lost", [0, 1])
 def test_joiner_enters_while_rounds_continue(make_job, schedule, lost):
-    job = make_job(2, 2, chunk_elements=4096, min_workers=1)
+    job = make_job(2, 2, chunk_elements=4096, min_workers=1, timings=timings_for(schedule))
     trainers = job.parallel(lambda store: Trainer(store, **schedule).train(8))
     other, joiner = trainers[1 - lost], Trainer(replace(job, lost), **schedule)
     other.train(24)  # it waits neither for the download, nor until the joiner's first step
@@ -173,7 +178,7 @@ def test_joiner_enters_while_rounds_continue(make_job, schedule, lost):
 @each_schedule
 @pytest.mark.parametrize("total", [16, 19])
 def test_joiner_runs_no_round_after_the_others_have_finished(make_job, schedule, total):
-    job = make_job(2, 2, chunk_elements=4096, min_workers=1)
+    job = make_job(2, 2, chunk_elements=4096, min_workers=1, timings=timings_for(schedule))
     other, _ = job.parallel(lambda store: Trainer(store, **schedule).train(8))
     joiner = Trainer(replace(job, 1), **schedule)
     other.finish(total)

@@ -5,8 +5,6 @@ import pytest
 
 import kvstore
 from kvstore.errors import MismatchError, NonFiniteError, ParameterError
-from kvstore.local_steps.timing.balance import Balancer
-from kvstore.local_steps.timing.speeds import Speeds
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
@@ -123,9 +121,7 @@ def test_healthy_runs_are_bit_identical(make_job, codec, scales):
     assert on[0][0].tobytes() == off[0][0].tobytes() and not any(times for _, times in on)
 
 
-def test_a_worker_that_takes_many_more_steps_is_no_outlier(make_job, monkeypatch):
-    monkeypatch.setattr(Balancer, "after_round", lambda self: setattr(self, "_speeds", Speeds((1, 0.01, 0.01))))
-
+def test_a_worker_that_takes_many_more_steps_is_no_outlier(make_job):
     def run(store):
         weights = {"w": np.zeros(4, "f4")}
         local = kvstore.LocalSteps(store, weights, 100, balance=True, compression_params=None, **AVERAGING)
@@ -135,7 +131,7 @@ def test_a_worker_that_takes_many_more_steps_is_no_outlier(make_job, monkeypatch
         return weights["w"][0], local.times_left_out, sorted(local.state_dict())
 
     entries = ["checksum", "dtypes", "loaded", "sent", "steps", "synced"]
-    assert make_job(3, 1).parallel(run) == [(100 + 34, 0, entries)] * 3
+    assert make_job(3, 1, timings={"step": [1, 100]}).parallel(run) == [(100 + 34, 0, entries)] * 3
 
 
 def test_the_worker_reports_it(make_job):

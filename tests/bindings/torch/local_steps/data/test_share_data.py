@@ -2,17 +2,14 @@
 
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
+from itertools import groupby, islice
 
 import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
-from kvstore.local_steps.rounds.round import Stopwatch
 from kvstore.local_steps.sampling.plan import Planner
-from kvstore.local_steps.timing.balance import Balancer
-from kvstore.local_steps.timing.length_agreement import LengthRule
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import replace
 
@@ -33,7 +30,7 @@ class Script:
 
     def __init__(self, store, batch_size=4, epochs=2, accumulation=1, every=EVERY, **settings):
         self.net, self.epochs, self.accumulation = torch.nn.Linear(1, 1), epochs, accumulation
-        self.seen, self.rates, self.epoch_ends = {}, {}, []
+        self.seen, self.rates, self.epoch_ends, self.lengths = {}, {}, [], []
         self.optimizer = torch.optim.SGD(self.net.parameters(), 1.0)
         loader = DataLoader(range(SIZE), batch_size, shuffle=True)
         self.schedule = lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, epochs * len(loader) // accumulation)
@@ -60,6 +57,7 @@ class Script:
         self.rates[self.local.steps] = self.optimizer.param_groups[0]["lr"]
         self.schedule.step()
         self.local.step()
+        self.lengths.append(self.local.sync_every)
         if self.local.kvstore.checkpoints.periodic:
             wait_for_snapshot(self.local.kvstore)
 
@@ -79,27 +77,28 @@ def test_replicas_of_different_sizes_see_each_sample_once_per_epoch(make_job):
 
 
 @pytest.mark.parametrize("balance", [False, True])
-@pytest.mark.parametrize("lengths", [(3, 12, 48, 24), (30, 15, 9, 60), (6, 6, 6, 90)])
-def test_every_sample_is_seen_while_the_rounds_change_their_length(make_job, monkeypatch, lengths, balance):
-    def decide(_, current, costs):
-        return current._replace(after=lengths[current.pivot // 20 % 4], split_at=current.split_at or current.pivot)
-
-    def half_speed_on_rank_0(balancer):
-        balancer.own[balancer._rank] = 1 + balancer._rank
-        return balancer.own
-
-    monkeypatch.setattr(LengthRule, "decide", decide)
-    monkeypatch.setattr(Balancer, "before_round", half_speed_on_rank_0)
-    job = make_job(2)
-    small, large = job.parallel(lambda kv: Script(kv, 2 + 4 * kv.rank, every="auto", balance=balance).train())
+@pytest.mark.parametrize(
+    ("latencies", "lengths"),
+    [
+        ({0: 1, 20: 8, 60: 2}, [30, 15, 9, 6]),
+        ({0: 8, 40: 3, 180: 16}, [30, 15, 9, 60]),
+        ({0: 2, 150: 24}, [6, 90]),
+    ],
+)
+def test_every_sample_is_seen_while_the_rounds_change_their_length(make_job, latencies, lengths, balance):
+    """The `latencies` are in steps. The first slow rounds split the model, and then the job goes through `lengths`."""
+    changes = {step: {"latency": 10 * steps} for step, steps in latencies.items()}
+    job = make_job(2, timings={"step": [20, 10] if balance else 10, "changes": changes})
+    small, large = job.parallel(lambda kv: Script(kv, 1 + 2 * kv.rank, every="auto", balance=balance).train())
+    assert [length for length, _ in groupby(large.lengths)][-len(lengths) :] == lengths
     seen = counts(small.seen.values(), large.seen.values())
     assert len(seen) == SIZE and min(seen.values()) >= 2
     assert small.local.steps == large.local.steps and small.net.bias == large.net.bias
     if balance:  # the job ends only with a round's result, so it may overshoot by that round and its delay
-        assert seen.total() <= 2 * SIZE + (2 + 6) * (max(lengths) * 4 // 3 + 1)
+        assert seen.total() <= 2 * SIZE + (1 + 3) * (max(lengths) * 4 // 3 + 1)
     else:
         assert min(seen.values()) == 2
-        assert small.rates == pytest.approx(large.rates, abs=1 / 170), "a step of the shorter schedule"
+        assert small.rates == pytest.approx(large.rates, abs=1 / 341), "a step of the shorter schedule"
         assert seen.total() < 2.3 * SIZE
 
 
@@ -125,9 +124,8 @@ def test_the_others_take_more_steps_for_a_lost_worker(make_job, settings):
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 2}, {"delay": "auto", "every": 8}])
-def test_a_joiner_skips_the_past_epochs_and_has_the_rates_of_the_others(make_job, monkeypatch, settings):
-    monkeypatch.setattr(Stopwatch, "seconds", 1e-9)  # the automatic delay is then shorter than the plan assumes
-    job = make_job(2, min_workers=2)
+def test_a_joiner_skips_the_past_epochs_and_has_the_rates_of_the_others(make_job, settings):
+    job = make_job(2, min_workers=2, timings={"step": 1})  # the automatic delay is shorter than the plan assumes
     first, _ = job.parallel(lambda store: Script(store, **settings).train(until=82))
     joiner = Script(replace(job, 1), **settings)
     with ThreadPoolExecutor(2) as pool:
@@ -170,7 +168,7 @@ def test_a_checkpoint_continues_with_the_same_batches_and_rates(make_job, tmp_pa
 
 
 def test_with_balance_the_job_still_ends_when_the_data_has_been_seen(make_job):
-    scripts = make_job(2).parallel(lambda store: Script(store, balance=True).train())
+    scripts = make_job(2, timings={"step": [1, 1.5]}).parallel(lambda store: Script(store, balance=True).train())
     assert len(counts(*(script.seen.values() for script in scripts))) == SIZE
     assert scripts[0].net.bias.tolist() == scripts[1].net.bias.tolist()
 
@@ -178,17 +176,12 @@ def test_with_balance_the_job_still_ends_when_the_data_has_been_seen(make_job):
 def test_stragglers_of_different_speeds_have_the_same_rates(make_job, monkeypatch):
     """The fastest worker is lost, so no other's step precedes a round directly."""
 
-    def fixed_speeds(self):
-        self.own[self._rank] = (4, 2, 1)[self._rank]
-        return self.own
-
     def train(store):
         script = Script(store, balance=True).train(until=10 if store.rank == 0 else None)
         if store.rank == 0:
             store._leave(failed=True)
         return script
 
-    monkeypatch.setattr(Balancer, "before_round", fixed_speeds)
     starts = []
     after_round = Planner.after_round
 
@@ -198,7 +191,7 @@ def test_stragglers_of_different_speeds_have_the_same_rates(make_job, monkeypatc
         return ledger
 
     monkeypatch.setattr(Planner, "after_round", record_start)
-    _, one, other = make_job(3, min_workers=1).parallel(train)
+    _, one, other = make_job(3, min_workers=1, timings={"step": [1, 2, 4]}).parallel(train)
     assert 12 in starts and all(start % EVERY == 0 for start in starts)
     assert other.rates == pytest.approx({step: one.rates[step] for step in other.rates})
 

@@ -12,7 +12,6 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
-from kvstore.local_steps.timing.balance import Balancer
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import replace
 
@@ -92,13 +91,8 @@ def alone(stream, **arguments):
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 2, "fragments": 2}, {"balance": True}])
-def test_replicas_of_different_sizes_share_a_stream(make_job, monkeypatch, settings):
-    def half_speed_on_rank_1(self):
-        self.own[self._rank] = 2 - self._rank
-        return self.own
-
-    monkeypatch.setattr(Balancer, "before_round", half_speed_on_rank_1)
-    job = make_job(3, max_workers=3, initial_workers=2, min_workers=1)
+def test_replicas_of_different_sizes_share_a_stream(make_job, settings):
+    job = make_job(3, max_workers=3, initial_workers=2, min_workers=1, timings={"step": [1, 2]})
     small, large = job.parallel(lambda store: Script(store, None, 1 + 2 * store.rank, 2000, **settings).train(epochs=1))
     assert set(small.ids() + large.ids()) == ALL
     early = small.ids(stop=60) + large.ids(stop=60)

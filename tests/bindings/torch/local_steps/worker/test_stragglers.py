@@ -1,7 +1,8 @@
-"""Machines of different speeds under the defaults of `sync_every="auto"`: real rounds, in simulated time."""
+"""Machines of different speeds under the defaults of `sync_every="auto"`: real rounds, in modelled time."""
 
 import random
-from collections import Counter, defaultdict
+import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,55 +12,29 @@ from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError
-from kvstore.local_steps import engine
-from kvstore.local_steps.rounds.fragment import Fragment
-from kvstore.local_steps.time_split import Flight
-from tests.kvstore.conftest import wait_for_snapshot
-from tests.kvstore.local_steps.timing.test_balance import Clock
+from tests.kvstore.conftest import LARGE_SIZE, LARGE_STEP, wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps import steps  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
 EXCHANGE = 0.2
 
 
-@pytest.fixture
-def clock(monkeypatch):
-    """A round's result arrives `EXCHANGE` seconds after its last push."""
-    clock, pushes = Clock(), defaultdict(list)
-    start_round, wait = Fragment.start_round, Fragment.wait
-
-    def timed_start(fragment, weights, step, *args, **kwargs):
-        fragment.pushed = step, clock.now
-        pushes[step].append(clock.now)
-        start_round(fragment, weights, step, *args, **kwargs)
-
-    def timed_wait(fragment):
-        wait(fragment)
-        step, began = fragment.pushed
-        seconds = max(pushes[step]) + EXCHANGE - began
-        fragment.pending.stopwatch.flight = lambda: Flight(seconds, seconds - EXCHANGE)
-        clock.now = max(clock.now, began + seconds)
-
-    monkeypatch.setattr(engine, "time", clock)
-    monkeypatch.setattr(steps, "time", clock)
-    monkeypatch.setattr(Fragment, "start_round", timed_start)
-    monkeypatch.setattr(Fragment, "wait", timed_wait)
-    return clock
+def timings(seconds, **more):
+    """A step takes so many seconds on each rank. A round's result arrives `EXCHANGE` seconds after its last push."""
+    return {"step": seconds, "latency": EXCHANGE} | more
 
 
 class Machine:
-    """A step takes `seconds`, and one sample. `times`, `lengths` and `machines` are by the step count after it."""
+    """A step takes one sample. `times`, `lengths` and `machines` are by the step count after it."""
 
-    def __init__(self, store, clock, seconds, size=600, epochs=1, jitter=0.0, interval=10**6, **settings):
-        self.clock, self.seconds, self.epochs, self.jitter = clock, seconds, epochs, jitter
+    def __init__(self, store, size=600, epochs=1, interval=10**6, parameters=1, **settings):
+        self.epochs = epochs
         self.seen, self.times, self.lengths, self.machines, self.epoch_ends = [], {}, {}, {}, []
-        self.random = random.Random(store.rank)
-        self.net = torch.nn.Linear(1, 1)
+        self.net = torch.nn.ParameterDict({"weight": torch.zeros(parameters), "bias": torch.zeros(1)})
         self.net.register_buffer("owner", torch.zeros(()))
         self.optimizer = torch.optim.AdamW(self.net.parameters(), 0.01)
         settings = {"sync_every": "auto", "compression_params": None} | settings
@@ -74,28 +49,30 @@ class Machine:
         for _ in range(self.epochs):
             for batch in self.loader:
                 self.seen += batch.tolist()
-                self.clock.now += self.seconds * (1 + self.random.uniform(-self.jitter, self.jitter))
-                now = self.clock.now
+                before = local.stats()
                 self.net.owner.fill_(local.kvstore.rank)
                 self.net.bias.grad = torch.ones(1)
                 self.optimizer.step()
                 local.step()
-                self.times[local.steps], self.lengths[local.steps] = now, local.sync_every
+                after = local.stats()  # the step has ended before any wait for a round
+                waited = after["total"]["wait_seconds"] - before["total"]["wait_seconds"]
+                self.times[local.steps], self.lengths[local.steps] = after["seconds"] - waited, local.sync_every
                 self.machines[local.steps] = local.scaling.machines
                 if local.steps >= until:
                     return self
             self.epoch_ends.append(local.steps)
         local.finish()
-        self.ended = self.clock.now
+        self.ended = local.stats()["seconds"]
         return self
 
 
-def run(make_job, clock, seconds, **settings):
-    return make_job(len(seconds), 1).parallel(lambda kv: Machine(kv, clock, seconds[kv.rank], **settings).train())
+def run(make_job, seconds, jitter=0.0, **settings):
+    job = make_job(len(seconds), 1, timings=timings(seconds, jitter=jitter))
+    return job.parallel(lambda store: Machine(store, **settings).train())
 
 
 def throughput(machines, begin, end):
-    return sum(begin < time <= end for machine in machines for time in machine.times.values()) / (end - begin)
+    return sum(begin < at <= end for machine in machines for at in machine.times.values()) / (end - begin)
 
 
 def assert_complete(machines, size=600, epochs=1):
@@ -107,8 +84,8 @@ def assert_complete(machines, size=600, epochs=1):
 
 @pytest.mark.parametrize("slow_rank", [0, 1])
 @pytest.mark.parametrize(("seconds", "length", "own_steps"), [(1.5, 3, 2), (2, 3, 1), (6, 9, 1), (10, 15, 1)])
-def test_a_slow_second_machine_adds_to_the_throughput(make_job, clock, caplog, slow_rank, seconds, length, own_steps):
-    machines = run(make_job, clock, [seconds, 1] if slow_rank == 0 else [1, seconds])
+def test_a_slow_second_machine_adds_to_the_throughput(make_job, caplog, slow_rank, seconds, length, own_steps):
+    machines = run(make_job, [seconds, 1] if slow_rank == 0 else [1, seconds])
     fast = machines[1 - slow_rank]
     assert fast.lengths[200] == length
     assert [one.local.kvstore.participation.takes_fewer_steps for one in (fast, machines[slow_rank])] == [False, True]
@@ -120,39 +97,40 @@ def test_a_slow_second_machine_adds_to_the_throughput(make_job, clock, caplog, s
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_any_mix_of_machines_sees_all_samples_and_outruns_its_fastest(make_job, clock, caplog, seed):
+def test_any_mix_of_machines_sees_all_samples_and_outruns_its_fastest(make_job, caplog, seed):
     rng = random.Random(seed)
     seconds = rng.sample([1, *rng.choices([1, 1.2, 2, 3, 5, 12], k=3)], 4)
-    machines = run(make_job, clock, seconds, size=400, epochs=2, jitter=0.1)
+    machines = run(make_job, seconds, size=400, epochs=2, jitter=0.1)
     assert_complete(machines, 400, 2)
     assert throughput(machines, 110, 200) > 0.95 * seconds.count(1)
     assert "ended its loop" not in caplog.text
 
 
 @pytest.mark.parametrize(("seconds", "size", "length"), [(1, 600, 39), (4, 600, 9), (1, 60, 9)])
-def test_the_long_first_round_of_a_large_model_loses_no_samples(make_job, clock, large_model, seconds, size, length):
-    machines = run(make_job, clock, [1, seconds], size=size)
+def test_the_long_first_round_of_a_large_model_loses_no_samples(make_job, large_model, seconds, size, length):
+    job = make_job(2, 1, timings={"step": [LARGE_STEP, seconds * LARGE_STEP], "latency": EXCHANGE * LARGE_STEP})
+    machines = job.parallel(lambda store: Machine(store, size, parameters=LARGE_SIZE).train())
     assert machines[0].lengths[4] == length
     assert {index for machine in machines for index in machine.seen} == set(range(size))
     assert sum(len(machine.seen) for machine in machines) <= size + length
 
 
-def test_equal_machines_take_every_step(make_job, clock):
-    machines = run(make_job, clock, [1, 1.03, 0.98], size=300, jitter=0.03)
+def test_equal_machines_take_every_step(make_job):
+    machines = run(make_job, [1, 1.03, 0.98], size=300, jitter=0.03)
     assert all(list(machine.times) == list(range(1, machine.local.steps + 1)) for machine in machines)
     assert_complete(machines, 300)
 
 
-def test_one_machine_takes_the_steps_that_it_takes_alone(make_job, clock):
-    job = make_job(4, 1, max_workers=4, initial_workers=1, min_workers=1)
-    (machine,) = job.parallel(lambda store: Machine(store, clock, 1, size=100).train())
+def test_one_machine_takes_the_steps_that_it_takes_alone(make_job):
+    job = make_job(4, 1, max_workers=4, initial_workers=1, min_workers=1, timings=timings(1))
+    (machine,) = job.parallel(lambda store: Machine(store, size=100).train())
     assert set(machine.machines.values()) == {1}
     assert_complete([machine], 100)
 
 
 @pytest.mark.parametrize("slow_rank", [0, 2])
-def test_several_fast_machines_keep_short_rounds_and_a_straggler_stands_by(make_job, clock, caplog, slow_rank):
-    machines = run(make_job, clock, [10 if rank == slow_rank else 1 for rank in range(3)])
+def test_several_fast_machines_keep_short_rounds_and_a_straggler_stands_by(make_job, caplog, slow_rank):
+    machines = run(make_job, [10 if rank == slow_rank else 1 for rank in range(3)])
     assert (machines[1].lengths[200], machines[1].machines[200]) == (3, 2)
     assert throughput(machines, 120, 300) == pytest.approx(2, rel=0.01)
     assert caplog.text.count(f"worker {slow_rank} is on standby: at 10 %") == 1
@@ -163,73 +141,70 @@ def test_several_fast_machines_keep_short_rounds_and_a_straggler_stands_by(make_
 SHORT_ROUNDS = {"sync_every": 3, "delay": 1, "balance": True, "auto_scale": True}
 
 
-def test_a_machine_on_standby_takes_over_when_the_fast_one_is_lost(make_job, clock):
+def test_a_machine_on_standby_takes_over_when_the_fast_one_is_lost(make_job):
     def train(store):
-        machine = Machine(store, clock, (10, 1)[store.rank], size=200, **SHORT_ROUNDS)
+        machine = Machine(store, size=200, **SHORT_ROUNDS)
         if store.rank == 0:
             return machine.train()
         machine.train(until=100)
         store._leave(failed=True)
         return machine
 
-    slow, fast = make_job(2, 1, min_workers=1).parallel(train)
+    slow, fast = make_job(2, 1, min_workers=1, timings=timings([10, 1])).parallel(train)
     assert not set(range(10, 100)) & set(slow.times) and set(range(106, 180)) <= set(slow.times)
     assert len({*slow.seen, *fast.seen[:99]}) == 200
 
 
-def test_a_machine_that_was_slow_only_for_a_while_trains_again(make_job, clock):
-    def train(store):
-        machine = Machine(store, clock, (1, 6)[store.rank], **SHORT_ROUNDS).train(until=20)
-        machine.seconds = 1
-        return machine.train()
-
-    fast, recovered = make_job(2, 1).parallel(train)
+def test_a_machine_that_was_slow_only_for_a_while_trains_again(make_job):
+    job = make_job(2, 1, timings=timings([1, 6], changes={20: {"step": 1}}))
+    fast, recovered = job.parallel(lambda store: Machine(store, **SHORT_ROUNDS).train())
     assert (fast.machines[200], fast.machines[400]) == (1, 2)
     assert_complete([fast, recovered])
 
 
-def test_an_early_stop_ends_the_standby(make_job, clock):
+def test_an_early_stop_ends_the_standby(make_job):
     def train(store):
-        machine = Machine(store, clock, (1, 10)[store.rank], **SHORT_ROUNDS).train(until=50)
+        machine = Machine(store, **SHORT_ROUNDS).train(until=50)
         machine.local.finish()
         return machine.local.steps, machine.net.bias.item()
 
-    fast, slow = make_job(2, 1).parallel(train)
+    fast, slow = make_job(2, 1, timings=timings([1, 10])).parallel(train)
     assert fast == slow and fast[0] < 60
 
 
-def test_a_first_machine_on_standby_writes_the_checkpoints(make_job, clock, tmp_path):
+def test_a_first_machine_on_standby_writes_the_checkpoints(make_job, tmp_path):
     def train(store):
-        machine = Machine(store, clock, (10, 1)[store.rank], size=200, **SHORT_ROUNDS)
+        machine = Machine(store, size=200, **SHORT_ROUNDS)
         machine.local.add_interval(110)
         machine.train(until=110)
         wait_for_snapshot(store)
         store.barrier()
 
     settings = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 30}
-    make_job(2, 1, **settings).parallel(train)
-    job = make_job(2, 1, resume=resume_text(latest_whole(tmp_path)), **settings)
-    machines = job.parallel(lambda store: Machine(store, clock, 1, size=200, **SHORT_ROUNDS).train())
+    make_job(2, 1, timings=timings([10, 1]), **settings).parallel(train)
+    job = make_job(2, 1, resume=resume_text(latest_whole(tmp_path)), timings=timings(1), **settings)
+    machines = job.parallel(lambda store: Machine(store, size=200, **SHORT_ROUNDS).train())
     assert [min(machine.times) for machine in machines] == [91, 91]
     assert 100 <= sum(len(machine.seen) for machine in machines) <= 115
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("settings", [{}, SHORT_ROUNDS], ids=["slow", "on standby"])
-def test_a_straggler_visits_intervals_and_the_ends_of_epochs(make_job, clock, settings):
+def test_a_straggler_visits_intervals_and_the_ends_of_epochs(make_job, settings):
     def train(store):
-        machine = Machine(store, clock, (10, 1)[store.rank], size=150, epochs=2, **settings)
+        machine = Machine(store, size=150, epochs=2, **settings)
         machine.local.add_interval(67)
         return machine.train()
 
-    slow, fast = make_job(2, 1).parallel(train)
+    slow, fast = make_job(2, 1, timings=timings([10, 1])).parallel(train)
     assert {67, 134, 201} <= set(slow.times) and len(slow.times) < 40
     assert slow.epoch_ends == fast.epoch_ends
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 0}, SHORT_ROUNDS], ids=["delayed", "slow", "on standby"])
-def test_a_straggler_visits_the_shares_of_the_job(make_job, clock, settings):
+def test_a_straggler_visits_the_shares_of_the_job(make_job, settings):
     def train(store):
-        machine = Machine(store, clock, (10, 1)[store.rank], size=200, **settings)
+        machine = Machine(store, size=200, **settings)
         count, reached_at = machine.loader.count_intervals(0.1, is_common=True), {}
 
         def before_update(*arguments):
@@ -239,31 +214,31 @@ def test_a_straggler_visits_the_shares_of_the_job(make_job, clock, settings):
         machine.train()
         return reached_at | {count(): machine.local.steps}
 
-    slow, fast = make_job(2, 1).parallel(train)
+    slow, fast = make_job(2, 1, timings=timings([10, 1])).parallel(train)
     assert list(slow) == list(fast) == list(range(11))
     if settings:  # with a delay, a new plan may arrive within the straggler's step
         assert slow == fast
 
 
-def test_the_wait_for_a_straggler_is_not_logged_as_communication(make_job, clock):
+def test_the_wait_for_a_straggler_is_not_logged_as_communication(make_job):
     def train(store):
-        machine = Machine(store, clock, (5, 1)[store.rank], sync_every=2)
-        metrics = IntervalMetrics(machine.local, clock.now)
+        machine = Machine(store, sync_every=2)
+        metrics = IntervalMetrics(machine.local, time.monotonic())
         machine.train(until=12)
-        return metrics.read(clock.now)
+        return metrics.read(time.monotonic())
 
-    slow, fast = make_job(2, 1).parallel(train)
+    slow, fast = make_job(2, 1, timings=timings([5, 1])).parallel(train)
     for logs in (slow, fast):
-        assert logs["gradkv/communication_fraction"] == pytest.approx(EXCHANGE / (10 + EXCHANGE))
+        assert logs["gradkv/communication_fraction"] == pytest.approx(EXCHANGE / (10 + EXCHANGE), abs=1e-6)
     assert fast["gradkv/waiting_fraction"] == pytest.approx(8 / (10 + EXCHANGE))
 
 
-def test_a_slow_joiner_never_takes_a_whole_round_of_steps(make_job, clock):
-    job = make_job(4, 1, max_workers=4, initial_workers=1, min_workers=1)
-    fast = Machine(job.stores[0], clock, 1, size=1500).train(until=40)
+def test_a_slow_joiner_never_takes_a_whole_round_of_steps(make_job):
+    job = make_job(4, 1, max_workers=4, initial_workers=1, min_workers=1, timings=timings([1, 10]))
+    fast = Machine(job.stores[0], size=1500).train(until=40)
     job.stores.append(DistStore("dist_sync", structs.replace(job.config, worker_id=1)))
     with ThreadPoolExecutor(1) as pool:
-        slow = pool.submit(Machine, job.stores[1], clock, 10, size=1500).result()
+        slow = pool.submit(Machine, job.stores[1], size=1500).result()
         training = pool.submit(slow.train)
         fast.train()
         training.result()
@@ -273,20 +248,18 @@ def test_a_slow_joiner_never_takes_a_whole_round_of_steps(make_job, clock):
     assert_complete([fast, slow], 1500)
 
 
-def test_balance_can_be_turned_off_but_only_on_all_machines(make_job, clock):
-    fast, slow = run(make_job, clock, [1, 3], size=100, balance=False)
+def test_balance_can_be_turned_off_but_only_on_all_machines(make_job):
+    fast, slow = run(make_job, [1, 3], size=100, balance=False)
     assert list(fast.times) == list(slow.times)
-    errors = make_job(2, 1).errors(lambda store: Machine(store, clock, 1, balance=(None, False)[store.rank]))
+    errors = make_job(2, 1).errors(lambda store: Machine(store, balance=(None, False)[store.rank]))
     assert all(isinstance(error, MismatchError) and "balance" in str(error) for error in errors)
 
 
 @pytest.mark.parametrize("silent_ranks", [(0, 1), (0,)])
-def test_no_step_is_skipped_until_every_script_has_declared_its_intervals(make_job, clock, caplog, silent_ranks):
+def test_no_step_is_skipped_until_every_script_has_declared_its_intervals(make_job, caplog, silent_ranks):
     def train(store):
-        return Machine(
-            store, clock, [1, 3][store.rank], size=100, interval=store.rank not in silent_ranks and 7
-        ).train()
+        return Machine(store, size=100, interval=store.rank not in silent_ranks and 7).train()
 
-    fast, slow = make_job(2, 1).parallel(train)
+    fast, slow = make_job(2, 1, timings=timings([1, 3])).parallel(train)
     assert list(slow.times) == list(fast.times) == list(range(1, 51))
     assert caplog.text.count("the job waits for worker 1, which has 33 % of the fastest machine's speed") == 1
