@@ -31,7 +31,11 @@ DELAYED = {"delay": "auto", "fragments": 2}
 BALANCED = {"settings": {"balance": True}}
 AUTOMATIC = {"sync_every": "auto"}
 AUTO_BALANCED = {"settings": AUTOMATIC | {"balance": True}, "steps": 48}
+ADAPTING = {"settings": AUTOMATIC, "steps": 48, "adapts": True}
 STANDING_BY = {"settings": AUTOMATIC, "steps": 48, "standby": True, "adam": True}
+SLOW_FIRST = {"step": [50, 1], "exchange": 1.5}
+SCALING = {"settings": AUTOMATIC | {"balance": False}, "adam": True, "factors": [1, 2**0.25]}
+"""The learning rate rises once a round has found the machines' updates orthogonal."""
 LATE = {"settings": {"round_deadline": 0.2}, "late": True}
 TOPK = {"type": "topk", "ratio": 0.1}
 FIXED_MACHINES = "need a fixed set of machines"
@@ -72,13 +76,11 @@ JOBS = {
         "join",
         [
             *runs(LOCAL, [PORT, SIZES, SHARE, OVERLAP], settings=DELAYED),
-            *runs(LOCAL, [AUTO], settings=AUTOMATIC, steps=48),
+            *runs(LOCAL, [AUTO], **ADAPTING),
+            *runs(LOCAL, [SCALED], **SCALING),
             *runs(LOCAL, [STOP], early_stopping=True, end=12, settings=AUTOMATIC),
             *runs(LOCAL, [], "the data of worker 1 differs", other_data=True),
             *runs(LOCAL, [STREAM], stream=True),
-            *runs(["own loop", "accelerate"], [SCALED, STANDBY], **STANDING_BY),
-            *runs(["own loop"], [STANDBY], stream=True, **STANDING_BY),
-            *runs(["Trainer", "Lightning"], [SCALED, STANDBY], save_steps=29, **STANDING_BY),
             *runs(LOCAL, [UNEVEN], **BALANCED),
             *runs(LOCAL, [UNEVEN], **LATE),
             *runs(["Trainer"], [STOP, BEST], early_stopping=True, best=True, end=12),
@@ -98,12 +100,22 @@ JOBS = {
         ],
         sizes=(2, 1),
     ),
+    "standby": Job(
+        "join",
+        [
+            *runs(["own loop", "accelerate"], [STANDBY], **STANDING_BY),
+            *runs(["own loop"], [STANDBY], stream=True, **STANDING_BY),
+            *runs(["Trainer", "Lightning"], [STANDBY], save_steps=29, **STANDING_BY),
+        ],
+        sizes=(2, 1),
+        timings=SLOW_FIRST,
+    ),
     "one group": Job(
         "torchrun",
         [
             *runs(["own loop", "Trainer", "accelerate"], [BALANCE_GROUP], **BALANCED),
             *runs(["own loop", "accelerate"], [DEADLINE_GROUP], **LATE),
-            *runs(LOCAL, [AUTO], settings=AUTOMATIC, steps=48),
+            *runs(LOCAL, [AUTO], **ADAPTING),
             *runs(["own loop", "accelerate"], [AUTO_BALANCE_GROUP], **AUTO_BALANCED),
             *runs(["Trainer"], [AUTO_BALANCE_GROUP], "a number of steps with balance", **AUTO_BALANCED),
             *runs(["Lightning"], [AUTO_BALANCE_GROUP], "balance .* process group spans them", **AUTO_BALANCED),
@@ -126,9 +138,11 @@ JOBS = {
             *runs(["compressed Lightning"], [FSDP], NO_SHARDING, fsdp=True),
             *runs(["Lightning"], [FSDP, FSDP_JOINS], NO_SHARDING, fsdp=True),
             *runs(LOCAL, [OWN_KEYS], "cannot exchange keys of their own", own_keys=True),
-            *runs(["own loop"], [SCALED, STANDBY], fsdp=True, **STANDING_BY),
+            *runs(["own loop"], [SCALED], fsdp=True, **SCALING),
+            *runs(["own loop"], [STANDBY], fsdp=True, **STANDING_BY),
         ],
         sizes=(2, 2),
+        timings=SLOW_FIRST,
     ),
     "every step over ssh": Job("ssh", runs([*EVERY_STEP, "optimizer"], ["-H"])),
     "local steps over ssh": Job("ssh", runs(LOCAL, ["-H"])),

@@ -4,6 +4,7 @@ import getpass
 import json
 import re
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,8 @@ from tests.server.command.remote import ssh
 
 SCRIPT = Path(__file__).with_name("machine.py")
 RATE = 0.1
+TIMINGS = {"step": [1, 2], "exchange": 0.5, "changes": {6: {"exchange": 3}, 12: {"exchange": 0.5}}}
+"""All machines after the first have half its speed. Automatic rounds grow at step 15, and shrink before step 48."""
 
 
 @dataclass
@@ -45,6 +48,7 @@ class Job:
         "workers" is as "join", but each process of the first machine is a worker.
     sizes: the processes of each machine.
     then: a job that follows in the same folder.
+    timings: the job's model of its steps and exchanges.
     """
 
     start: str
@@ -52,6 +56,7 @@ class Job:
     flags: str = ""
     sizes: tuple[int, ...] = (1, 1)
     then: "Job | None" = None
+    timings: dict = field(default_factory=TIMINGS.copy)
 
     @property
     def all_runs(self):
@@ -79,6 +84,10 @@ class Job:
         if self.then:
             self.then.check(python, folder)
 
+    @property
+    def _variables(self):
+        return {"KVSTORE_TIMINGS": json.dumps(self.timings)}
+
     def _script(self, python, folder, machine):
         if self.sizes[machine] > 1 and self.start != "workers":
             python = torchrun(python, self.sizes[machine])
@@ -86,10 +95,10 @@ class Job:
 
     def _launch(self, commands, python, folder, *options):
         flags = [flag.replace("FOLDER", str(folder)) for flag in self.flags.split()]
-        return commands.start_launcher([*options, *flags], self._script(python, folder, 0))
+        return commands.start_launcher([*options, *flags], self._script(python, folder, 0), **self._variables)
 
     def _start_by_torchrun(self, commands, python, folder):
-        return [commands.start(*self._script(python, folder, 0), **VARIABLES)]
+        return [commands.start(*self._script(python, folder, 0), **VARIABLES, **self._variables)]
 
     def _start_by_join(self, commands, python, folder):
         has_joiner = self.runs[0].options.get("joiner")
@@ -137,8 +146,13 @@ def assert_trained(run, reports):
         assert first["weights"] == first["evaluated"][str(options.get("best_step", 8))], "not the best model"
     if options.get("resumes"):
         assert all(report["batches"][0]["step"] > 0 for report in reports), "the job has started over"
-    if options.get("adam"):  # its first step is as long as the learning rate
-        assert [report["first_update"] for report in reports] == pytest.approx([RATE * 2**0.25] * len(reports))
+    if "factors" in options:  # Adam without averages moves a sample's weight by the learning rate that it has applied
+        for report in reports:
+            factors = [batch["update"] / batch["rate"] for batch in report["batches"]]
+            assert [factors[0], factors[-1]] == pytest.approx(options["factors"], rel=1e-5), factors
+    if options.get("adapts"):
+        lengths = [length for length, _ in groupby(batch["round"] for batch in first["batches"])]
+        assert lengths[0] < max(lengths) > lengths[-1], f"the rounds have {lengths} steps"
     if options.get("standby"):
         assert len(first["batches"]) <= 6, "the first machine has kept training"
     if "save_steps" in options:

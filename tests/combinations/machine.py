@@ -10,6 +10,7 @@ import sys
 import time
 import warnings
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -30,8 +31,6 @@ import kvstore
 from kvstore.bindings import accelerate, huggingface, lightning
 from kvstore.bindings.frameworks.local_training import _using_job
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, average_shards, codec_hook, rank_in_job
-from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, LengthRule
-from kvstore.local_steps.timing.balance import Balancer
 
 FOLDER = Path(sys.argv[1])
 SAMPLES, BATCH, SYNC_EVERY, RATE = 960, 2, 4, 0.1
@@ -71,7 +70,7 @@ class Run:
         self.number, self.options, self.steps = number, options, options["steps"]
         self.settings = {"sync_every": SYNC_EVERY, **options.get("settings", {})}
         self.home = FOLDER / f"disk{MACHINE}" / str(number)
-        self.net = Net(self)
+        self.net, self.local = Net(self), None
         self.data = [{"number": sample} for sample in range(options.get("samples", SAMPLES))]
         if options.get("other_data") and not IS_FIRST:
             self.data.reverse()
@@ -88,7 +87,8 @@ class Run:
         return DataLoader(self.data, BATCH, **options)
 
     def optimizer_and_scheduler(self, stride=1):
-        optimizer = (torch.optim.AdamW if self.options.get("adam") else torch.optim.SGD)(self.net.parameters(), RATE)
+        kind = partial(torch.optim.AdamW, betas=(0.0, 0.0)) if self.options.get("adam") else torch.optim.SGD
+        optimizer = kind(self.net.parameters(), RATE)
         return optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / stride / self.steps)
 
     def score(self, step):
@@ -115,7 +115,7 @@ class Run:
 
     def before_batch(self, samples):
         step = self.step()
-        self.report["batches"].append({"step": step, "samples": samples})
+        self.report["batches"].append({"step": step, "samples": samples, "round": self.local and self.local.sync_every})
         if self.options.get("late"):
             self.miss_two_rounds(step)
         if self.options.get("joiner"):
@@ -123,8 +123,9 @@ class Run:
 
     def after_update(self, optimizer, *arguments):
         self.report["batches"][-1].setdefault("rate", optimizer.param_groups[0]["lr"])
-        if self.options.get("adam") and "first_update" not in self.report:
-            self.report["first_update"] = max(self.weights()[0])
+        if self.options.get("adam"):
+            batch = self.report["batches"][-1]
+            batch["update"] = self.weights()[0][batch["samples"][0]]
 
     def miss_two_rounds(self, step):
         if IS_FIRST and step > 3 * SYNC_EVERY:
@@ -135,20 +136,18 @@ class Run:
     def admit_joiner(self, step):
         if step > SYNC_EVERY and not self.marker("entered").exists():
             os.write(1, b"waits for a joiner\n")
-            self.wait_for("arrived")
-            time.sleep(0.3)  # a joiner needs rounds to enter, so this machine slows down until it has
+            self.wait_for("entered")
 
     def join(self):
-        self.marker("arrived").touch()
         if len(self.report["batches"]) < 2:
             return
         if self.options.get("crash") and not self.marker("crashed").exists():
-            self.marker("arrived").unlink()
             self.marker("crashed").touch()
             os._exit(3)
         self.marker("entered").touch()
 
     def use(self, local):
+        self.local = local
         if self.options.get("own_keys"):
             local.kvstore.init("own", torch.zeros(1))
         if self.options.get("standby") and self.options["loop"] != "Trainer":
@@ -261,7 +260,8 @@ def under_trainer(run, callback):
         options |= {"fsdp": True, "fsdp_config": {"version": 2}, "parallelism_config": fsdp_in_accelerate(run)}
     arguments = transformers.TrainingArguments(
         run.home, use_cpu=True, per_device_train_batch_size=BATCH, max_steps=run.steps, learning_rate=RATE,
-        optim="adamw_torch" if run.options.get("adam") else "sgd", report_to=[], disable_tqdm=True, **options,
+        optim="adamw_torch" if run.options.get("adam") else "sgd", adam_beta1=0.0, adam_beta2=0.0,
+        report_to=[], disable_tqdm=True, **options,
     )  # fmt: skip
     trainer = Trainer(run.net, arguments, train_dataset=run.data, eval_dataset=[])
     callback.attach(trainer)
@@ -363,36 +363,13 @@ LOOPS = {
 }
 
 
-def half_speed_after_the_first(balancer):
-    balancer.own[balancer._rank] = 1 if balancer._rank else 2
-    return balancer.own
-
-
-def fixed_speeds(options):
-    if not options.get("standby"):
-        return mock.patch.object(Balancer, "before_round", half_speed_after_the_first)
-    note_speed = Balancer._note_speed
-    return mock.patch.object(Balancer, "_note_speed", lambda self, *_: note_speed(self, 1, 50 if IS_FIRST else 1))
-
-
-def alternate_lengths(rule, current, costs):
-    """The real choice depends on this machine's load, and could leave a short job without a checkpoint."""
-    return current._replace(after=3 if current.after == 6 else 6)
-
-
-def as_if_orthogonal(rule, first=LengthRule.first):
-    """Otherwise `auto_scale` would leave the first step unchanged."""
-    return first(rule)._replace(diversity=2 * FIXED_POINT)
-
-
 def main():
-    LengthRule.first, LengthRule.decide = as_if_orthogonal, alternate_lengths
     warnings.simplefilter("ignore")
     transformers.logging.set_verbosity_error()
     for number, options in enumerate(json.loads((FOLDER / "runs.json").read_text())):
         os.write(1, f"run {number}: {options}\n".encode())
         run = Run(number, options)
-        with run.cleanup, fixed_speeds(options):
+        with run.cleanup:
             try:
                 run.report["end"] = LOOPS[options["loop"]](run)
                 run.report["weights"] = run.weights()
