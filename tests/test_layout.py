@@ -91,6 +91,9 @@ NOT_OF_FRAMEWORKS = ("_asdict", "_fields", "_replace", "_exit", "_gradkv", "_kvs
 FRAMEWORK_OBJECT = re.compile(r"(.*\._?)?(trainer|accelerator|strategy|ddp)|(torch|dist|nn)(\..*)?")
 """Assigning to an attribute of one of these is a patch."""
 
+ENGINE_PARTS = re.compile(r"schedule|settings|_\w+")
+"""The members of the engine of local steps that are not for bindings."""
+
 HEAVY = ("numba", "torch", "jax", "ray", "cupy", "click", "rich", "matplotlib", "safetensors")
 UNSAFE_MODULES = ("pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle")
 UNSAFE_CALLS = ("eval", "exec", "compile")
@@ -305,6 +308,41 @@ def test_bindings_and_local_steps_use_no_private_member_of_a_store() -> None:
         if isinstance(node, ast.Attribute) and private.fullmatch(ast.unparse(node))
     ]
     assert found == []
+
+
+def reaches_into_engine(tree: ast.AST) -> list[str]:
+    """Return the uses of an engine's parts, and the aliases of an engine that would hide such a use."""
+    found = []
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(value=owner, attr=name) if is_engine(owner) and ENGINE_PARTS.fullmatch(name):
+                found.append(ast.unparse(node))
+            case ast.Attribute(value=ast.Attribute(value=owner)) if is_engine(owner):
+                found.append(ast.unparse(node))
+            case ast.Assign(targets=[target, *_], value=value) | ast.NamedExpr(target=target, value=value):
+                names, values = getattr(target, "elts", [target]), getattr(value, "elts", [value])
+                if any(is_engine(one) and not is_engine(name) for name, one in zip(names, values, strict=False)):
+                    found.append(ast.unparse(node))
+    return found
+
+
+def is_engine(node: ast.AST) -> bool:
+    return getattr(node, "id", getattr(node, "attr", None)) in ("engine", "_engine")
+
+
+@pytest.mark.parametrize(
+    "code",
+    ["worker.engine.schedule", "schedule = engine.schedule", "self._engine.settings", "engine._partition",
+     "worker.engine.kvstore.rank", "alias = worker.engine", "alias, steps = self.engine, 0", "(alias := engine)"],
+)  # fmt: skip
+def test_a_reach_into_the_engine_is_recognized(code: str) -> None:
+    harmless = "engine = worker.engine; self._engine = engine; engine.step(engine.steps); engine.status().rounds\n"
+    assert len(reaches_into_engine(ast.parse(harmless + code))) == 1
+
+
+def test_bindings_do_not_reach_into_the_engine() -> None:
+    found = {module.path: reaches_into_engine(module.tree) for module in product() if module.folder == "bindings"}
+    assert {path: uses for path, uses in found.items() if uses} == {}
 
 
 def test_frameworks_reach_local_steps_through_public_members_and_the_handle() -> None:

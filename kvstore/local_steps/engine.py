@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any
 
@@ -23,14 +23,11 @@ from kvstore.local_steps.resume.run_order import CurrentRun, begin_run, check_jo
 from kvstore.local_steps.resume.step_count import record_round, steps_after
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.partition import Partition
-from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.settings import Settings, check_division
-from kvstore.local_steps.timing.balance import Balancer
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.first_length import agree_on_first_length
 from kvstore.local_steps.timing.reports import Reports
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import source_for
-from kvstore.local_steps.timing.training_loop import TrainingLoop
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import held
 from kvstore.shared_types import Key
@@ -54,18 +51,12 @@ class Phase(Enum):
 
 
 class Engine:
-    """Counts a worker's steps, and starts and ends the rounds that are due. `restart` replaces the first four of these.
+    """Counts a worker's steps, and starts and ends the rounds that are due.
 
     Attributes:
-        schedule: the step count, and the steps at which rounds begin and end.
-        partition: the global weights, in fragments.
-        last_step: for a binding whose workers may end their loops at different steps.
-        start: the arrays with rank 0's values.
-        loop: what the script's training loop lets a straggler do.
+        schedule: the step count, and the steps at which rounds begin and end. `restart` replaces it.
         clock: returns the time in seconds, which is modelled if the job's `timings` say so.
-        inner_obstacle: why `auto_scale` cannot cover the inner optimizer, or None. A binding sets it.
-        ledger: that of the shared data, if there is one.
-        frozen, catch_ups, times_left_out, recovery: as in `kvstore.LocalSteps`.
+        start, frozen, catch_ups, times_left_out, recovery: as in `kvstore.LocalSteps`.
     """
 
     def __init__(
@@ -85,21 +76,18 @@ class Engine:
         self.settings = settings
         self._compare_settings(keys)
 
-        self.loop = TrainingLoop(may_skip=settings.balance is not None)
-        self.ledger: LedgerPiggyback | None = None
         self.frozen: Container[Key] = ()
         self.catch_ups = 0
         self.times_left_out = 0
         self.recovery = "Reset its inner optimizer's state, which may be corrupt too, when `times_left_out` rises"
         self._times = source_for(kv.timings, kv.rank, kv.num_workers)
         self.clock = self._times.now
-        self._inner_obstacle: str | None = None
         self._label = label
+        self._checkpoints = kv.checkpoints.steps
         self._attached: list[Piggyback] = []
         self._current_run = run or begin_run(kv, settings.run_name)
         self._begin(arrays)
-        self._set_up_balance()
-        kv.checkpoints.after_load(self._after_store_load)
+        kv.checkpoints.after_load(self._follow_store_load)
 
     # Setting up a run
 
@@ -118,26 +106,26 @@ class Engine:
         with schedule.time.blocking(self.clock):
             if not settings.cpu_offload:
                 device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
-            self.partition = Partition(kv, named, schedule, settings.outlier_factor, device)
+            self._partition = Partition(kv, named, schedule, settings.outlier_factor, device)
             self._set_up_scaling()
             if isinstance(self._times, Piggyback):
-                self.partition.attach(self._times, is_resumed=False)
+                self._partition.attach(self._times, is_resumed=False)
         self._phase = Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
-        self._catch_up = CatchUp(kv, self.partition, settings.round_deadline)
-        self.last_step = LastStep(kv, schedule, self.partition, self._catch_up)
+        self._catch_up = CatchUp(kv, self._partition, settings.round_deadline)
+        self._last_step = LastStep(kv, schedule, self._partition, self._catch_up)
         job_step = kv.participation.job_step
         if self._catch_up.is_behind and job_step is not None:
             schedule.move_to(job_step)
         elif kv.joined_at:
             schedule.move_to(steps_after(kv, kv.joined_at, schedule.length))
-        self._periodic = PeriodicSteps(kv, self.partition, schedule)
-        self.partition.follow_schedule()
+        self._periodic = PeriodicSteps(kv, self._partition, schedule)
+        self._partition.follow_schedule()
         has_fragments = schedule.fragments > 1 or settings.may_split  # the resumed job may have had them
         if kv.checkpoints.resuming and schedule.steps and has_fragments:
             self._synced = False  # also on a worker that has no unsent progress, since others may
-            for fragment in self.partition:
+            for fragment in self._partition:
                 fragment.local_steps = schedule.steps - fragment.last_start(schedule.steps)
         self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
@@ -146,102 +134,34 @@ class Engine:
         if settings.wants_auto_scale and kv.num_workers > 1:
             auto_scale = schedule.auto_scale or AutoScale(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
             auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
-            auto_scale.inner_obstacle = self.inner_obstacle
             schedule.scale_by(auto_scale, Diversity(kv.rank, kv.num_workers) if settings.follows_diversity else None)
-        self.partition.attach_schedule()
-
-    @property
-    def inner_obstacle(self) -> str | None:
-        return self._inner_obstacle
-
-    @inner_obstacle.setter
-    def inner_obstacle(self, reason: str | None) -> None:
-        self._inner_obstacle = reason
-        if self.schedule.auto_scale is not None:
-            self.schedule.auto_scale.inner_obstacle = reason
+        self._partition.attach_schedule()
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
         kv = self.kvstore
         self._compare_settings(list(flatten(arrays)))
-        self.partition.join()
+        self._partition.join()
         if steps == 0:  # at a later step, checkpoints still describe the script's position by their step count
             self._current_run = begin_run(kv, self._current_run.record.name)
         kv.checkpoints.user_state.pop(SCHEDULE, None)  # also in a resumed job
-        del self.partition, self.last_step, self._periodic, self._catch_up  # frees their copies of the model first
+        del self._partition, self._last_step, self._periodic, self._catch_up  # frees their copies of the model first
         self._begin(arrays)
         for piggyback in self._attached:
-            self.partition.attach(piggyback, is_resumed=self.steps > 0)
+            self._partition.attach(piggyback, is_resumed=self.steps > 0)
         self.schedule.move_to(steps)
-        self.partition.follow_schedule()
+        self._partition.follow_schedule()
         record_round(kv, steps)
-        if self.ledger is not None:
-            self.ledger.schedule = self.schedule
-            self.ledger.start_division()
-        self._set_up_balance()
         return self.start
 
     def attach(self, piggyback: Piggyback) -> None:
         self._check_new(piggyback)
-        self.partition.attach(piggyback, is_resumed=self.steps > 0)
+        self._partition.attach(piggyback, is_resumed=self.steps > 0)
         self._attached.append(piggyback)
 
     def _check_new(self, piggyback: Piggyback) -> None:
-        attached = self.partition.first.piggybacks
+        attached = self._partition.first.piggybacks
         if self._catch_up.has_announced or any(piggyback.name == other.name for other in attached):
             raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
-
-    def share_samples(self, size: int, seed: int, job_runs_loop: bool, divides: bool) -> None:
-        """Divide the data. All ranks call it, before their first step.
-
-        `divides`: the script has asked for `divide_accumulation`. For `job_runs_loop`, see `TrainingLoop`.
-        """
-        kv, settings = self.kvstore, self.settings
-        if divides:
-            settings = settings.changed("divide_accumulation", True)
-            check_division("share_data", settings.follows_diversity)
-        ledger = LedgerPiggyback(kv, size, seed, self.schedule)
-        self._check_new(ledger)
-        if not self.schedule.length_adapts:
-            kv.group.check_settings("LocalSteps with shared data", {"divide_accumulation": divides})
-        elif job_runs_loop:
-            balances = self._balances_by_default or self.schedule.balancer is not None
-            kv.group.check_settings("LocalSteps with shared data", {"balance": balances})
-        if settings.follows_diversity and not self.settings.follows_diversity:
-            self._follow_diversity(settings)
-        self.attach(ledger)
-        self.ledger, self.loop.is_run_by_job = ledger, job_runs_loop
-        self._set_up_balance()
-
-    def _follow_diversity(self, settings: Settings) -> None:
-        """Turn on what the division needs. With a fixed length, the constructor could not know that it would."""
-        kv = self.kvstore
-        if self.steps and not (kv.checkpoints.resuming or kv.replaces):  # the loaded outer momentum would be cleared
-            raise ConfigError("share_data(divide_accumulation=True) is too late: call it before loading a checkpoint")
-        self.settings = settings
-        kv.set_optimizer(settings.outer)
-        with suppress(ValueError):  # attached again, it reads the checkpoint's parts
-            self.partition.first.piggybacks.remove(self.schedule.auto)
-        self._set_up_scaling()
-        self.partition.follow_schedule()
-
-    def allow_skipping(self) -> None:
-        """The script misses nothing if a straggler visits only the multiples of `loop.intervals`."""
-        self.loop.may_skip = True
-        self._set_up_balance()
-
-    @property
-    def _balances_by_default(self) -> bool:
-        return self.settings.balance is None and self.schedule.length_adapts and self.kvstore.num_workers > 1
-
-    def _set_up_balance(self) -> None:
-        kv, schedule = self.kvstore, self.schedule
-        if schedule.balancer is None and self._balances_by_default and self.loop.is_run_by_job:
-            # Without a key of its own, so that checkpoints load with and without it.
-            balancer = Balancer(kv.rank, kv.num_workers, schedule.time, key=None)
-            schedule.balance_by(balancer)
-            self.partition.attach_schedule()
-        if schedule.balancer is not None:
-            self.loop.restrict(schedule.balancer, self.settings)
 
     def set_delay(self, steps: int) -> None:
         self.schedule.set_delay(steps)
@@ -259,11 +179,11 @@ class Engine:
 
     @property
     def syncs_next(self) -> bool:
-        return any(self.partition.due()) or self._catch_up.is_behind
+        return any(self._partition.due()) or self._catch_up.is_behind
 
     @property
     def writes_next(self) -> bool:
-        _, ending = self.partition.due()
+        _, ending = self._partition.due()
         return bool(ending) or self._catch_up.is_behind
 
     def note_training(self) -> None:
@@ -280,7 +200,7 @@ class Engine:
         self._periodic.before_step()
         if not self._catch_up.has_announced:
             self._catch_up.announce([], self.steps)
-        starting, ending = self.partition.due()
+        starting, ending = self._partition.due()
 
         # Most steps only count. They do not read the arrays, which would take time for each of them.
         weights: dict[Key, Any] = {}
@@ -290,7 +210,7 @@ class Engine:
         self._reports.after_step()
         self._synced = bool(starting) and self.schedule.rounds_synchronize_all
         if not (starting or ending):
-            self.partition.follow_schedule()
+            self._partition.follow_schedule()
             return arrays
 
         with self.schedule.time.blocking(self.clock):
@@ -305,8 +225,8 @@ class Engine:
                     arrays = self._end_rounds(ending, arrays, weights)
                 return self._after_rounds(starting, ending, arrays)
             finally:
-                self.schedule.time.is_overlapped = any(fragment.pending for fragment in self.partition)
-                self.partition.follow_schedule()
+                self.schedule.time.is_overlapped = any(fragment.pending for fragment in self._partition)
+                self._partition.follow_schedule()
 
     def finish(self, arrays: Arrays) -> Arrays:
         check_owner(self.kvstore, self._token)
@@ -316,14 +236,14 @@ class Engine:
             arrays = self._take_last_round(arrays)
             self.schedule.time.is_overlapped = False
         self._periodic.after_finish()
-        self.partition.follow_schedule()
+        self._partition.follow_schedule()
         self._reports.after_finish(workers)
         return arrays
 
     def _count_step(self, weights: Mapping[Key, Any]) -> None:
         if self._phase is Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
-        for fragment in self.partition:
+        for fragment in self._partition:
             if self.steps == 0:
                 fragment.observe_first_step(weights)
             if not self.schedule.is_idle:
@@ -336,20 +256,14 @@ class Engine:
         self._catch_up.entered_at_finish = False
         self._phase = Phase.TRAINING
 
-    def before_round(self, frozen: Container[Key]) -> None:
-        """A binding calls it before each `step` that `syncs_next`, and before `finish`."""
-        self.frozen = frozen
-        if self.ledger is not None and self.ledger.reader.ledger.plan is not None:
-            self._reports.advisor.last_step = self.ledger.reader.ledger.plan.end
-
     def _prepare_rounds(self, starting: list[Fragment]) -> None:
-        deadline, last_step = self.settings.round_deadline, self._reports.advisor.last_step
-        agree_on_first_length(self.kvstore, self.schedule, self.partition.size, last_step, deadline, self.clock)
+        deadline, last_step = self.settings.round_deadline, self._reports.last_step
+        agree_on_first_length(self.kvstore, self.schedule, self._partition.size, last_step, deadline, self.clock)
         if starting:
-            label = self._label if self._periodic.checkpoints.enabled else nullcontext
+            label = self._label if self._checkpoints.enabled else nullcontext
             with label("gradkv::checkpoint"), self.schedule.time.waiting(self.clock):
                 self._periodic.complete()
-        if self.partition.first in starting:
+        if self._partition.first in starting:
             self._periodic.announce(self.steps)
 
     @contextmanager
@@ -362,12 +276,12 @@ class Engine:
             # With `balance`, this step may have passed the count at which their rounds begin.
             self._catch_up.announce(starting, max(fragment.last_start(self.steps) for fragment in starting))
             yield
-            if self.partition.first in starting:
+            if self._partition.first in starting:
                 record_round(self.kvstore, self.steps)
 
     def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], borrow: bool) -> None:
         for fragment in fragments:
-            share = sum(array.size for array in fragment.global_weights.values()) / max(self.partition.size, 1)
+            share = sum(array.size for array in fragment.global_weights.values()) / max(self._partition.size, 1)
             stopwatch = self._times.stopwatch(self.steps, share)
             fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow=borrow)
 
@@ -402,11 +316,11 @@ class Engine:
     def _after_rounds(self, starting: list[Fragment], ending: list[Fragment], arrays: Arrays) -> Arrays:
         if self._catch_up.is_behind:
             return self.catch_up(arrays)
-        if self.partition.first in starting and self._periodic.checkpoints.enabled:
+        if self._partition.first in starting and self._checkpoints.enabled:
             with self._label("gradkv::checkpoint"):
                 self._periodic.copy(self.steps, self._validate(arrays))
         self._periodic.after_step()
-        if self.partition.first in ending:
+        if self._partition.first in ending:
             self._reports.after_round()
         return arrays
 
@@ -421,7 +335,7 @@ class Engine:
                 arrays = self.step(arrays)
 
         with self._synchronizing():
-            pending = [fragment for fragment in self.partition if fragment.pending is not None]
+            pending = [fragment for fragment in self._partition if fragment.pending is not None]
             arrays = self._end_rounds(pending, arrays, self._validate(arrays))
             arrays = self.catch_up(arrays)
             if self.steps > last_step:  # the others have finished without this worker, and have continued
@@ -434,7 +348,7 @@ class Engine:
             self._periodic.complete()
             self._phase = Phase.TRAINING
             self._synced = True
-            fragments = [fragment for fragment in self.partition if fragment.global_weights]
+            fragments = [fragment for fragment in self._partition if fragment.global_weights]
             self._catch_up.announce(fragments, self.steps, final=True)
             with self._label("gradkv::send"):
                 self._start_rounds(fragments, weights, borrow=True)
@@ -449,23 +363,23 @@ class Engine:
             try:
                 yield
             finally:
-                for fragment in self.partition:
+                for fragment in self._partition:
                     if fragment.pending is not None:
                         fragment.pending.copy_borrowed()
 
     def _validate(self, arrays: Arrays) -> dict[Key, Any]:
-        return validate(arrays, self.partition.templates)
+        return validate(arrays, self._partition.templates)
 
     # A worker that was faulty or late, or has joined
 
     def _recover(self, arrays: Arrays, reason: str) -> Arrays:
         """Continue from the global weights in all fragments: one that kept its NaN would spread it to the others."""
-        for fragment in self.partition:
+        for fragment in self._partition:
             if fragment.pending is not None and fragment.pending.handle is not None:
                 fragment.wait()
-        arrays = write(arrays, self.partition.reset())
+        arrays = write(arrays, self._partition.reset())
         self.times_left_out += 1
-        self._periodic.checkpoints.discard(own_only=True)  # the copy of its optimizer may be corrupt too
+        self._checkpoints.discard(own_only=True)  # the copy of its optimizer may be corrupt too
         text = "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s"
         log.warning(text, self.kvstore.rank, self.steps, reason, self.recovery)
         return arrays
@@ -479,7 +393,7 @@ class Engine:
     def _enter_rounds(self, arrays: Arrays) -> Arrays | None:
         """Catch up, and return the global weights; None if a joiner's first step is still valid."""
         self._validate(arrays)
-        self._periodic.checkpoints.discard()
+        self._checkpoints.discard()
         schedule, clock = self.schedule, self.clock
         parts = schedule.parts_at(self.steps)
         with held(), self._label("gradkv::catch_up"), schedule.time.blocking(clock), schedule.time.waiting(clock):
@@ -490,79 +404,74 @@ class Engine:
             schedule.move_to(entry.steps)
             self._catch_up.entered_at_finish = entry.is_final
             self._phase = Phase.TRAINING
-            self.partition.follow_schedule()
+            self._partition.follow_schedule()
             self._synced = entry.is_final or (schedule.is_at_round and schedule.rounds_synchronize_all)
             if schedule.balancer is not None:
                 schedule.balancer.after_catch_up(entry.keeps_step, parts)
             if entry.keeps_step:
                 return None
-            return write(arrays, self.partition.reset())
+            return write(arrays, self._partition.reset())
 
     # Weights and state that do not come from training
 
     def set_weights(self, arrays: Arrays) -> None:
-        weights = validate(arrays, self.partition.templates, subset=True)
+        weights = validate(arrays, self._partition.templates, subset=True)
         if self._phase is Phase.RESUMING:
             return
-        self.partition.add_external_updates(weights)
-        if len(weights) == len(self.partition.templates):
+        self._partition.add_external_updates(weights)
+        if len(weights) == len(self._partition.templates):
             self._phase = Phase.TRAINING
 
     def rebind(self, arrays: Arrays) -> Arrays:
         named = flatten(arrays)
         self._periodic.complete()
-        return write(arrays, self.partition.rebind(named).items())
-
-    def accept_casts(self, arrays: Arrays) -> None:
-        """If all progress has been merged, follow changes of dtype without the other workers, unlike `rebind`."""
-        if self._synced and not any(fragment.pending for fragment in self.partition):
-            self.partition.accept_casts(arrays)
+        return write(arrays, self._partition.rebind(named).items())
 
     def state_dict(self) -> dict[str, Any]:
-        return {"steps": self.steps} | self.partition.state(self._synced)
+        return {"steps": self.steps} | self._partition.state(self._synced)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if not isinstance(state, Mapping) or not isinstance(state.get("steps"), int) or "sent" not in state:
             raise wrong_parameter("LocalSteps", "state", state, "the result of state_dict")
-        self.last_step.reset()
-        self._periodic.checkpoints.discard()
-        self.partition.pull()
+        self._last_step.reset()
+        self._checkpoints.discard()
+        self._partition.pull()
         self.schedule.move_to(state["steps"])
         self._catch_up.has_announced = False
-        dtypes = self.partition.dtypes_checksum()
+        dtypes = self._partition.dtypes_checksum()
         if "checksum" in state and state.get("dtypes", dtypes) == dtypes:
-            store_matches = state["checksum"] == self.partition.checksum()
+            store_matches = state["checksum"] == self._partition.checksum()
         else:  # written by an earlier version, or `kv.load` has converted the global weights
             store_matches = self.kvstore.round > 0 or self.steps < self.schedule.length
 
         self._phase = Phase.RESUMING if store_matches else Phase.RESUMING_WITHOUT_STORE
         self._synced = store_matches and bool(state.get("synced"))
-        self.partition.load_state(state, store_matches)
-        self.partition.follow_schedule()
+        self._partition.load_state(state, store_matches)
+        self._partition.follow_schedule()
 
     def convert_restored(self, arrays: Arrays, saved: Arrays) -> None:
         """After `load_state_dict`, the arrays have got the `saved` values. Correct those that had another dtype."""
         if self._phase is Phase.RESUMING:
-            write(arrays, self.partition.with_saved_progress(saved).items())
+            write(arrays, self._partition.with_saved_progress(saved).items())
 
-    def follow_loaded_agreement(self) -> None:
-        """Take the rounds' length from the `user_state` that the store has got from a checkpoint. All ranks call it."""
-        if self.schedule.auto.is_saved:
-            self.partition.join()
-            self.schedule.auto.define(self.kvstore)
-            self.schedule.auto.after_round()
-
-    def follow_loaded_optimizer(self) -> None:
-        """Adapt `auto_scale` to the outer optimizer that the servers have got from a checkpoint. All ranks call it."""
+    def follow_checkpoint(self) -> None:
+        """Take the rounds' length and the outer optimizer that the store has loaded. All ranks call it."""
         if self.schedule.auto_scale is not None:
             keep_auto_scale(self.kvstore, self.settings.outer)
             self.schedule.auto_scale.outer_obstacle = outer_obstacle(self.kvstore, self.settings.outer)
+        self._follow_saved_agreement()
 
-    def _after_store_load(self, checkpoint: Checkpoint) -> None:
-        """Continue with the checkpoint's length and scaling. Unlike `load_state_dict`, `load` is a collective."""
+    def _follow_saved_agreement(self) -> None:
+        auto = self.schedule.auto
+        if auto.is_saved:
+            self._partition.join()
+            auto.define(self.kvstore)
+            auto.after_round()
+
+    def _follow_store_load(self, checkpoint: Checkpoint) -> None:
+        """It cannot wait for `load_state_dict`, which is no collective."""
         if not is_owner(self.kvstore, self._token):
             return
-        self.follow_loaded_optimizer()
         if SCHEDULE not in checkpoint.extra.get(USER_STATE, {}):  # a load keeps the entries that the checkpoint lacks
             self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
-        self.follow_loaded_agreement()
+        self.follow_checkpoint()

@@ -66,7 +66,7 @@ class LastStep:
     def after_step(self) -> None:
         self._kv.participation.step = self._schedule.steps
 
-    def reach(self, idle_step: Callable[[], None], stops_others: bool = True) -> None:
+    def reach(self, idle_step: Callable[[], object], stops_others: bool = True) -> None:
         """Return when all workers are at this one's step. `after_finish` has to follow the last round."""
         schedule = self._schedule
         target = schedule.steps

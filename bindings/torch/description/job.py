@@ -70,7 +70,7 @@ class JobDescription:
                     del weights[name]
                 self._record()
 
-    def after_load(self, modified: Collection[str]) -> None:
+    def compare_loaded(self, modified: Collection[str]) -> None:
         """Warn of differences from the checkpoint that the script has loaded, which has set the `modified` weights."""
         self._saved, self._is_loaded = self._recorded(), True
         self.forget_weights(modified)

@@ -10,6 +10,7 @@ its shard.
 | `binding` | the public class, which every process has |
 | `framework_handle` | what the bindings of frameworks need besides the public class |
 | `steps` | the part of `step` and `finish` that every process runs |
+| `loads` | the one path in which every way to load a state ends |
 | `link` | gives all processes of a replica the outcome of each call of their worker |
 | `store_view` | `local.kvstore` in a replica of several processes |
 | `collectives` | warns of a script's frequent collectives between replicas |

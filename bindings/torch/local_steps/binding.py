@@ -32,6 +32,7 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import (
 from kvstore.bindings.torch.local_steps.data.start import compare_data, job_batch_size
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.loads import Loaded, Loads
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.round_check import RoundCheck
 from kvstore.bindings.torch.local_steps.replica.exclusion import check_late_wrapper, check_left_alone, parameters_of
@@ -201,13 +202,13 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
         self._handle = FrameworkHandle(layout, self._link, self._steps, self._checkpoints, self.group_spans_replicas)
-        self._view: StoreView | None = None
+        self._loads = loads = Loads(self._link, self._checkpoints, self._copies, self._round_check, self._steps)
+        if layout.store is not None:
+            layout.store.checkpoints.after_load(loads.restore_worker)
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
-            self._view = StoreView(layout, self._link, name, self._after_store_load)
-        else:  # the script gets the store itself, whose `load` bypasses this class
-            self.kvstore.checkpoints.after_load(self._after_new_weights)
-        self._unwanted_resume = not settings.auto_resume and bool(self.kvstore.joined_at)
+            loads.view = StoreView(layout, self._link, name, loads.finish_store_load)
+        self._steps.just_resumed, self._auto_resume = bool(self.kvstore.joined_at), settings.auto_resume
 
     @staticmethod
     def has_job() -> bool:
@@ -222,7 +223,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
     @property
     def kvstore(self) -> KVStore:
         """The store. In a replica of several processes, a view of it whose `rank` and `num_workers` count processes."""
-        return cast(KVStore, self._view or self._layout.store)
+        return cast(KVStore, self._loads.view or self._layout.store)
 
     @property
     def steps(self) -> int:
@@ -421,25 +422,27 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             ConfigError: frozen parameters were changed on some ranks only, or the optimizer has undone the first round;
                 see `weight_copies`. Otherwise as `kvstore.LocalSteps.step`, in all processes of the replica.
         """
-        if self._unwanted_resume:
+        if self._steps.just_resumed and not self._auto_resume:
             raise ConfigError(
                 f"this job resumed from a periodic checkpoint at step {self.steps}, but the framework did not resume: "
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
         self._refresh()
-        is_round = self._link.syncs_next
-        self._copies.count_step(is_round)
+        before = self._link.status
+        self._copies.count_step(before.syncs_next)
         self._round_check.before_step()
         with contextlib.ExitStack() as stack:
-            if is_round:
+            if before.syncs_next:
                 stack.enter_context(self._copies.in_train_mode())
                 stack.enter_context(self._writing_weights())
             self._steps.take_step()
         self._round_check.after_step()
-        if self._steps.stands_by:
+        stands_by = self._steps.stands_by
+        if stands_by:
             with self._copies.in_train_mode(), self._writing_weights():
                 self._steps.stand_by()
-            self._round_check.after_load()
+        if stands_by or self._link.status.step_jumps > before.step_jumps:
+            self._loads.finish(Loaded.GLOBAL_WEIGHTS)
 
     def finish(self, *, stop_others: bool = True) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.
@@ -470,24 +473,17 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         if epoch is not None and not continues_run:
             raise refused("epoch", repr(epoch), "None, except with `steps`, between share_data and the first step")
         self._refresh(ends_run=True)
-        self._round_check.after_load()
-        with self._writing_weights(), self._link.call() as worker:
-            if worker is not None:
-                worker.restart(steps)
-                self._link.edits.after_load()
-                worker.equalize()
-                self._link.edits.after_equalize()
+        with self._writing_weights():
+            self._link.run(lambda _: self._link.edits.restart(steps))
+        loaded = Loaded.GLOBAL_WEIGHTS | Loaded.STEPS
         if samples is not None and continues_run:
             samples.continue_run(steps, epoch)
-        elif samples is not None:
-            samples.copy_from_leader()
-        if steps and not (self._steps.has_stepped or self._steps.has_finished):
-            # Only rank 0 may have loaded a checkpoint.
-            self._steps.schedules.adopt(
-                self._handle.first_replica_value(self._steps.schedules.positions(), "the schedulers") or ()
-            )
-            self._steps.settings.are_due = True
-        self._unwanted_resume = False
+            loaded |= Loaded.DATA
+        if steps and not (self._steps.has_stepped or self._steps.has_finished):  # only rank 0 may have a checkpoint
+            schedules = self._steps.schedules
+            schedules.adopt(self._handle.first_replica_value(schedules.positions(), "the schedulers") or ())
+            loaded |= Loaded.OPTIMIZERS
+        self._loads.finish(loaded)
 
     def close(self) -> None:
         """Free the workers' and servers' copies of the model, so that a new `LocalSteps` can follow in this job.
@@ -509,11 +505,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         Only a loop that updates weights without a `torch.optim.Optimizer` has to call it after loading.
         """
         self._refresh()
-        with self._link.call() as worker:
-            if worker is not None:
-                worker.set_weights(worker.trained_names)
-                self._link.edits.after_load()
-        self._after_new_weights()
+        self._link.run(lambda worker: worker.set_weights(worker.trained_names))
+        self._loads.finish(Loaded.WEIGHTS)
 
     def rebind(self, model: Source) -> None:
         """Train this module, or these parameters, from now on. Every rank calls it between the same two steps."""
@@ -558,8 +551,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._refresh()
         with self._copies.loading():
             reader.restore()
-        self._after_load()
-        self._steps.settings.are_due = True  # not after `kvstore.load`, which only replicas with a view see here
+        self._loads.finish(Loaded.WEIGHTS | Loaded.STEPS | Loaded.DATA | Loaded.OPTIMIZERS)
 
     def checkpoint_dict(self, *stateful_objects: Any) -> dict[str, Any]:
         """Return what `save_checkpoint` writes, for a checkpoint that is one file. `weights_only` loading accepts it.
@@ -585,12 +577,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state_dict`; see `kvstore.LocalSteps.load_state_dict`."""
-        with self._link.call() as worker:
-            if worker is not None:
-                worker.engine.load_state_dict(state)
-                self._link.edits.expect_load()
-        self._steps.after_load()
-        self._unwanted_resume = False
+        self._link.run(lambda worker: worker.engine.load_state_dict(state))
+        self._loads.finish(Loaded.STEPS | Loaded.DATA)
 
     def _refresh(self, model: Source | None = None, ends_run: bool = False) -> None:
         """Follow changes of the model's structure and of its wrappers, or switch to another `model`."""
@@ -598,10 +586,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         reshard(self._parameters.source if model is None else model)
         change = self._parameters.refresh(model)
         if change is not None:
-            with self._writing_weights(), self._link.call() as worker:
-                if worker is not None:
-                    worker.rebind(change, ends_run)
-                    self._link.edits.after_rebind(change)
+            with self._writing_weights():
+                self._link.run(lambda _: self._link.edits.rebind(change, ends_run))
         if self._layout.narrow_new_wrappers(self._parameters, self._wrappers):
             check_late_wrapper(self._parameters, self._wrappers.of(self._parameters))
 
@@ -613,23 +599,6 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             yield
         if self.times_left_out > times_left_out:
             self._copies.reset()
-
-    def _after_new_weights(self, *_: object) -> None:
-        self._copies.align(weights_are_new=True)
-        self._round_check.after_load()
-
-    def _after_store_load(self) -> None:
-        with self._copies.loading():
-            self._checkpoints.after_store_load()
-        self._after_load()
-
-    def _after_load(self) -> None:
-        self._link.run(lambda _: self._link.edits.after_load())  # also gives the followers the loaded weights
-        self._after_new_weights()
-        self._steps.after_load()
-        self._unwanted_resume = False
-        if self._view is not None:
-            self._view.refresh()
 
 
 def handle_of(local: LocalSteps) -> FrameworkHandle:

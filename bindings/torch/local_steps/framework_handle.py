@@ -59,11 +59,14 @@ class FrameworkHandle:
         return self._link.status.step_jumps
 
     def visit_multiples(self, steps: int) -> None:
-        """The first half of `add_interval`, for an interval of the framework, which is not the script's."""
-        self._link.run(lambda worker: worker.engine.loop.intervals.add(steps))
+        """Keep stragglers from skipping a multiple of `steps`, at which the framework evaluates or saves.
+
+        Unlike `add_interval`, it allows no skipping: the script's own code may still act at any other step count.
+        """
+        self._link.run(lambda worker: worker.engine.visit_multiples(steps))
 
     def allow_skipping(self) -> None:
-        """The second half of `add_interval`, for a binding that runs the callbacks of the skipped steps."""
+        """Let stragglers skip the other step counts. Unless the binding runs the callbacks of those, they are lost."""
         self._link.run(lambda worker: worker.engine.allow_skipping())
 
     def share_samples(

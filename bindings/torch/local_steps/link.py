@@ -17,11 +17,10 @@ from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParamete
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.replica.requests import Requests
 from kvstore.bindings.torch.local_steps.worker.recovery import RECOVER_SHARDS, recover
-from kvstore.bindings.torch.local_steps.worker.status import WorkerStatus
 from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
-from kvstore.local_steps.auto_scale.rule import Scaling
+from kvstore.local_steps.status import Status
 from kvstore.runtime.termination import Watch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
 
@@ -31,7 +30,7 @@ T = TypeVar("T")
 class _Outcome(msgspec.Struct):
     """What one process reports at the end of a call. A follower has no status, and writes no tensors."""
 
-    status: WorkerStatus = WorkerStatus()
+    status: Status = Status()
     written: list[str] = []
     failure: Failure | None = None
     saves_on_sigterm: bool = False
@@ -55,7 +54,7 @@ class WorkerLink:
     def __init__(self, layout: Layout, parameters: Parameters) -> None:
         self.worker: Worker | None = None
         """None in a follower, and after `close`."""
-        self.status = WorkerStatus()
+        self.status = Status()
         self.is_closed = False
         self.requests = Requests(layout.replica)
         self.process_edits: ProcessEdits | None = None
@@ -98,20 +97,6 @@ class WorkerLink:
             return self.status.steps
         return self.worker.engine.steps
 
-    @property
-    def scaling(self) -> Scaling:
-        """The factors of `auto_scale`, which are equal in all processes of the replica."""
-        if self.worker is not None and self._layout.replica.size == 1:
-            return self.worker.engine.schedule.scaling  # as in `syncs_next`
-        return self.status.scaling or Scaling()
-
-    @property
-    def syncs_next(self) -> bool:
-        """Whether the next step begins or ends a round. All processes of the replica get the same answer."""
-        if self.worker is not None and self._layout.replica.size == 1:
-            return self.worker.engine.syncs_next  # `status` is stale after the store's own `load`, and after Ctrl-C
-        return self.status.syncs_next
-
     @contextmanager
     def call(self, between_rounds: bool = False) -> Iterator[Worker | None]:
         """`between_rounds`: the call is a step that neither begins nor ends a round."""
@@ -119,8 +104,10 @@ class WorkerLink:
         try:
             with self.requests.during_call(), self._whole_tensors(between_rounds):
                 yield self.worker
-        except Exception as error:
-            self._share_outcome(error)  # a failed round counts as a step too
+        except BaseException as error:
+            # A failed round counts as a step too. After Ctrl-C, other processes may never enter the exchange.
+            if isinstance(error, Exception) or self._layout.replica.size == 1:
+                self._share_outcome(error)
             raise
         failure = self._share_outcome(None)
         if failure is not None:
@@ -165,7 +152,7 @@ class WorkerLink:
             finally:
                 gathered.release()
 
-    def _share_outcome(self, error: Exception | None) -> Failure | None:
+    def _share_outcome(self, error: BaseException | None) -> Failure | None:
         """Return another process's failure, if there is one."""
         own = _Outcome()
         if self.worker is not None:

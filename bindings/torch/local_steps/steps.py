@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
@@ -24,6 +24,7 @@ from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.errors import ParameterError
 from kvstore.group.description import Part, Subject
+from kvstore.local_steps.auto_scale.rule import Scaling
 from torch.profiler import record_function
 
 log = logging.getLogger("kvstore")
@@ -32,7 +33,8 @@ log = logging.getLogger("kvstore")
 class ReplicaSteps:
     """Runs the steps of one process, and keeps its schedulers and samples at the job's step.
 
-    `samples` is set if the data is shared. `wait_seconds` is the time spent in rounds.
+    `samples` is set if the data is shared. `wait_seconds` is the time spent in rounds. `just_resumed`: the
+    job has resumed from a periodic checkpoint, and no other was loaded since.
     """
 
     def __init__(
@@ -59,9 +61,9 @@ class ReplicaSteps:
         self._optimizers = optimizers
         self._checkpoints = checkpoints
         self.collective_watch = CollectiveWatch(layout.near_ranks)
-        self.has_stepped = self.has_finished = False
+        self.has_stepped = self.has_finished = self.just_resumed = False
         self._warned_of_averaging = False
-        self.inner_scaling = InnerScaling(lambda: link.scaling, self.schedules.hook)
+        self.inner_scaling = InnerScaling(lambda: link.status.scaling or Scaling(), self.schedules.hook)
         self.scale_optimizers()
 
     def scale_optimizers(self, will_scale: bool = False) -> None:
@@ -77,7 +79,7 @@ class ReplicaSteps:
     def note_obstacle(self) -> None:
         """Tell the worker whether `auto_scale` covers the optimizers that are known by now."""
         if self._link.worker is not None:
-            self._link.worker.engine.inner_obstacle = self.inner_scaling.obstacle
+            self._link.worker.engine.note_obstacle(self.inner_scaling.obstacle)
 
     def _count_step(self) -> None:
         self.steps_taken += 1
@@ -91,7 +93,7 @@ class ReplicaSteps:
             self._before_first_step()
         self.settings.agree()
         if worker is not None:
-            worker.note_step(self.settings.compared())
+            worker.engine.note_step(self.settings.compared())
         if self._link.process_edits is not None:
             self._link.process_edits.count_local_step()
 
@@ -109,15 +111,10 @@ class ReplicaSteps:
         while self.stands_by:
             # One call for each round, so that no follower waits for longer than that.
             with self.round(self._link.steps) as worker:
-                if worker is None:
-                    continue
-                worker.schedule_reports.withdraw()
-                self._link.edits.detect()
-                with worker.engine.schedule.idling():
-                    has_result = False
-                    while worker.engine.schedule.stands_by and not has_result:
-                        has_result = worker.engine.writes_next
-                        self._idle_step(worker)
+                if worker is not None:
+                    worker.schedule_reports.withdraw()
+                    self._link.edits.detect()
+                    worker.engine.stand_by(partial(self._idle_step, worker))
         self.schedules.after_local_step(steps_before - 1, is_round=True)  # as one long step
 
     def finish(self, stops_others: bool) -> None:
@@ -129,22 +126,14 @@ class ReplicaSteps:
             if worker is not None:
                 self._link.edits.detect()
                 worker.finish(partial(self._idle_step, worker), stops_others)
-                self._link.edits.accept()
-                worker.equalize()
-                self._link.edits.after_equalize()
-
-    def after_load(self) -> None:
-        """Continue from the step count and the position in the data that a checkpoint has set."""
-        self.schedules.after_load()
-        if self.samples is not None:
-            self.samples.after_load()
+                self._link.edits.equalize()
 
     def take_step(self) -> None:
         """Let the worker count the step, and keep the schedulers at the step count."""
         link = self._link
         self._count_step()
         steps_before = link.steps
-        is_round = link.syncs_next  # counting the first step refreshes the worker's status
+        is_round = link.status.syncs_next  # counting the first step refreshes the worker's status
         self.collective_watch.step(is_round)
         self.schedules.before_local_step(is_round)
         if is_round:
@@ -152,8 +141,7 @@ class ReplicaSteps:
                 if worker is not None:
                     with record_function("gradkv::detect_edits"):
                         link.edits.before_round()
-                    with self._synchronizing(worker):
-                        worker.step()
+                    self._round_step(worker)
         else:
             with link.call(between_rounds=True) as worker:
                 if worker is not None:
@@ -161,22 +149,19 @@ class ReplicaSteps:
                     worker.step()
         self.schedules.after_local_step(steps_before, is_round)
 
-    @contextmanager
-    def _synchronizing(self, worker: Worker) -> Iterator[None]:
-        """Around a step of the worker that begins or ends a round."""
-        writes = worker.engine.writes_next
-        yield
-        self._link.edits.after_round(writes)
+    def _round_step(self, worker: Worker) -> bool:
+        """Take a step of the worker that begins or ends a round. Return whether it has written the weights."""
+        has_written = worker.step()
+        self._link.edits.after_round(has_written)
         worker.checkpoints.settle()
+        return has_written
 
-    def _idle_step(self, worker: Worker) -> None:
-        """Count a step that only other workers have trained."""
-        if worker.engine.syncs_next:
-            self._link.edits.before_idle_round()
-            with self._synchronizing(worker):
-                worker.step()
-        else:
-            worker.step()
+    def _idle_step(self, worker: Worker) -> bool:
+        """Count a step that only other workers have trained. The result is as in `_round_step`."""
+        if not worker.engine.syncs_next:
+            return worker.step()
+        self._link.edits.before_idle_round()
+        return self._round_step(worker)
 
     def _before_first_step(self) -> None:
         self.has_stepped = True
@@ -185,16 +170,13 @@ class ReplicaSteps:
             if worker is not None:
                 self._check_finished_job(worker)
                 worker.description.compare(Subject.OPTIMIZER, self._describe_optimizer())
-                worker.before_first_step(self.has_registered_optimizer)
+                if self.just_resumed:
+                    worker.before_resumed_step(self.has_registered_optimizer)
                 if self.samples is None:
                     warn_if_elastic(worker.kvstore)
 
     def _check_finished_job(self, worker: Worker) -> None:
-        if (
-            worker.kvstore.checkpoints.was_finished
-            and worker.engine.ledger is not None
-            and worker.engine.ledger.repeats_goal
-        ):
+        if worker.kvstore.checkpoints.was_finished and self.samples is not None and self.samples.repeats_goal:
             worker.description.refuse_changed_optimizer(self._describe_optimizer())
 
     def _describe_optimizer(self) -> Part:
@@ -206,29 +188,24 @@ class ReplicaSteps:
     @contextmanager
     def round(self, step: int) -> Iterator[Worker | None]:
         """`WorkerLink.call`, with the part that every process of the replica has in a round."""
-        began = self.clock()
-        times_left_out = self._link.status.times_left_out
-        worker = self._link.worker
-        if worker is not None:  # `sync_every="auto"` has to know the binding's overhead too
-            worker.engine.schedule.time.block(began)
-        try:
+        times_left_out, worker = self._link.status.times_left_out, self._link.worker
+        with ExitStack() as stack:
+            if worker is not None:
+                stack.enter_context(worker.engine.in_round())
+            stack.callback(self._end_round, self.clock())
             if self._layout.has_followers:
                 self._average_within_replica()
-            with ExitStack() as stack:
-                stack.enter_context(record_function("gradkv::round"))
-                if self.samples is not None:
-                    stack.enter_context(self.samples.round(step))
-                yield stack.enter_context(self._link.call())
+            samples_round = nullcontext() if self.samples is None else self.samples.round(step)
+            with record_function("gradkv::round"), samples_round, self._link.call():
+                yield worker
             was_left_out = self._link.status.times_left_out > times_left_out
             # The worker has recovered its own process, and those that hold its shards.
             if was_left_out and self._layout.is_follower and not self._layout.gathers_shards:
                 recover(self._parameters, self._optimizers)
-        finally:
-            self.inner_scaling.order_hooks()  # a periodic checkpoint hooks the next optimizer step
-            now = self.clock()
-            self.wait_seconds += now - began
-            if worker is not None:
-                worker.engine.schedule.time.unblock(now)
+
+    def _end_round(self, began: float) -> None:
+        self.inner_scaling.order_hooks()  # a periodic checkpoint hooks the next optimizer step
+        self.wait_seconds += self.clock() - began
 
     def _average_within_replica(self) -> None:
         """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""

@@ -37,11 +37,11 @@ class StoreView:
         layout: Layout,
         link: WorkerLink,
         name: str,
-        after_load: Callable[[], None],
+        finish_load: Callable[[], None],
     ) -> None:
         self._link = link
         self.type, self.rank, self.num_workers = name, layout.rank, layout.processes
-        self._layout, self._after_load = layout, after_load
+        self._layout, self._finish_load = layout, finish_load
         self._store: KVStore = layout.store or LocalStore("device")
         self.workers_replaceable: bool = layout.replica.leader_value(self._store.checkpoints.workers_replaceable)
         """Of the replicas' job. Reading `checkpoints` would create the store of all processes."""
@@ -103,7 +103,7 @@ class StoreView:
     def load(self, path: str | PathLike[str]) -> None:
         """As `KVStore.load`."""
         self._link.run(lambda _: self._load_as_worker(path))
-        self._after_load()
+        self._finish_load()
 
     def __getattr__(self, name: str) -> Any:
         if name in _WORKER_METHODS and self._layout.is_follower:

@@ -29,9 +29,9 @@ class PeriodicSteps:
 
     def __init__(self, kv: KVStore, fragments: Partition, schedule: Schedule) -> None:
         self._kv, self._fragments, self._schedule = kv, fragments, schedule
-        self.checkpoints = kv.checkpoints.steps
+        self._checkpoints = kv.checkpoints.steps
         # The store must not keep the model alive.
-        self.checkpoints.take_over(partial(_arrived_weights, weakref.ref(fragments)))
+        self._checkpoints.take_over(partial(_arrived_weights, weakref.ref(fragments)))
         kv.participation.has_finished = False
         self._memory: dict[Key, ReusedMemory] = {}
         """For the unsent progress."""
@@ -40,17 +40,17 @@ class PeriodicSteps:
         """Write the last copy as soon as it is complete."""
         if self._kv.participation.has_finished:
             self._kv.participation.has_finished = False
-            self.checkpoints.note_finished(False)
-        if self.checkpoints.has_copy and not self._fragments.first.awaits_tables:
-            self.checkpoints.write()
+            self._checkpoints.note_finished(False)
+        if self._checkpoints.has_copy and not self._fragments.first.awaits_tables:
+            self._checkpoints.write()
 
     def after_step(self) -> None:
-        if self.checkpoints.has_copy and not self._fragments.first.awaits_tables:
-            self.checkpoints.has_result()
+        if self._checkpoints.has_copy and not self._fragments.first.awaits_tables:
+            self._checkpoints.has_result()
 
     def after_finish(self) -> None:
         self._kv.participation.has_finished = True
-        self.checkpoints.note_finished(True)
+        self._checkpoints.note_finished(True)
 
     def complete(self) -> None:
         """Complete the last copy and write it. Call it before a push, which changes the servers' state.
@@ -59,33 +59,33 @@ class PeriodicSteps:
         without a checkpoint, so that their piggybacks act in the same step.
         """
         first = self._fragments.first
-        if not self.checkpoints.enabled:
+        if not self._checkpoints.enabled:
             return
         try:
             if first.awaits_tables:
                 first.read_tables_early()
                 if first.awaits_tables or self._kv.participation.is_behind(pull_targets([first])):
-                    self.checkpoints.discard()  # the round has failed, or the job has gone on without this worker
+                    self._checkpoints.discard()  # the round has failed, or the job has gone on without this worker
                 elif first.left_out:
-                    self.checkpoints.discard(own_only=True)
+                    self._checkpoints.discard(own_only=True)
         except BaseException:
-            self.checkpoints.discard()
+            self._checkpoints.discard()
             raise
-        self.checkpoints.write()
+        self._checkpoints.write()
 
     def announce(self, steps: int) -> None:
         """Call it before the first fragment's round of this step begins."""
-        if self.checkpoints.enabled:
+        if self._checkpoints.enabled:
             keys = pull_targets([self._fragments.first]) or self._fragments.global_weights()
             # An announcement arrives with a round's result. With a delay, that is too late for the step of that round.
             if self._schedule.max_delay:
-                self.checkpoints.announce(keys, self._schedule.grid.next_start(steps), rounds_ahead=1)
+                self._checkpoints.announce(keys, self._schedule.grid.next_start(steps), rounds_ahead=1)
             else:
-                self.checkpoints.announce(keys, self._schedule.grid.last_start(steps), rounds_ahead=0)
+                self._checkpoints.announce(keys, self._schedule.grid.last_start(steps), rounds_ahead=0)
 
     def copy(self, steps: int, weights: Mapping[Key, Any]) -> None:
         """Call it at the end of the step in which the first fragment's round began."""
-        self.checkpoints.copy(self._fragments.first.last_start(steps), lambda: self._unsent_progress(weights))
+        self._checkpoints.copy(self._fragments.first.last_start(steps), lambda: self._unsent_progress(weights))
 
     def resumed_weights(self, may_differ: bool) -> dict[Key, NDArray]:
         """Return the initial weights: the global ones, plus a resumed worker's unsent progress if `may_differ`."""

@@ -4,6 +4,7 @@
 |---|---|
 | `partition` | divides the model into fragments |
 | `fragment`, `round` | the life cycle of a round, and what is kept while it is in flight |
+| `facts` | the small table in which a binding tells the other workers what it has done |
 | `pseudo_gradient` | the change of the weights that a round sends |
 | `device` | rounds on a GPU; the only file of local steps that imports PyTorch |
 | `precision` | workers whose dtype is not the job's |

@@ -16,6 +16,7 @@ from kvstore.local_steps.auto_scale.division import batches_per_step
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, SHARDS, BatchCount, Goal, Ledger
 from kvstore.local_steps.sampling.plan import Planner, Report
+from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
 from kvstore.local_steps.timing.schedule import Schedule
@@ -128,6 +129,18 @@ class LedgerPiggyback(Piggyback):
         self._unsent = self._in_flight = 0
         """This worker's samples that no round has counted yet."""
 
+    @property
+    def plan(self) -> Plan | None:
+        return self.reader.ledger.plan
+
+    def plan_job(
+        self, epochs: float | None, steps: int | None, per_step: int | Fraction, accumulation: int, by_data: bool
+    ) -> None:
+        """`start_planning` from the current step, for a worker that trains on so many samples in each."""
+        parts = self._size.parts if isinstance(self._size, BatchCount) else 1  # throughputs are whole numbers
+        planner, self.step = Planner(epochs, steps, self.schedule.period * parts), self.schedule.steps
+        self.start_planning(planner, int(per_step * planner.period), accumulation, by_data)
+
     def start_planning(self, planner: Planner, throughput: int, accumulation: int = 1, by_data: bool = False) -> None:
         """Have the ledger carry a plan. All ranks call it, before their first step.
 
@@ -217,8 +230,7 @@ class LedgerPiggyback(Piggyback):
         """Add a step's samples to this worker's reports. Call it before the step is counted."""
         self._kv.participation.samples += count
         self._unsent += count
-        plan = self.reader.ledger.plan
-        if plan is not None and self.schedule.next_step(self.schedule.steps) >= plan.end:
+        if self.plan is not None and self.schedule.next_step(self.schedule.steps) >= self.plan.end:
             self._kv.participation.tally = None
 
     def tally(self) -> Tally | None:
@@ -239,8 +251,7 @@ class LedgerPiggyback(Piggyback):
 
     def samples_per_step(self) -> float:
         """Return the job's, as of the last round."""
-        plan = self.reader.ledger.plan
-        return 0.0 if plan is None or self._planner is None else plan.throughput / self._planner.period
+        return 0.0 if self.plan is None or self._planner is None else self.plan.throughput / self._planner.period
 
     def before_round(self) -> NDArray:
         self._arrived = None
@@ -279,7 +290,7 @@ class LedgerPiggyback(Piggyback):
         self._in_flight = 0
         self._adopt(self._next_ledger())
         self._arrived = None
-        balancer, new_plan = self.schedule.balancer, self.reader.ledger.plan
+        balancer, new_plan = self.schedule.balancer, self.plan
         reported, self._reported = self._reported, None
         if balancer and new_plan and reported and new_plan.end <= reported.next_plan_at:
             balancer.keep_previous_steps()
@@ -287,7 +298,7 @@ class LedgerPiggyback(Piggyback):
 
     def _keep_parts_near_the_end(self) -> None:
         """Only the round after a change of the parts gives a plan that knows of it. The job must not end before."""
-        auto, plan = self.schedule.adaptive, self.reader.ledger.plan
+        auto, plan = self.schedule.adaptive, self.plan
         if auto is not None and plan is not None:
             agreement = auto.agreement
             steps_left = (plan.end - agreement.pivot) * min(agreement.parts_after / agreement.parts_before, 1)

@@ -7,7 +7,6 @@
 | `auto_length_rule`, `length_agreement` | the rule for length, delay and fragments, and the piggyback that agrees |
 | `first_length` | the length of a large model's rounds before they are measured |
 | `speeds`, `balance` | the rule that gives stragglers fewer steps, and the piggyback with the workers' speeds |
-| `training_loop` | what the script's loop lets a straggler skip |
 | `advice`, `slow_links` | what the user is told about the schedule |
 | `reports` | logs that advice, and passes figures on to the dashboard |
 """

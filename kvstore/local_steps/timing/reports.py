@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
@@ -16,13 +17,21 @@ class Reports:
     def __init__(self, kv: KVStore, schedule: Schedule, settings: Settings) -> None:
         self._kv = kv
         self._schedule = schedule
-        self.advisor = Advisor(schedule, settings)
+        self._advisor = Advisor(schedule, settings)
+
+    @property
+    def last_step(self) -> int | None:
+        return self._advisor.last_step
+
+    def note_plan(self, plan: Plan | None) -> None:
+        if plan is not None:
+            self._advisor.last_step = plan.end
 
     def after_step(self) -> None:
-        self._tell(self.advisor.scaling())
+        self._tell(self._advisor.scaling())
 
     def after_round(self) -> None:
-        kv, schedule, advisor = self._kv, self._schedule, self.advisor
+        kv, schedule, advisor = self._kv, self._schedule, self._advisor
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
@@ -34,8 +43,8 @@ class Reports:
             log.warning("%s", standby)
 
     def after_finish(self, workers: int) -> None:
-        self._tell(self.advisor.too_few_rounds(self.advisor.last_step or self._schedule.steps, workers))
-        self._tell(self.advisor.pinning_settings(is_last_chance=True))
+        self._tell(self._advisor.too_few_rounds(self.last_step or self._schedule.steps, workers))
+        self._tell(self._advisor.pinning_settings(is_last_chance=True))
 
     def _tell(self, advice: str | None) -> None:
         """One worker speaks for the job."""

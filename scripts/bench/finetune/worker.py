@@ -9,7 +9,6 @@ import copy
 import json
 import os
 import sys
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -70,19 +69,14 @@ class Worker:
     def _train_round(self, local: LocalSteps) -> None:
         worker = local._link.worker
         assert worker is not None
-        clock = (
-            worker.engine.schedule.time
-        )  # it stops with the driver's, or "auto" would take evaluations for slow steps
-        if self._paused_at is not None:
-            clock.block(self._paused_at)
-            clock.note_wait(time.monotonic() - self._paused_at)
-            clock.unblock(time.monotonic())
+        if self._paused_at is not None:  # "auto" would take the driver's evaluations for slow steps
+            worker.engine.note_pause(self._paused_at)
         has_result = False
         while not has_result:
             self._train_step()
             has_result = worker.engine.writes_next
             local.step()
-        self._paused_at = time.monotonic()
+        self._paused_at = worker.engine.clock()
 
     def _train_step(self) -> None:
         tokens = self._batches[self._steps % len(self._batches)]

@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.bindings.torch.local_steps.worker.round_facts import Fact, RoundFacts
 from kvstore.errors import KVStoreError, PeerLeftError
 from kvstore.group.group import Group
+from kvstore.local_steps.rounds.facts import Fact, RoundFacts
 from kvstore.runtime.thread import AtExit
 from kvstore.store import KVStore
 

@@ -46,7 +46,7 @@ class ReplicaCheckpoints:
         self._register_with_worker(stateful_objects, is_excluded_state=False)
         self.registered += stateful_objects
 
-    def after_store_load(self) -> None:
+    def distribute_loaded(self) -> None:
         """Give the followers the state that `kvstore.load` has restored in their leader."""
         if self._layout.has_followers:
             per_process.distribute(self._equal_in_replica, self._layout.replica, self._parameters)

@@ -445,7 +445,7 @@ class CheckpointReader(_Participant):
         if not self._metadata.outer_summary:
             worker.checkpoints.restart_from(progress, self._metadata.user_state, worker.restart)
             return
-        store, retired = worker.kvstore, worker.release_keys()
+        store, retired = worker.kvstore, worker.engine.release_keys()
         needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
         store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
         worker.checkpoints.restore_user_state(self._metadata.user_state)

@@ -20,11 +20,11 @@ from kvstore.bindings.torch.local_steps.checkpoint.progress import (
     state_dict_in,
     with_tensors,
 )
-from kvstore.bindings.torch.local_steps.worker.round_facts import RoundFacts
 from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedState
 from kvstore.bindings.torch.model.parameters import Parameters, trained_tensors
 from kvstore.checkpoint.format import Checkpoint
-from kvstore.local_steps.engine import Engine
+from kvstore.local_steps.loop_engine import LoopEngine
+from kvstore.local_steps.rounds.facts import RoundFacts
 from kvstore.values.progress import LAST_ROUND, UserState
 
 log = logging.getLogger("kvstore")
@@ -38,49 +38,43 @@ class WorkerCheckpoints:
         late_changes: completes a periodic checkpoint with what the script does after `step`.
         completeness: learns whether the other workers have saved their parts too.
         has_loaded_state: whether the registered objects get their state from a checkpoint.
-        just_resumed: whether the job has resumed from a periodic checkpoint, and no other was loaded since.
+        before_state_dict: is called before this worker's state is read, by `state_dict` or for a checkpoint.
     """
 
     def __init__(
         self,
-        engine: Engine,
+        engine: LoopEngine,
         parameters: Parameters,
         keys: BindingKeys,
         registered: RegisteredState,
         untrained: UntrainedState,
         facts: RoundFacts,
-        after_load: Callable[[], None],
+        written: set[str],
     ) -> None:
-        """Restore the checkpoint that the job resumes from, if any. `after_load` is called after each later one."""
+        """Restore the checkpoint that the job resumes from, if any. Each later one adds its tensors to `written`."""
         self._engine = engine
         self._store = store = engine.kvstore
         self._parameters = parameters
         self._tensors = partial(trained_tensors, parameters)
         self._untrained = untrained
-        self._after_load = after_load
-        self._state_dict_pre_hooks: list[Callable[[], None]] = []
-        self._is_closed = False
+        self._written = written
+        self.before_state_dict: Callable[[], None] = lambda: None
         self.registered = registered
         excluded_keys = copy.copy(keys)
         excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
         self._excluded = RegisteredState(excluded_keys, parameters, replicated=False)
         self.late_changes = LateChanges(registered, untrained.frozen)
         self.completeness = CheckpointCheck(store, facts)
-        self.has_loaded_state = self.just_resumed = bool(store.joined_at)
+        self.has_loaded_state = bool(store.joined_at)
 
         progress = registered.add_to_save(PROGRESS, self._trained_progress)
         if progress is not None:
             self._restore_progress(progress)
         if store.checkpoints.resuming:
             untrained.compare_loaded(has_own_state=not store.checkpoints.resumes_without_file)
-        registered.after_load(self._after_store_load)
 
     def register(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> None:
         (self._excluded if is_excluded_state else self.registered).add(*stateful_objects)
-
-    def register_state_dict_pre_hook(self, hook: Callable[[], None]) -> None:
-        """Have `hook` called before this worker's state is read, by `state_dict` or for a checkpoint."""
-        self._state_dict_pre_hooks.append(hook)
 
     def release_loaded(self) -> None:
         """Training has begun, so no object that is registered from now on gets a checkpoint's state."""
@@ -92,13 +86,8 @@ class WorkerCheckpoints:
         if not self.late_changes.are_expected(self._engine.steps):
             self._store.checkpoints.steps.settle()
 
-    def close(self) -> None:
-        self._is_closed = True
-        self.completeness.check_now(self._store.group)
-
     def state_dict(self) -> dict[str, Any]:
-        for hook in self._state_dict_pre_hooks:
-            hook()
+        self.before_state_dict()
         return with_tensors(self._engine.state_dict())
 
     def progress(self) -> dict[str, Any]:
@@ -116,12 +105,12 @@ class WorkerCheckpoints:
 
     def checkpoint_id(self, progress: Mapping[str, Any]) -> str:
         """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
-        return f"{progress['counts']['checksum']} {'' if self._engine.schedule.balancer else self._engine.steps}"
+        steps = self._engine.common_steps
+        return f"{progress['counts']['checksum']} {'' if steps is None else steps}"
 
     def announce(self, directory: Path, when_known: Callable[[bool], None]) -> None:
         """Note that this worker has saved. Later, `when_known` may be told whether the others have saved too."""
-        steps = 0 if self._engine.schedule.balancer else self._engine.steps  # with `balance`, the step counts differ
-        self.completeness.note_checkpoint(directory, steps, when_known)
+        self.completeness.note_checkpoint(directory, self._engine.common_steps or 0, when_known)
 
     def find_mismatch(self, trained_names: list[str]) -> str | None:
         """Return a parameter that is trained now but not among these, or one of these that the model lacks."""
@@ -131,15 +120,14 @@ class WorkerCheckpoints:
     def restore_user_state(self, user_state: UserState) -> None:
         """Take the job's entries, such as the length of its rounds. All workers call it, before `restore`."""
         self._store.user_state = user_state
-        self._engine.follow_loaded_agreement()
+        self._engine.follow_checkpoint()
 
     def restore(self, progress: Mapping[str, Any]) -> None:
         """Continue from a result of `progress`, once the store has loaded the servers' state."""
         self._restore_progress(progress)
-        self._engine.follow_loaded_optimizer()
         self._untrained.load(progress.get("frozen", {}))
         self._untrained.compare_loaded(has_own_state=not progress.get("stale"))
-        self._after_load()
+        self._written.update(self._parameters.tensors)
 
     def restart_from(self, progress: Mapping[str, Any], user_state: UserState, restart: Callable[[int], None]) -> None:
         """`restore` without the servers' state: `restart` makes these weights the global ones. All pass the same."""
@@ -156,13 +144,11 @@ class WorkerCheckpoints:
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
         self._engine.convert_restored(self._tensors(), dict(progress["weights"]["tensors"]))
 
-    def _after_store_load(self, checkpoint: Checkpoint) -> None:
+    def restore_saved(self, checkpoint: Checkpoint) -> None:
         """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
-        if self._is_closed:  # the store calls it until the garbage collector runs, which differs between ranks
-            return
         progress = self.registered.saved_state(PROGRESS, checkpoint)
         if progress is None:
             names = list(self._parameters.tensors)
-            progress = progress_at_last_round(self._store, checkpoint, names, self._engine.schedule.length)
+            progress = progress_at_last_round(self._store, checkpoint, names, self._engine.status().sync_every)
         self.restore(progress)
         self.has_loaded_state = True

@@ -52,24 +52,21 @@ class Samples:
         self._last_lead = self._growing_steps = 0
         self._iterator: object = None
         self._share, self.divides, self.steps_taken = Fraction(1), False, 0
-        self.copy_from_leader()
+        self.follow_leader()
 
     @property
     def epoch(self) -> int:
-        self._notice_store_load()
         return self._reader.ledger.epoch
 
     @property
     def plan(self) -> Plan:
         """It exists under `LocalSteps.share_data`."""
-        self._notice_store_load()
         assert self._reader.ledger.plan is not None
         return self._reader.ledger.plan
 
     @property
     def epochs_trained(self) -> float:
         """It exists under `LocalSteps.share_data`."""
-        self._notice_store_load()
         return self.epochs_at(self._link.steps)
 
     def epochs_at(self, step: int) -> float:
@@ -78,7 +75,6 @@ class Samples:
     @property
     def share(self) -> Fraction:
         """The share of `per_step` that the next step has."""
-        self._notice_store_load()
         return self._share
 
     def keep_accumulation(self) -> None:
@@ -98,6 +94,11 @@ class Samples:
         """Whether the job has a plan, and no round has counted any samples."""
         return self._reader.ledger.plan is not None and self._reader.ledger.version == 0
 
+    @property
+    def repeats_goal(self) -> bool:
+        """As in the ledger, so only the leader knows it."""
+        return self._ledger is not None and self._ledger.repeats_goal
+
     def epoch_alone(self, steps: int) -> float:
         """Return the epochs that this replica trains in so many steps without gradkv."""
         size, per_step = self._reader.ledger.size, self.per_step * self._replica.size
@@ -111,7 +112,6 @@ class Samples:
             if worker is not None and self._ledger is not None:
                 epochs = worker.kvstore.group.all_gather(own, "the epoch of the checkpoint", float)
                 self._ledger.continue_run(steps, epochs[epochs.root], self.framework_order is not None)
-        self.after_load()
 
     def indices(self) -> Iterator[int]:
         for place in self._places():
@@ -124,13 +124,11 @@ class Samples:
 
     def _places(self) -> Iterator[int]:
         """Yield this process's places in the reader's draws, without end. What was prefetched earlier comes first."""
-        self._notice_store_load()
         self._lead = self._last_lead = 0
         self._iterator = token = object()
         while self._iterator is token:
             self._lead += 1
             yield (self._lead - 1) * self._replica.size + self._replica.position
-            self._notice_store_load()
         raise ConfigError(
             "this iterator of ElasticSampler is out of date, because a newer one exists or a checkpoint was loaded: "
             "iterate over the DataLoader again"
@@ -138,7 +136,6 @@ class Samples:
 
     def count_step(self) -> None:
         """Raises ConfigError if the script draws another number of samples in each step than it has declared."""
-        self._notice_store_load()
         completed, begun = divmod(self.begun + self.per_step * self._share, 1)
         lead = self._lead - completed
         self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
@@ -166,26 +163,21 @@ class Samples:
         try:
             yield
         except Exception:  # it has reached all processes, and training may continue
-            self.copy_from_leader()
+            self.follow_leader()
             raise
-        self.copy_from_leader()
-
-    def after_load(self) -> None:
-        self._iterator, self._lead, self.begun = None, 0, Fraction()
-        if self._ledger is not None:
-            self._ledger.step = self._link.steps
-            self._ledger.plan_start()
-        self.copy_from_leader()
+        self.follow_leader()
 
     def _draw_until(self, count: int) -> None:
         self._reader.draw_until(count)
 
-    def _notice_store_load(self) -> None:
-        """In a replica of one process, the script may call the store's own `load`, which bypasses the binding."""
-        if self._replica.size == 1 and self._ledger is not None and self._ledger.reader is not self._reader:
-            self.after_load()
-
-    def copy_from_leader(self) -> None:
+    def follow_leader(self, is_new_position: bool = False) -> None:
+        """Copy the leader's reader. At a new position, the samples that iterators have prefetched must not count."""
+        if is_new_position:
+            self._iterator, self._lead, self.begun = None, 0, Fraction()
+            with self._link.call():  # new parts change the status, whose factors the next optimizer step applies
+                if self._ledger is not None:
+                    self._ledger.step = self._link.steps
+                    self._ledger.plan_start()
         if self._ledger is not None:
             self._reader, self.divides = self._ledger.reader, self._ledger.divides
             self._share = self._ledger.share_of_accumulation()

@@ -196,7 +196,7 @@ class SharedLoader:
         `is_common`: as after `LocalSteps.add_interval`, no straggler skips the end of one. Every process calls it.
         """
         if is_common and share < 1:
-            self._link.run(lambda worker: worker.engine.loop.intervals.add(share))
+            self._link.run(lambda worker: worker.engine.visit_multiples(share))
         return lambda: self._samples.plan.intervals_at(self._link.steps, share)
 
     def share_of(self, steps: int) -> float:

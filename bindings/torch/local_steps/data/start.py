@@ -15,9 +15,7 @@ from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.group.description import DATASET_LENGTH, Part, Subject, compare_in, decode
 from kvstore.group.mismatch import accepts_mismatch
-from kvstore.local_steps.sampling.ledger import BatchCount
 from kvstore.local_steps.sampling.piggyback import data_settings
-from kvstore.local_steps.sampling.plan import Planner
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
 from kvstore.values.progress import DESCRIPTION
@@ -84,15 +82,12 @@ def start_sharing(
     ledger = None
     with link.call() as worker:
         if worker is not None and replica.position == 0:
-            worker.engine.share_samples(size, seed, job_runs_loop, settings is not None and bool(settings.divides))
-            ledger = worker.engine.ledger
-            if ledger is not None and settings is not None:
-                parts = size.parts if isinstance(size, BatchCount) else 1  # throughputs are whole numbers
-                planner = Planner(settings.epochs, settings.steps, worker.engine.schedule.period * parts)
-                ledger.step = worker.engine.steps
-                throughput = int(per_step * replica.size * planner.period)
+            divides = settings is not None and bool(settings.divides)
+            ledger = worker.engine.share_samples(size, seed, job_runs_loop, divides)
+            if settings is not None:
                 offered = settings.accumulation_steps if settings.may_divide else 1
-                ledger.start_planning(planner, throughput, offered, settings.ends_by_data)
+                samples = per_step * replica.size
+                ledger.plan_job(settings.epochs, settings.steps, samples, offered, settings.ends_by_data)
     if stream is not None:
         return StreamSamples(replica, link, ledger, per_step, stream)
     return Samples(replica, link, ledger, per_step)

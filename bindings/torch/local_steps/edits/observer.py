@@ -15,10 +15,10 @@ from typing import Any
 
 from kvstore.bindings.torch.local_steps.edits.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
-from kvstore.bindings.torch.local_steps.worker.round_facts import Fact
 from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Change, Parameters
 from kvstore.errors import ConfigError
+from kvstore.local_steps.rounds.facts import Fact
 from kvstore.store import KVStore
 from kvstore.wording import setting
 
@@ -42,7 +42,7 @@ def serve_leader(edits: ProcessEdits, gathered: GatheredParameters) -> None:
 
 
 class EditObserver:
-    """`LocalSteps` calls it around the methods of the worker, within a `WorkerLink.call`."""
+    """`LocalSteps` calls it within a `WorkerLink.call`, around the methods of the worker or in their place."""
 
     def __init__(
         self, worker: Worker, parameters: Parameters, edits: ProcessEdits, gathered: GatheredParameters | None
@@ -53,9 +53,7 @@ class EditObserver:
         self._edits = edits
         self._gathered = gathered
         self._frozen = _FrozenObserver(worker, parameters, edits, self._in_every_shard)
-        # The script may call the store's own `save` and `load`, which bypass `LocalSteps`.
-        worker.checkpoints.register_state_dict_pre_hook(self.detect)
-        worker.kvstore.checkpoints.after_load(self.after_load)
+        worker.checkpoints.before_state_dict = self.detect  # the store's own `save` bypasses `LocalSteps`
 
     def detect(self) -> None:
         """Report weights that were loaded or reinitialized since the last optimizer step."""
@@ -90,32 +88,38 @@ class EditObserver:
         """Raises ConfigError if frozen parameters were edited on some workers only."""
         if has_written:
             self.accept()
-        if self._worker.engine.schedule.is_at_round:
+        if self._worker.engine.is_at_round:
             self._in_every_shard(self._edits.end_window)
         self._frozen.after_round()
 
-    def after_equalize(self) -> None:
+    def equalize(self) -> None:
+        """`Worker.equalize`, after a call that has written the weights. Neither may count as the script's edit."""
+        self.accept()
+        self._worker.equalize()
         self._frozen.accept(list(self._parameters.frozen))
         self.detect()  # this worker may have received weights that rank 0 had loaded
 
-    def after_rebind(self, change: Change) -> None:
+    def restart(self, steps: int) -> None:
+        self._worker.restart(steps)
+        self._forget_loaded_shards(list(self._parameters.tensors))  # the next round would send them a second time
+        self.equalize()
+
+    def rebind(self, change: Change, ends_run: bool) -> None:
+        self._worker.rebind(change, ends_run)
         self._forget_loaded_shards([*change.defined, *change.removed])
         self._in_every_shard(self._edits.after_rebind, list(change.defined), list(change.replaced))
         self.report_loaded_shards()
         self._frozen.accept(list(change.frozen))
 
-    def expect_load(self) -> None:
-        """The script is about to restore weights on purpose, so a resumed job must not undo that."""
+    def expect_load(self, is_done: bool) -> None:
+        """Keep a resumed job from undoing a load of weights. `is_done`: the worker has them, so they are no edit."""
         self._in_every_shard(self._edits.trust_next_edit)
         self._forget_loaded_shards(list(self._parameters.tensors))
         if self._gathered is not None:
             self._gathered.next_step_reads = True
-
-    def after_load(self, *_: object) -> None:
-        """The worker knows the current weights already."""
-        self.expect_load()
-        self.accept()
-        self._frozen.accept_restored()
+        if is_done:
+            self.accept()
+            self._frozen.accept_restored()
 
     def _in_every_shard(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
         """Call a method of `ProcessEdits` in each process that holds a part of the model, and return the results."""
@@ -153,8 +157,7 @@ class _FrozenObserver:
     def before_round(self) -> None:
         is_stale = self._worker.untrained.check_stale()
         # Reading the frozen weights is most of a round's cost under LoRA, so only a step that sends the facts does it.
-        sends_facts, _ = self._worker.engine.schedule.due(fragment=0, is_pending=False)
-        if self._edited or not sends_facts:
+        if self._edited or not self._worker.engine.sends_tables_next:
             return
         edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
         edited -= self._worker.untrained.take_settled()

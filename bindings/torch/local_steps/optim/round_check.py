@@ -59,7 +59,7 @@ class RoundCheck:
             self._decide()
         if len(self._early) < 2:
             self._early.append(self._sample())
-        if self._tries and self._previous is not None and self._link.syncs_next:
+        if self._tries and self._previous is not None and self._link.status.syncs_next:
             self._around_round = [self._previous, self._sample()]
             self._left_out = self._link.status.times_left_out
 
@@ -70,11 +70,10 @@ class RoundCheck:
         if self._around_round:
             was_faulty = status.times_left_out > self._left_out
             self._around_round.append({} if was_faulty else self._sample())
-        is_due = len(status.workers) > 1 and self._steps + 1 >= FEWEST_STEPS and self._link.syncs_next
+        is_due = len(status.workers) > 1 and self._steps + 1 >= FEWEST_STEPS and status.syncs_next
         self._previous = self._sample() if is_due else None
 
-    def after_load(self) -> None:
-        """The weights may have gone back on purpose."""
+    def reset(self) -> None:
         self._steps, self._early, self._previous, self._around_round = 0, [], None, []
 
     def _decide(self) -> None:
@@ -86,7 +85,7 @@ class RoundCheck:
         evidence = Evidence(*(sum(values) for values in zip(*by_process, strict=True)))
         self._tries = 0 if evidence.is_enough else self._tries - 1
         if not self._tries:
-            self.after_load()  # frees the samples
+            self.reset()  # frees the samples
         if evidence.is_undone:
             raise ConfigError(_undone(self._link.steps), parameter="weight_copies")
 

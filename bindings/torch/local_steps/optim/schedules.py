@@ -167,8 +167,8 @@ class Schedules:
             if not entry.steps_later:
                 self._catch_up(entry)
 
-    def after_load(self) -> None:
-        """The step count and the schedulers are those of a checkpoint now."""
+    def rebase(self) -> None:
+        """Take the schedulers' present positions as those of the present step count."""
         for entry in self._entries.values():
             entry.last_position = entry.scheduler.last_epoch
             entry.first_step = self._link.steps - entry.last_position // entry.stride
@@ -182,7 +182,7 @@ class Schedules:
         for entry, position in zip(self._entries.values(), positions, strict=False):
             if entry.position is None:
                 entry.chain.move_to({entry.scheduler: position * entry.stride})
-        self.after_load()
+        self.rebase()
 
     def recompute(self, optimizer: Optimizer, base_rates: Sequence[float] | None = None) -> None:
         """See `SchedulerChain.recompute`."""

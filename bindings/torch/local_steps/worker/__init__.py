@@ -3,8 +3,6 @@
 | file | job |
 |---|---|
 | `worker` | runs the engine on the model's tensors, and repairs the rest after each round |
-| `status` | what a worker tells its replica |
-| `round_facts` | the small table that each round carries |
 | `untrained_state` | frozen parameters and untrained modules, such as an EMA teacher |
 | `handover` | gives that state to a worker that has joined or was faulty |
 | `final_state` | gives all workers the same `state_dict` in `finish` |

@@ -14,8 +14,8 @@ from typing import Any, cast
 
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize
-from kvstore.bindings.torch.local_steps.worker.round_facts import Fact, RoundFacts
 from kvstore.distributed.group import StoreGroup
+from kvstore.local_steps.rounds.facts import Fact, RoundFacts
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 from torch import from_numpy, nn

@@ -20,9 +20,9 @@ from kvstore.bindings.torch.edits import norms
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.replica.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.worker.handover import Handover
-from kvstore.bindings.torch.local_steps.worker.round_facts import RoundFacts
 from kvstore.bindings.torch.model.parameters import Parameters, trained_tensors
 from kvstore.group.description import Subject
+from kvstore.local_steps.rounds.facts import RoundFacts
 from kvstore.local_steps.settings import Settings
 from kvstore.store import KVStore
 from kvstore.values.magnitude import MIN_WORKERS
@@ -123,7 +123,7 @@ class UntrainedState:
         """`compare_loaded` has to follow."""
         self.frozen.load_state_dict(frozen_state)
         self._restored += self.frozen.loaded
-        self._description.after_load(self.frozen.modified.known)
+        self._description.compare_loaded(self.frozen.modified.known)
 
     def compare_loaded(self, has_own_state: bool) -> None:
         """Learn whether other workers have loaded untrained state that this one lacks. All workers call it."""

@@ -11,7 +11,7 @@ from kvstore.store import KVStore
 _BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
 
 
-class WorkerStatus(msgspec.Struct, frozen=True):
+class Status(msgspec.Struct, frozen=True):
     """The state of a worker that every process of its replica knows after each call."""
 
     steps: int = 0
@@ -27,6 +27,7 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     byte_counts: dict[str, int] = {}
     straggler_seconds: float = 0.0
     times_left_out: int = 0
+    """The binding sets it once it has reset the inner optimizer, or followers would miss that in a failed call."""
     workers: tuple[int, ...] = ()
     should_stop: bool = False
     stands_by: bool = False

@@ -1,0 +1,290 @@
+"""`LoopEngine`: the engine of a binding that follows the script's training loop, and so can share its data or end it.
+
+Bindings use its methods and plain values only. `tests/test_layout.py` keeps them from the parts behind those.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+from kvstore.errors import ConfigError
+from kvstore.local_steps.checks.piggyback import JobChecks
+from kvstore.local_steps.engine import Arrays, Engine
+from kvstore.local_steps.resume.run_order import CurrentRun
+from kvstore.local_steps.rounds.facts import Fact, RoundFacts
+from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
+from kvstore.local_steps.settings import Settings, check_division
+from kvstore.local_steps.status import Status, count_bytes
+from kvstore.local_steps.timing.balance import Balancer
+from kvstore.shared_types import Key
+from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
+
+log = logging.getLogger("kvstore")
+
+_TRAINED_KEYS: WeakKeyDictionary[KVStore, set[Key]] = WeakKeyDictionary()
+"""The names of all arrays that have ever been trained on each store, which cannot delete a key."""
+
+
+class LoopEngine(Engine):
+    """Adds shared data, standby, loops that end at different steps, and the checks of a job's health."""
+
+    def __init__(
+        self,
+        kv: KVStore,
+        arrays: Arrays,
+        settings: Settings,
+        run: CurrentRun,
+        label: Callable[[str], AbstractContextManager[object]],
+        facts: RoundFacts,
+        checks: JobChecks,
+    ) -> None:
+        """The binding fills its own columns of `facts` and `checks`, and has to `attach` them."""
+        super().__init__(kv, arrays, settings, run, label)
+        self._facts, self._checks = facts, checks
+        self._ledger: LedgerPiggyback | None = None
+        self._may_skip = settings.balance is not None
+        self._intervals: set[float] = set()
+        self._job_runs_loop = False
+        self._inner_obstacle: str | None = None
+        self._stops_others = True
+        self._earlier_step_jumps = int(kv.checkpoints.lacks_own_checkpoint or kv.checkpoints.resumes_without_file)
+        self._byte_counts: dict[str, int] | None = None
+        """Cached until a round ends, like the two below: the store takes too long to compute them in every step."""
+        self._rounds = 0
+        self._workers: tuple[int, ...] = ()
+        kv.participation.tally = None  # that of an earlier run
+        _TRAINED_KEYS.setdefault(kv, set()).update(self._partition.templates)
+        self._follow_loop()
+
+    # The script's loop and its data
+
+    def visit_multiples(self, interval: float) -> None:
+        """Let no straggler skip the end of an interval of so many steps, or below 1 of this share of the job."""
+        self._intervals.add(interval)
+
+    def allow_skipping(self) -> None:
+        """The script misses nothing if a straggler visits only the ends of those intervals."""
+        self._may_skip = True
+        self._follow_loop()
+
+    def note_obstacle(self, reason: str | None) -> None:
+        """Say why `auto_scale` cannot cover the inner optimizer, or None. The servers then do not scale either."""
+        self._inner_obstacle = reason
+        if self.schedule.auto_scale is not None:
+            self.schedule.auto_scale.inner_obstacle = reason
+
+    def share_samples(self, size: int, seed: int, job_runs_loop: bool, divides: bool) -> LedgerPiggyback:
+        """Divide the data. All ranks call it, before their first step.
+
+        `job_runs_loop`: the job's data ends the loop, which has no collectives with other workers. So a straggler may
+        take fewer steps without leaving one of those waiting. `divides`: the script asked for `divide_accumulation`.
+        """
+        kv, settings = self.kvstore, self.settings
+        if divides:
+            settings = settings.changed("divide_accumulation", True)
+            check_division("share_data", settings.follows_diversity)
+        ledger = LedgerPiggyback(kv, size, seed, self.schedule)
+        self._check_new(ledger)
+        if not self.schedule.length_adapts:
+            kv.group.check_settings("LocalSteps with shared data", {"divide_accumulation": divides})
+        elif job_runs_loop:
+            balances = self._balances_by_default or self.schedule.balancer is not None
+            kv.group.check_settings("LocalSteps with shared data", {"balance": balances})
+        if settings.follows_diversity and not self.settings.follows_diversity:
+            self._follow_diversity(settings)
+        self.attach(ledger)
+        self._ledger, self._job_runs_loop = ledger, job_runs_loop
+        self._follow_loop()
+        return ledger
+
+    def _follow_diversity(self, settings: Settings) -> None:
+        """Turn on what the division needs. With a fixed length, the constructor could not know that it would."""
+        kv = self.kvstore
+        if self.steps and not (kv.checkpoints.resuming or kv.replaces):  # the loaded outer momentum would be cleared
+            raise ConfigError("share_data(divide_accumulation=True) is too late: call it before loading a checkpoint")
+        self.settings = settings
+        kv.set_optimizer(settings.outer)
+        self._set_up_scaling()
+        self._follow_saved_agreement()  # a resumed job would otherwise lose its parts
+        self._partition.follow_schedule()
+
+    @property
+    def _balances_by_default(self) -> bool:
+        return self.settings.balance is None and self.schedule.length_adapts and self.kvstore.num_workers > 1
+
+    def _follow_loop(self) -> None:
+        """Pass on what is known of the loop. Call it when that changes, and when the schedule has new parts."""
+        kv, schedule, settings = self.kvstore, self.schedule, self.settings
+        self.note_obstacle(self._inner_obstacle)
+        if schedule.balancer is None and self._balances_by_default and self._job_runs_loop:
+            # Without a key of its own, so that checkpoints load with and without it.
+            schedule.balance_by(Balancer(kv.rank, kv.num_workers, schedule.time, key=None))
+            self._partition.attach_schedule()
+        if (balancer := schedule.balancer) is not None:
+            # A worker on standby pushes a whole round early, which would start the deadline for the others.
+            may_idle = self._job_runs_loop and settings.round_deadline is None
+            balancer.allows_standby = may_idle and (schedule.length_adapts or settings.wants_auto_scale)
+            balancer.intervals, balancer.may_skip = self._intervals, self._may_skip
+
+    # The state
+
+    def status(self) -> Status:
+        kv, schedule = self.kvstore, self.schedule
+        if self._byte_counts is None or schedule.is_at_round:
+            self._rounds, self._workers = kv.round, kv.workers
+        if self._byte_counts is None:
+            self._byte_counts = count_bytes(kv)
+        return Status(
+            steps=schedule.steps,
+            next_step=schedule.next_step(schedule.steps),
+            syncs_next=self.syncs_next,
+            last_round=schedule.grid.last_start(schedule.steps),
+            sync_every=schedule.length,
+            rounds=self._rounds,
+            step_jumps=self._earlier_step_jumps + self.catch_ups,
+            byte_counts=self._byte_counts,
+            straggler_seconds=schedule.time.straggler_seconds,
+            workers=self._workers,
+            should_stop=bool(self._facts.result[:, Fact.STOP].any()) or self._last_step.others_have_finished,
+            stands_by=schedule.stands_by,
+            scaling=schedule.scaling if schedule.auto_scale else None,
+        )
+
+    @property
+    def is_at_round(self) -> bool:
+        """Whether a round that carries the tables has begun in the last step."""
+        return self.schedule.is_at_round
+
+    @property
+    def sends_tables_next(self) -> bool:
+        starts, _ = self.schedule.due(fragment=0, is_pending=False)
+        return starts
+
+    @property
+    def common_steps(self) -> int | None:
+        """The step count, or None under `balance`, where workers that save together are at different counts."""
+        return None if self.schedule.balancer else self.steps
+
+    @property
+    def is_straggler(self) -> bool:
+        return 2 * self.schedule.own_steps < self.schedule.length
+
+    # Steps
+
+    def in_round(self) -> AbstractContextManager[None]:
+        """Enclose the binding's part of a round. `sync_every="auto"` would otherwise take it for training."""
+        return self.schedule.time.blocking(self.clock)
+
+    def note_pause(self, began: float) -> None:
+        """Count the time since this reading of `clock` as a wait, so that it does not look like a slow step."""
+        time, now = self.schedule.time, self.clock()
+        time.block(began)
+        time.note_wait(now - began)
+        time.unblock(now)
+
+    def note_step(self, optimizer_settings: Sequence[float]) -> None:
+        """`note_training`, with the facts that `JobChecks` compares."""
+        self.note_training()
+        steps, time, balancer = self.steps, self.schedule.time, self.schedule.balancer
+        self._checks.note_step(steps, optimizer_settings)
+        if balancer is not None:
+            job_seconds = time.training_seconds + time.blocked_seconds
+            self._checks.note_duration(time.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds)
+
+    def take_step(self, arrays: Arrays) -> bool:
+        """`step` in place, while other workers may be waiting to finish. Return whether it has written the arrays."""
+        self._last_step.before_step()
+        syncs = self.syncs_next
+        writes = syncs and self.writes_next
+        if syncs:
+            self._before_round(writes)
+        self.step(arrays)
+        self._last_step.after_step()
+        return writes
+
+    def stand_by(self, idle_step: Callable[[], bool]) -> None:
+        """Count idle steps until one has the result of a round, or this worker is needed again."""
+        with self.schedule.idling():
+            has_result = False
+            while self.schedule.stands_by and not has_result:
+                has_result = idle_step()
+
+    def reach_last_step(self, arrays: Arrays, idle_step: Callable[[], object], stops_others: bool) -> None:
+        """Count idle steps up to the furthest worker's step. `finish` has to follow."""
+        if stoppers := [rank for rank, stops in self._facts.received(Fact.STOP).items() if stops]:
+            log.warning("the job stops at step %d, because worker %d has ended its loop", self.steps, stoppers[0])
+        self.catch_up(arrays)
+        self._stops_others = stops_others
+        with self.schedule.idling():
+            self._last_step.reach(idle_step, stops_others)
+
+    def finish(self, arrays: Arrays) -> Arrays:
+        self._before_round(writes=True)
+        arrays = super().finish(arrays)
+        self._last_step.after_finish()
+        self._facts.clear(Fact.STOP)
+        ledger = self._ledger
+        self.kvstore.participation.tally = tally = ledger.tally() if ledger else None
+        self._checks.after_finish(tally, ledger.samples_per_step() if ledger else 0.0)
+        return arrays
+
+    def _before_round(self, writes: bool) -> None:
+        if writes:
+            self._byte_counts = None
+        if self._ledger is not None:
+            self._reports.note_plan(self._ledger.plan)
+        self._facts.compare_idle_times(self.schedule.time)
+        self._facts.set(Fact.STOP, self._last_step.is_early and self._stops_others)
+
+    # Other weights, and other runs
+
+    @contextmanager
+    def equalizing(self, arrays: Arrays) -> Iterator[dict[Any, NDArray]]:
+        """Enclose a broadcast of the arrays. Yield those of other dtypes in the job's, or rounding would differ."""
+        yield self._partition.in_job_dtypes(arrays)
+        self._partition.renew_external_updates(arrays)
+
+    def rebind(self, arrays: Arrays, ends_run: bool = False) -> Arrays:
+        """`ends_run`: `finish` or `restart` follows. If all progress is merged, casts then need no other worker."""
+        # PEFT loads the best adapters as float32 on some machines only, which would wait in a broadcast for the others.
+        if ends_run and self._synced and not any(fragment.pending for fragment in self._partition):
+            self._partition.accept_casts(arrays)
+        arrays = super().rebind(arrays)
+        _TRAINED_KEYS[self.kvstore].update(self._partition.templates)
+        return arrays
+
+    def load_state_dict(self, state: Arrays) -> None:
+        super().load_state_dict(state)
+        self._byte_counts = None
+
+    def restart(self, arrays: Arrays, steps: int) -> Arrays:
+        self._last_step.reset()
+        self.release_keys()
+        arrays = super().restart(arrays, steps)
+        self._byte_counts = None
+        self._follow_loop()
+        if self._ledger is not None:
+            self._ledger.schedule = self.schedule
+            self._ledger.start_division()
+        return arrays
+
+    def leave(self) -> None:
+        """Raises ConfigError if the other workers train on, since they would wait for this one's rounds."""
+        self._last_step.check_all_close()
+        self._last_step.reset()
+
+    def release_keys(self, include_trained: bool = False) -> dict[Key, NDArray]:
+        """Empty the keys of arrays that are no longer trained, and return their new values. All ranks call it."""
+        self._partition.join()
+        names = _TRAINED_KEYS[self.kvstore].difference(() if include_trained else self._partition.templates)
+        empty: dict[Key, NDArray] = {name: np.empty(0, np.float32) for name in sorted(names, key=str)}
+        if empty:
+            self.kvstore.broadcast(list(empty), list(empty.values()))
+        return empty
