@@ -49,7 +49,7 @@ class AutoScale(Piggyback):
     def after_round(self) -> None:
         super().after_round()
         if self.result.any():
-            self.machines = count_machines(self.result[:, 0].tolist())
+            self.machines = count_machines(self.result.ravel().tolist())
 
     def after_reset(self) -> None:
         self._laps.take()

@@ -19,7 +19,7 @@ MARKED_EXCESS = 0.1
 """As a share of the job, beyond `EXCESS_STEPS`."""
 EXCESS_STEPS = 2
 """All batches are full, and all workers stop at the same step."""
-_COUNTS = 3
+_COUNTS = 4
 """A row has so many integers, and then the bits of float32 numbers."""
 
 
@@ -32,6 +32,7 @@ class _Loss(SupportsFloat, Protocol):
 class _Facts(NamedTuple):
     """One worker's, for one round. `step` is the count before its last step, at which it had the `settings`."""
 
+    is_present: int
     step: int
     own_steps: int
     steps_with_loss: int
@@ -43,13 +44,13 @@ class _Facts(NamedTuple):
         numbers = np.full(2 + WIDTH, math.nan, np.float32)
         with np.errstate(over="ignore"):
             numbers[: 2 + len(self.settings)] = self.loss_sum, self.pause_seconds, *self.settings
-        return [self.step + 1, self.own_steps, self.steps_with_loss, *numbers.view(np.int32).tolist()]
+        return [self.is_present, self.step, self.own_steps, self.steps_with_loss, *numbers.view(np.int32).tolist()]
 
     @classmethod
     def of(cls, row: NDArray) -> _Facts:
-        step, own_steps, steps_with_loss = row[:_COUNTS].tolist()
+        is_present, step, own_steps, steps_with_loss = row[:_COUNTS].tolist()
         loss_sum, pause_seconds, *settings = row[_COUNTS:].astype(np.int32).view(np.float32).tolist()
-        return cls(step - 1, own_steps, steps_with_loss, loss_sum, pause_seconds, settings)
+        return cls(is_present, step, own_steps, steps_with_loss, loss_sum, pause_seconds, settings)
 
 
 class JobChecks(Piggyback):
@@ -88,9 +89,8 @@ class JobChecks(Piggyback):
     def before_round(self) -> NDArray:
         step, settings = self._last_step
         loss_sum, pause_seconds = float(self._loss_sum), self._pauses.take_own()
-        self.own[self._rank] = _Facts(
-            step, self._own_steps, self._steps_with_loss, loss_sum, pause_seconds, settings
-        ).row()
+        facts = _Facts(True, step, self._own_steps, self._steps_with_loss, loss_sum, pause_seconds, settings)
+        self.own[self._rank] = facts.row()
         self._start_counting()
         return self.own
 
@@ -98,7 +98,7 @@ class JobChecks(Piggyback):
         if np.array_equal(self.table, self.result):
             return
         super().after_round()
-        present = {rank: _Facts.of(row) for rank, row in enumerate(self.result) if row[0]}
+        present = {rank: facts for rank, facts in enumerate(map(_Facts.of, self.result)) if facts.is_present}
         self._speaker = min(present, default=self._speaker)
         trained = {rank: facts for rank, facts in present.items() if facts.own_steps}
         self._compare_settings(trained)

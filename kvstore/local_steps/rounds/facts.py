@@ -16,16 +16,23 @@ class Fact(IntEnum):
     """The columns of the table. Each is 0 until the worker sets it."""
 
     PRESENT = 0
-    """1, or more for a request; see `Handover`. The row of a vacant slot, or of a lost or late worker, is all zeros."""
-    CHECKPOINT_ROUND = 1
-    CHECKPOINT_STEP = 2
-    """One more than the step count at the last `save_checkpoint`."""
-    FROZEN_EDIT = 3
+    """1 in every row that is sent. The row of a vacant slot, or of a lost or late worker, is all zeros."""
+    STATE_REQUEST = 1
+    """The id of the worker's request for the job's untrained state; see `Handover`."""
+    HAS_SAVED = 2
+    """This column and the next three describe the worker's last `save_checkpoint`; see `CheckpointCheck`."""
+    CHECKPOINT_ROUND = 3
+    CHECKPOINT_STEP = 4
+    FAILED_SAVES = 5
+    FROZEN_EDIT = 6
     """A checksum of the names of the frozen parameters that the worker has edited."""
-    STOP = 4
+    ABSTAINS = 7
+    """1 if the worker cannot tell whether it has edited any. Its empty `FROZEN_EDIT` would look like a mismatch."""
+    STOP = 8
     """1 if the worker's loop has ended, and it waits for the others to finish; see `LastStep`."""
-    IDLE_MICROSECONDS = 5
-    """One more than those of `TimeSplit.last_idle`."""
+    HAS_IDLE_TIME = 9
+    IDLE_MICROSECONDS = 10
+    """Those of `TimeSplit.last_idle`."""
 
 
 class RoundFacts(Piggyback):
@@ -52,8 +59,9 @@ class RoundFacts(Piggyback):
     def compare_idle_times(self, time: TimeSplit) -> None:
         """Call it before each round. A worker that is alone has no straggler."""
         if time.last_idle is not None:
-            self.set(Fact.IDLE_MICROSECONDS, 1 + round(1e6 * time.last_idle))
-        measured = [(value - 1) / 1e6 for value in self.received(Fact.IDLE_MICROSECONDS).values() if value]
+            self.set(Fact.HAS_IDLE_TIME, 1)
+            self.set(Fact.IDLE_MICROSECONDS, round(1e6 * time.last_idle))
+        measured = [int(row[Fact.IDLE_MICROSECONDS]) / 1e6 for row in self.result if row[Fact.HAS_IDLE_TIME]]
         if len(self.result) == 1 or len(self.received(Fact.PRESENT)) == 1:
             time.least_idle = math.inf
         else:  # until it is measured, all counts as waiting, which is longest in the first, unbalanced rounds

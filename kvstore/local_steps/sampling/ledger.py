@@ -30,8 +30,10 @@ MAX_WORKERS = SHARDS // 2
 """Shards can change hands only if there are more of them than workers."""
 MARGIN = 2
 """A rank is supplied for this many rounds at its last speed, before others get more."""
-_HEADER = 2
-"""A row is the version and the speed, then one cell for each shard. All are above 0 if the whole row has arrived."""
+_VERSION, _SPEED, _FIRST_SHARD = range(3)
+"""The columns of a row. No cell is 0, or a row of which a chunk is missing would pass for a whole one."""
+_IS_SENT, _IS_KEPT, _OWNER, _CURSOR = 0, 1, 2, 16
+"""The lowest bit of each field in a shard's cell. A column for each would make the table four times as large."""
 _STAGES = 64
 """In an epoch: more than the number of times that a shard can be halved."""
 
@@ -176,12 +178,15 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def table_shape(self) -> tuple[int, int]:
-        return self.workers, _HEADER + len(self.cursors)
+        return self.workers, _FIRST_SHARD + len(self.cursors)
 
     def row(self, cursors: Sequence[int], kept: Container[int], speed: int) -> list[int]:
         """Return a worker's row. `cursors` include its latest steps, and `speed` is the samples it needs per round."""
-        cells = (cursors[shard] << 16 | self.owners[shard] << 2 | (shard in kept) << 1 | 1 for shard in self.shards)
-        return [self.version + 1, speed + 1, *cells]
+        cells = (
+            cursors[shard] << _CURSOR | self.owners[shard] << _OWNER | (shard in kept) << _IS_KEPT | 1 << _IS_SENT
+            for shard in self.shards
+        )
+        return [self.version + 1, max(speed, 1), *cells]
 
     def after(self, table: NDArray) -> Ledger:
         """Return the ledger after the round of this table; this one, if the table is empty or older."""
@@ -191,15 +196,16 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
     def merged(self, table: NDArray) -> Merged | None:
         """Return the result of a round, before its free shards are dealt; None if the table is empty or older."""
         ranks = np.flatnonzero(table.all(axis=1))
-        if not ranks.size or table[ranks, 0].max() <= self.version:
+        if not ranks.size or table[ranks, _VERSION].max() <= self.version:
             return None
-        newest = table[ranks[table[ranks, 0].argmax()]]
-        cursors, owners = (table[ranks, _HEADER:] >> 16).max(axis=0), newest[_HEADER:] >> 2 & 0x3FFF
-        speeds = {rank: max(int(table[rank, 1]) - 1, 1) for rank in ranks.tolist()}
+        newest = table[ranks[table[ranks, _VERSION].argmax()]]
+        cursors = (table[ranks, _FIRST_SHARD:] >> _CURSOR).max(axis=0)
+        owners = newest[_FIRST_SHARD:] % (1 << _CURSOR) >> _OWNER
+        speeds = {rank: int(table[rank, _SPEED]) for rank in ranks.tolist()}
         merged = msgspec.structs.replace(
-            self, version=int(newest[0]), cursors=cursors.tolist(), owners=owners.tolist(), plan=None
+            self, version=int(newest[_VERSION]), cursors=cursors.tolist(), owners=owners.tolist(), plan=None
         )
-        kept = (table[:, _HEADER:] & 2).tolist()
+        kept = (table[:, _FIRST_SHARD:] >> _IS_KEPT & 1).tolist()
         free = [shard for shard, owner in enumerate(merged.owners) if owner not in speeds or not kept[owner][shard]]
         return Merged(merged, free, speeds)
 

@@ -57,13 +57,13 @@ class Report(NamedTuple):
         return self.throughput - Fraction(self.rounded_up_by, self.denominator)
 
 
-_PLAN_COLUMNS = 6
-COLUMNS = _PLAN_COLUMNS + len(Report._fields)
+_PLAN_COLUMNS = tuple(name for name in Plan.__struct_fields__ if name != "earlier")
+COLUMNS = len(_PLAN_COLUMNS) + len(Report._fields)
 
 
 def row(plan: Plan, report: Report) -> list[int]:
     """Return a worker's cells of the round's table."""
-    return [*msgspec.structs.astuple(plan)[:_PLAN_COLUMNS], *report]
+    return [*(getattr(plan, name) for name in _PLAN_COLUMNS), *report]
 
 
 def report_in(cells: Sequence[int]) -> Report:
@@ -150,8 +150,7 @@ class Planner:
         """Return the next ledger with its plan, given a round's result and each rank's `row`."""
         reports = {rank: report_in(rows[rank]) for rank in merged.speeds}
         fastest = max(reports, key=lambda rank: reports[rank].step)
-        start, start_samples, end, end_samples, initial_steps, throughput = rows[fastest][:_PLAN_COLUMNS]
-        earlier = Plan(start, start_samples, end, end_samples, initial_steps, throughput)
+        earlier = msgspec.convert(dict(zip(_PLAN_COLUMNS, rows[fastest], strict=False)), Plan)
         applied_at = reports[fastest].step + reports[fastest].delay
         reports = {rank: report for rank, report in reports.items() if report.throughput}
         ledger, loads = self._deal(merged, reports)
@@ -162,7 +161,7 @@ class Planner:
         known_at = max(report.step + report.straggler_delay for report in reports.values())
         start = max(applied_at, min(known_at, earlier.end - 1))
         samples = max(earlier.samples_at(start), math.ceil(earlier.samples_at(start - 1)))  # in spite of rounding
-        plan = self._plan(ledger, reports, loads, start, samples, initial_steps)
+        plan = self._plan(ledger, reports, loads, start, samples, earlier.initial_steps)
         return msgspec.structs.replace(ledger, plan=msgspec.structs.replace(plan, earlier=earlier))
 
     def delays_the_end(self, ledger: Ledger, report: Report) -> bool:

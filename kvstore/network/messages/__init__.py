@@ -65,7 +65,7 @@ __all__ = [
     "Values", "Waiting", "WriteSnapshot", "WriteState",
 ]  # fmt: skip
 
-PROTOCOL_VERSION = 18
+PROTOCOL_VERSION = 19
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress

@@ -35,12 +35,14 @@ def takeover_command(
     The checkpoint directory is a new one, since the old first machine may come back to a shared one.
     """
     workers = max(config.min_workers, 1) if config.max_workers else survivors
+    # `launch` refuses a minimum above its workers. An elastic job's minimum is 1 without the option.
+    min_workers = None if config.max_workers and config.min_workers <= 1 else min(config.min_workers, workers)
     options = {
         "-n": workers,
         "--remote-workers": workers - 1,
         "--max-workers": config.max_workers,
-        "--min-workers": min(config.min_workers, workers) * (config.min_workers > 1 or not config.max_workers),
-        "--servers": config.num_servers * (config.num_servers > 1),
+        "--min-workers": min_workers,
+        "--servers": config.num_servers if config.num_servers > 1 else None,
         "--port": config.root_port,
         "--gpus-per-worker": gpus_per_worker,
         "--resume": copy.folder,

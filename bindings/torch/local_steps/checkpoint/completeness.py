@@ -27,14 +27,15 @@ EXIT_DEADLINE = 10.0
 
 
 class _Position(NamedTuple):
-    """The point of the training at which a checkpoint was saved; see `Fact`. Zeros stand for no checkpoint."""
+    """The point of the training at which a checkpoint was saved. One without `has_saved` sorts before all others."""
 
+    has_saved: int = 0
     round: int = 0
     step: int = 0
+    failures: int = 0
 
 
-_FAILED = -1
-"""As the `round` of a position, whose `step` then counts the worker's failures."""
+_COLUMNS = Fact.HAS_SAVED, Fact.CHECKPOINT_ROUND, Fact.CHECKPOINT_STEP, Fact.FAILED_SAVES
 
 
 class _Saved(NamedTuple):
@@ -63,7 +64,7 @@ class CheckpointCheck:
         if self._store.num_workers == 1:
             when_known(True)
             return
-        self._latest = _Position(self._store.round, steps + 1)
+        self._latest = _Position(has_saved=1, round=self._store.round, step=steps)
         self._announce()
         workers = self._present.union(self._store.workers)  # one may have been lost while it saved
         earlier = self._unchecked[self._latest].when_known if self._latest in self._unchecked else []
@@ -73,16 +74,14 @@ class CheckpointCheck:
 
     def note_failure(self) -> None:
         self._failures += 1
-        self._failure = _Position(_FAILED, self._failures)
+        self._failure = _Position(failures=self._failures)
         self._announce()
 
     def after_round(self) -> None:
-        rounds = self._facts.received(Fact.CHECKPOINT_ROUND)
-        self._present = set(rounds)
-        if not (self._unchecked or self._failure):
-            return
-        steps = self._facts.received(Fact.CHECKPOINT_STEP)
-        self._check({rank: _Position(rounds[rank], steps[rank]) for rank in rounds})
+        self._present = set(self._facts.received(Fact.PRESENT))
+        if self._unchecked or self._failure:
+            columns = list(map(self._facts.received, _COLUMNS))
+            self._check({rank: _Position(*(column[rank] for column in columns)) for rank in self._present})
 
     def check_now(self, group: Group) -> None:
         """Check a checkpoint that no round has followed. All workers call it, whether or not they have saved."""
@@ -95,8 +94,8 @@ class CheckpointCheck:
         return self._failure or self._latest
 
     def _announce(self) -> None:
-        self._facts.set(Fact.CHECKPOINT_ROUND, self._announced.round)
-        self._facts.set(Fact.CHECKPOINT_STEP, self._announced.step)
+        for fact, value in zip(_COLUMNS, self._announced, strict=True):
+            self._facts.set(fact, value)
 
     def _check_at_exit(self, failed: bool) -> None:
         """Only workers with an unchecked checkpoint get here. The others close their stores, which ends the wait.
@@ -119,7 +118,7 @@ class CheckpointCheck:
         if self._failure is not None and own == self._failure:
             self._failure = None
             self._announce()
-        has_failed = any(position.round == _FAILED for position in positions.values())
+        has_failed = any(position.failures for position in positions.values())
         if own is not None and own in self._unchecked:
             latest = self._unchecked[own]
             missing = [rank for rank in sorted(positions) if rank in latest.workers and positions[rank] < own]

@@ -81,7 +81,11 @@ class LateChanges:
             self._copy_late_teachers()
 
     def _copy_late_teachers(self) -> None:
-        """Only a call of the worker can gather shards. A late teacher does not change again before the next call."""
+        """Copy teachers that the script updated after `LocalSteps.step`, or a resumed job would miss that update.
+
+        The optimizer's hook cannot do it, since only a call of the worker can gather shards. The next call is early
+        enough, because such a script updates its teachers again only after that call.
+        """
         if self._are_teachers_late:
             self._are_teachers_late = False
             if not self._frozen.modified.known:  # this was the first update

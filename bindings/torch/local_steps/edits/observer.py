@@ -22,9 +22,6 @@ from kvstore.local_steps.rounds.facts import Fact
 from kvstore.store import KVStore
 from kvstore.wording import setting
 
-_ABSTAINS = -1
-"""In place of the checksum in `Fact.FROZEN_EDIT`."""
-
 
 def watches_frozen(store: KVStore) -> bool:
     """Whether this worker reports edits of frozen parameters.
@@ -163,26 +160,27 @@ class _FrozenObserver:
         edited -= self._worker.untrained.take_settled()
         was_restored, self._was_restored = self._was_restored, False
         if not self._abstains and (is_stale or was_restored):  # it cannot tell a new edit from a teacher's changes
-            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)
+            self.abstain()
             return
         self._edited = [name for name in self._frozen if name in edited]
         if self._edited:
-            self._worker.facts.set(Fact.FROZEN_EDIT, 1 + zlib.crc32(repr(self._edited).encode()))
+            self._worker.facts.set(Fact.FROZEN_EDIT, zlib.crc32(repr(self._edited).encode()) or 1)  # 0 means no edit
+            self._worker.facts.set(Fact.ABSTAINS, 0)
 
     def abstain(self) -> None:
         if not self._edited:
-            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)
+            self._worker.facts.set(Fact.ABSTAINS, 1)
 
     def after_round(self) -> None:
         store = self._worker.kvstore
         if self.accept_restored():
             self._was_restored = True
-        received = self._worker.facts.received(Fact.FROZEN_EDIT)
-        if not received.get(store.rank):
+        received, abstains = map(self._worker.facts.received, (Fact.FROZEN_EDIT, Fact.ABSTAINS))
+        if not (received.get(store.rank) or abstains.get(store.rank)):
             return  # no completed round has carried an edit of this worker
         if not received.keys() >= set(store.workers):
             return  # a late worker would miss the collective, so the next round decides
-        edits = {rank: edit for rank, edit in received.items() if edit != _ABSTAINS}
+        edits = {rank: edit for rank, edit in received.items() if not abstains[rank]}
         edited = self._edited
         self._forget_edit()
         if len(set(edits.values())) == 1 and all(edits.values()):
@@ -220,5 +218,5 @@ class _FrozenObserver:
     def _forget_edit(self) -> None:
         self._edited = []
         self._worker.facts.clear(Fact.FROZEN_EDIT)
-        if self._abstains:
-            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)
+        self._worker.facts.clear(Fact.ABSTAINS)
+        self._worker.facts.set(Fact.ABSTAINS, self._abstains)

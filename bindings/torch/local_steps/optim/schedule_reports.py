@@ -43,7 +43,7 @@ class ScheduleReports(Piggyback):
         self.own[self._rank] = 0
 
     def before_round(self) -> NDArray:
-        self._pushed_step = int(self.own[self._rank, 0, 0])
+        self._pushed_step = Report(*self.own[self._rank, 0].tolist()).step
         return self.own
 
     def received(self, index: int) -> tuple[Report | None, Report | None]:

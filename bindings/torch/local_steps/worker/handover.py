@@ -22,9 +22,6 @@ from torch import from_numpy, nn
 
 log = logging.getLogger("kvstore")
 
-_NO_REQUEST = 1
-"""In `Fact.PRESENT`. A larger value is a request."""
-
 
 class Handover:
     """`is_stale`: whether this worker's untrained state is not the job's. The owner sets it, and a fetch clears it."""
@@ -48,17 +45,17 @@ class Handover:
         return any(isinstance(tensor, nn.Parameter) for tensor in tensors) or bool(self._modules())
 
     def before_round(self) -> None:
-        request = _NO_REQUEST
+        request = 0
         if self.is_stale and self.has_state:
             # Unique, since a joiner's first table may have a request of the worker that had its rank before.
-            request += 1 + secrets.randbits(62)
+            request = secrets.choice(range(1, 2**62))
             self._own_requests.add(request)
-        self._facts.set(Fact.PRESENT, request)
+        self._facts.set(Fact.STATE_REQUEST, request)
 
     def after_round(self) -> bool:
         """Serve the requests of the last completed round, once. Return whether this worker has received state."""
-        store, received = self._store, self._facts.received(Fact.PRESENT)
-        requests = {rank: value for rank, value in received.items() if value != _NO_REQUEST}
+        store, received = self._store, self._facts.received(Fact.STATE_REQUEST)
+        requests = {rank: value for rank, value in received.items() if value}
         is_new, self._last_requests = requests != self._last_requests, requests
         if not (requests and is_new):
             return False
