@@ -64,15 +64,12 @@ class Extension:
     def before_training(self) -> None:
         """Resume with the other machines if this one has not called `load_state`, because it found no checkpoint."""
         cycle = self._local_training()
-        if cycle is None or self._has_chosen_checkpoint:
-            return
-        self._has_chosen_checkpoint = True
-        if cycle.resumes_from_framework(None):
+        if cycle is not None and not self._has_chosen_checkpoint and self._may_load(None):
             cycle.restore(None, steps=0, strict=False)
             for optimizer in internals.prepared(self._accelerator).optimizers:
                 optimizer.zero_grad()  # the gradients belong to the initial weights
 
-    def _may_load(self, checkpoint: str) -> bool:
+    def _may_load(self, checkpoint: str | None) -> bool:
         """The job decides where training begins. A later `load_state` is the script's own business."""
         cycle = self._local_training()
         if cycle is None or self._has_chosen_checkpoint:

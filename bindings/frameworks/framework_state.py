@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from kvstore.bindings.torch.checkpoint.random_state import global_state, set_global_state
-from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
+from kvstore.bindings.torch.checkpoint.serialize import check_version, deserialize, serialize
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
@@ -82,9 +82,7 @@ class FrameworkState:
 def read(data: NDArray | bytes, position: int) -> tuple[dict[str, Any], Mapping[str, Any] | None]:
     """Return an entry's parts, and the generators of the process at this position. Raises CheckpointError."""
     saved = deserialize(data, _SOURCE)
-    if saved["version"] != VERSION:
-        text = f"{_SOURCE} has version {saved['version']!r}, but this release reads version {VERSION}: upgrade gradkv"
-        raise CheckpointError(text)
+    check_version(saved, VERSION, _SOURCE)
     parts = {name: deserialize(part.numpy(), _SOURCE)[0] for name, part in saved["parts"].items()}
     if position >= len(saved["random"]):  # the machine has more processes now
         return parts, None

@@ -8,9 +8,9 @@ from typing import Any
 
 from kvstore.bindings.torch.checkpoint.paged import load_state_dict
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
+from kvstore.bindings.torch.checkpoint.serialize import check_version
 from kvstore.bindings.torch.model.parameters import is_sharded
 from kvstore.compat.torch_files import load_pickled
-from kvstore.errors import CheckpointError
 
 VERSION = 2
 """Of `state_dict`: {'version': 2, 'parts': their states by name}. Version 1 was {'bytes': a file of `torch.save`}."""
@@ -40,13 +40,9 @@ class ReplicaState(NamedTensors):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "bytes" in state:
             saved = load_pickled(io.BytesIO(state["bytes"].numpy()), "the optimizer state in local_steps.*.safetensors")
-        elif state.get("version") == VERSION:
-            saved = state["parts"]
         else:
-            raise CheckpointError(
-                f"the replica's optimizer state has version {state.get('version')!r}, but this release reads up to "
-                f"version {VERSION}: upgrade gradkv"
-            )
+            check_version(state, VERSION, "the replica's optimizer state")
+            saved = state["parts"]
         for name, part in self._parts.items():
             if name in saved:  # the scaler comes and goes with float16
                 load_state_dict(part, saved[name])

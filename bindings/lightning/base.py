@@ -15,7 +15,8 @@ from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import Callback, is_instance
-from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
+from kvstore.bindings.torch.checkpoint.serialize import check_version
+from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.runtime.interrupts import count_as_uncaught
 
 log = logging.getLogger("kvstore")
@@ -104,7 +105,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
             strategy.model,
             strategy.root_device,
             USE_DDP,
-            replica_state=partial(_replica_state, trainer),
+            replica_state=partial(stateful_objects, trainer, per_replica=True),
             optimizers=lambda: trainer.optimizers,
             ddp=ddp_around(strategy.model),
             schedulers=[config.scheduler for config in trainer.lr_scheduler_configs],
@@ -152,11 +153,8 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         if trainer.state.fn != "fit":
             self._module = self._loaded = None  # the model now has weights that our state does not belong to
             return
-        if entry is not None and entry.get("version") != VERSION:
-            raise CheckpointError(
-                f"the checkpoint's entry {self.state_key!r} has version {entry.get('version')!r}, but this release "
-                f"reads version {VERSION}: upgrade gradkv"
-            )
+        if entry is not None:
+            check_version(entry, VERSION, f"the checkpoint's entry {self.state_key!r}")
         if entry is not None or checkpoint.get("global_step"):
             self._loaded = entry or {"version": VERSION, "state": None}
 
@@ -193,8 +191,8 @@ def _own_tensors(trainer: Any, module: Any) -> set[int]:
     return {tensor for callback in ours for tensor in callback._cycle.own_tensors(module)}
 
 
-def _replica_state(trainer: Any) -> list[Any]:
-    """Return what differs between replicas, besides the model. Lightning saves only rank 0's."""
-    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
+def stateful_objects(trainer: Any, per_replica: bool = False) -> list[Any]:
+    """`per_replica`: only those that differ between replicas. Lightning saves only rank 0's."""
+    schedulers = [one.scheduler for one in trainer.lr_scheduler_configs if one.reduce_on_plateau or not per_replica]
     scaler = getattr(trainer.precision_plugin, "scaler", None)
     return [*trainer.optimizers, *schedulers, *([] if scaler is None else [scaler])]

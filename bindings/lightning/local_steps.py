@@ -12,7 +12,7 @@ from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining, warn_of_single_process
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals, shared_data
-from kvstore.bindings.lightning.base import CommunicationCallback
+from kvstore.bindings.lightning.base import CommunicationCallback, stateful_objects
 from kvstore.bindings.lightning.optimizer_state import OptimizerState
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.lightning.progress import JobProgress, batch_steps
@@ -176,11 +176,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         cycle, local = self._cycle, self._cycle.local
         loaded, self._loaded = self._loaded, None
         restored_state = OptimizerState(trainer)
-        positions = [stateful.last_epoch for stateful in filter(is_schedule, _stateful_objects(trainer))]
+        positions = [stateful.last_epoch for stateful in filter(is_schedule, stateful_objects(trainer))]
         initial_state, self._initial_state = self._initial_state or restored_state, None
         if initial_state is not restored_state:
             initial_state.restore()
-        cycle.register(_stateful_objects(trainer))
+        cycle.register(stateful_objects(trainer))
         if self._shares_data:
             shared_data.share(cycle, trainer, self._patches, batch_steps(trainer), self._divides)
 
@@ -228,7 +228,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         has_loaded = self._loaded is not None
         super()._apply_loaded(trainer)
         if has_loaded and self._progress is not None:
-            self._progress.after_load()
+            self._progress.after_restore()
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         if self._progress is not None:
@@ -303,12 +303,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 def _has_scheduler() -> bool:
     """Whether this process belongs to a job already, as under `gradkv launch` and `join`."""
     return bool(os.environ.get(ENVIRONMENT["root_uri"]))
-
-
-def _stateful_objects(trainer: Any) -> list[Any]:
-    scaler = getattr(trainer.precision_plugin, "scaler", None)
-    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-    return [*trainer.optimizers, *schedulers, *([] if scaler is None else [scaler])]
 
 
 def _is_last_epoch(trainer: Any) -> bool:

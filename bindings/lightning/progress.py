@@ -100,7 +100,7 @@ class JobProgress:
             self._last_step = self._local.steps
             internals.set_global_step(self._trainer, self._step * self._batch_steps)
 
-    def after_load(self) -> None:
+    def after_restore(self) -> None:
         """Lightning has restored a checkpoint in the middle of the run, and the job with it."""
         self._last_step = self._local.steps
 

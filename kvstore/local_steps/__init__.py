@@ -6,7 +6,7 @@
 | `settings` | declares each setting, for all classes and frameworks |
 | `launch_options` | the settings of `launch --local-steps`, as text |
 | `engine` | what happens in a step, and in `finish`; the public class holds one |
-| `loop_engine`, `status` | the engine that PyTorch's worker holds, and its state after each call |
+| `loop_engine` | the engine that PyTorch's worker holds, and its state after each call |
 | `last_step` | one last step for workers whose loops end at different steps |
 | `ownership`, `arrays` | configure the store; read and write the user's arrays |
 | `time_split` | how a worker's time divides into training and rounds |

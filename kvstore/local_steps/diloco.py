@@ -29,7 +29,8 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Generic, Self, TypeVar, overload
+from operator import attrgetter
+from typing import Any
 
 from kvstore.compression.policy import AUTO
 from kvstore.local_steps.auto_scale.rule import Scaling
@@ -50,29 +51,10 @@ from kvstore.shared_types import Count, Key
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 
-T = TypeVar("T")
 
-
-class _OfEngine(Generic[T]):
-    """Reads and assigns the engine's attribute of the same name."""
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    @overload
-    def __get__(self, local: None, owner: type | None = None) -> Self: ...
-
-    @overload
-    def __get__(self, local: LocalSteps, owner: type | None = None) -> T: ...
-
-    def __get__(self, local: LocalSteps | None, owner: type | None = None) -> Self | T:
-        if local is None:
-            return self
-        value: T = getattr(local._engine, self._name)
-        return value
-
-    def __set__(self, local: LocalSteps, value: T) -> None:
-        vars(local._engine)[self._name] = value
+def _of_engine(name: str) -> Any:
+    """Return a property that reads and assigns this attribute of the engine."""
+    return property(attrgetter(f"_engine.{name}"), lambda local, value: vars(local._engine).update({name: value}))
 
 
 class LocalSteps(FixedSettings):
@@ -90,16 +72,16 @@ class LocalSteps(FixedSettings):
 
     kvstore: KVStore
     """The store."""
-    start = _OfEngine[Mapping[Any, Any]]()
+    start: Mapping[Any, Any] = _of_engine("start")
     """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
-    catch_ups = _OfEngine[int]()
+    catch_ups: int = _of_engine("catch_ups")
     """How often this worker has caught up, after it joined a running job or was late."""
-    frozen = _OfEngine[Container[Key]]()
+    frozen: Container[Key] = _of_engine("frozen")
     """The names of arrays that are no longer trained. The outer momentum does not move them."""
-    times_left_out = _OfEngine[int]()
+    times_left_out: int = _of_engine("times_left_out")
     """How often this worker was faulty and continued from the global weights. When it rises, reset the state of the
     inner optimizer."""
-    recovery = _OfEngine[str]()
+    recovery: str = _of_engine("recovery")
     """The end of the warning about that. A script that repairs the state may say so here."""
 
     def __init__(

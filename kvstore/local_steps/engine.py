@@ -100,6 +100,7 @@ class Engine:
         self._token = take_over(kv, settings.outer, settings.compression_params)
         self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self.clock())
         self._reports = Reports(kv, schedule, settings)
+        self._planned_end: int | None = None  # known only with shared data
         if not kv.checkpoints.resuming:
             kv.checkpoints.user_state.pop(SCHEDULE, None)  # an earlier run's steps and costs do not hold for this one
         device = None
@@ -219,9 +220,8 @@ class Engine:
                     try:
                         self._prepare_rounds(starting)
                     finally:  # also after Ctrl-C, since all ranks must begin the same rounds
-                        borrow = self.schedule.max_delay == 0
-                        with self._sending(starting):
-                            self._start_rounds(starting, weights, borrow)
+                        if starting:
+                            self._start_rounds(starting, weights)
                     arrays = self._end_rounds(ending, arrays, weights)
                 return self._after_rounds(starting, ending, arrays)
             finally:
@@ -237,7 +237,7 @@ class Engine:
             self.schedule.time.is_overlapped = False
         self._periodic.after_finish()
         self._partition.follow_schedule()
-        self._reports.after_finish(workers)
+        self._reports.after_finish(workers, self._planned_end)
         return arrays
 
     def _count_step(self, weights: Mapping[Key, Any]) -> None:
@@ -257,7 +257,7 @@ class Engine:
         self._phase = Phase.TRAINING
 
     def _prepare_rounds(self, starting: list[Fragment]) -> None:
-        deadline, last_step = self.settings.round_deadline, self._reports.last_step
+        deadline, last_step = self.settings.round_deadline, self._planned_end
         agree_on_first_length(self.kvstore, self.schedule, self._partition.size, last_step, deadline, self.clock)
         if starting:
             label = self._label if self._checkpoints.enabled else nullcontext
@@ -266,24 +266,17 @@ class Engine:
         if self._partition.first in starting:
             self._periodic.announce(self.steps)
 
-    @contextmanager
-    def _sending(self, starting: list[Fragment]) -> Iterator[None]:
-        """Enclose the start of these fragments' rounds."""
-        if not starting:
-            yield
-            return
+    def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], is_final: bool = False) -> None:
+        steps, borrow = self.steps, is_final or self.schedule.max_delay == 0
         with self._label("gradkv::send"):
             # With `balance`, this step may have passed the count at which their rounds begin.
-            self._catch_up.announce(starting, max(fragment.last_start(self.steps) for fragment in starting))
-            yield
-            if self._partition.first in starting:
-                record_round(self.kvstore, self.steps)
-
-    def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], borrow: bool) -> None:
-        for fragment in fragments:
-            share = sum(array.size for array in fragment.global_weights.values()) / max(self._partition.size, 1)
-            stopwatch = self._times.stopwatch(self.steps, share)
-            fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow=borrow)
+            announced = steps if is_final else max(fragment.last_start(steps) for fragment in fragments)
+            self._catch_up.announce(fragments, announced, is_final)
+            for fragment in fragments:
+                share = sum(array.size for array in fragment.global_weights.values()) / max(self._partition.size, 1)
+                fragment.start_round(weights, steps, self.frozen, self._times.stopwatch(steps, share), borrow=borrow)
+            if is_final or self._partition.first in fragments:
+                record_round(self.kvstore, steps)
 
     def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
         """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
@@ -321,7 +314,7 @@ class Engine:
                 self._periodic.copy(self.steps, self._validate(arrays))
         self._periodic.after_step()
         if self._partition.first in ending:
-            self._reports.after_round()
+            self._reports.after_round(self._planned_end)
         return arrays
 
     def _take_last_round(self, arrays: Arrays) -> Arrays:
@@ -349,10 +342,7 @@ class Engine:
             self._phase = Phase.TRAINING
             self._synced = True
             fragments = [fragment for fragment in self._partition if fragment.global_weights]
-            self._catch_up.announce(fragments, self.steps, final=True)
-            with self._label("gradkv::send"):
-                self._start_rounds(fragments, weights, borrow=True)
-            record_round(self.kvstore, self.steps)
+            self._start_rounds(fragments, weights, is_final=True)
             arrays = self._end_rounds(fragments, arrays, weights)
             return self.catch_up(arrays)
 

@@ -11,25 +11,52 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import msgspec
 import numpy as np
 
 from kvstore.errors import ConfigError
+from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.local_steps.engine import Arrays, Engine
 from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import Fact, RoundFacts
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.settings import Settings, check_division
-from kvstore.local_steps.status import Status, count_bytes
 from kvstore.local_steps.timing.balance import Balancer
+from kvstore.piggyback import is_piggyback_key
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
 
+_BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
 _TRAINED_KEYS: WeakKeyDictionary[KVStore, set[Key]] = WeakKeyDictionary()
 """The names of all arrays that have ever been trained on each store, which cannot delete a key."""
+
+
+class Status(msgspec.Struct, frozen=True):
+    """The state of a worker that every process of its replica knows after each call."""
+
+    steps: int = 0
+    next_step: int = 1
+    """The step count after the next step, unless the worker catches up in it or goes on standby."""
+    syncs_next: bool = False
+    last_round: int = 0
+    """The step count at which the current round began. The next one begins `sync_every` steps later."""
+    sync_every: int = 1
+    rounds: int = 0
+    step_jumps: int = 0
+    """How often the step count has moved ahead of the registered state, such as a learning-rate scheduler's."""
+    byte_counts: dict[str, int] = {}
+    straggler_seconds: float = 0.0
+    times_left_out: int = 0
+    """The binding sets it once it has reset the inner optimizer, or followers would miss that in a failed call."""
+    workers: tuple[int, ...] = ()
+    should_stop: bool = False
+    stands_by: bool = False
+    scaling: Scaling | None = None
+    """None without `auto_scale`."""
 
 
 class LoopEngine(Engine):
@@ -140,7 +167,7 @@ class LoopEngine(Engine):
         if self._byte_counts is None or schedule.is_at_round:
             self._rounds, self._workers = kv.round, kv.workers
         if self._byte_counts is None:
-            self._byte_counts = count_bytes(kv)
+            self._byte_counts = _count_bytes(kv)
         return Status(
             steps=schedule.steps,
             next_step=schedule.next_step(schedule.steps),
@@ -238,8 +265,8 @@ class LoopEngine(Engine):
     def _before_round(self, writes: bool) -> None:
         if writes:
             self._byte_counts = None
-        if self._ledger is not None:
-            self._reports.note_plan(self._ledger.plan)
+        if self._ledger is not None and (plan := self._ledger.plan) is not None:
+            self._planned_end = plan.end
         self._facts.compare_idle_times(self.schedule.time)
         self._facts.set(Fact.STOP, self._last_step.is_early and self._stops_others)
 
@@ -288,3 +315,10 @@ class LoopEngine(Engine):
         if empty:
             self.kvstore.broadcast(list(empty), list(empty.values()))
         return empty
+
+
+def _count_bytes(store: KVStore) -> dict[str, int]:
+    """`LocalSteps.stats` reports the traffic of the model, so the small tables are left out."""
+    stats = store.stats()
+    tables = [counts for key, counts in stats["keys"].items() if is_piggyback_key(key)]
+    return {name: stats["total"][name] - sum(table.get(name, 0) for table in tables) for name in _BYTE_COUNTERS}

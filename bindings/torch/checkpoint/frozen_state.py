@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from kvstore.bindings.torch.checkpoint.serialize import check_version
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements
-from kvstore.errors import CheckpointError
 from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
@@ -59,11 +59,7 @@ class FrozenState:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if not state:
             return
-        if state.get("version") != VERSION:
-            raise CheckpointError(
-                f"the state of the frozen parameters has version {state.get('version')!r}, but this release reads up "
-                f"to version {VERSION}: upgrade gradkv"
-            )
+        check_version(state, VERSION, "the state of the frozen parameters")
         self.notes = dict(state["notes"])
         unfit = [name for name, value in state["tensors"] if not self._load(name, value)]
         if unfit:

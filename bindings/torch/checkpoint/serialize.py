@@ -90,6 +90,13 @@ def serialize(value: Any, memory: ReusedMemory | None = None) -> NDArray:
     return safetensors_bytes(encoder.tensors, metadata, memory or ReusedMemory())
 
 
+def check_version(state: Mapping[str, Any], known: int, source: str) -> None:
+    """Raise CheckpointError for the state of a later release, which this one would misread."""
+    if (found := state.get("version")) != known:
+        text = f"{source} has version {found!r}, but this release reads up to version {known}: upgrade gradkv"
+        raise CheckpointError(text)
+
+
 def deserialize(data: NDArray | bytes | None, source: str = "the serialized state") -> Any:
     """Return the bare state that `serialize` was given, with tensors on the CPU; None for None."""
     if data is None:

@@ -14,7 +14,8 @@ from torch.optim import Optimizer
 class StepObserver(Protocol):
     def before_step(self, optimizer: Optimizer) -> None: ...
 
-    def after_step(self, optimizer: Optimizer) -> None: ...
+    def after_step(self, optimizer: Optimizer) -> None:
+        return  # most subclasses act only before the step
 
 
 class StepHooks:

@@ -441,7 +441,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         if stands_by:
             with self._copies.in_train_mode(), self._writing_weights():
                 self._steps.stand_by()
-        if stands_by or self._link.status.step_jumps > before.step_jumps:
+        after = self._link.status
+        if stands_by or after.step_jumps > before.step_jumps or after.times_left_out > before.times_left_out:
             self._loads.finish(Loaded.GLOBAL_WEIGHTS)
 
     def finish(self, *, stop_others: bool = True) -> None:
@@ -531,7 +532,6 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         """
         refuse_url("save_checkpoint", "directory", directory)
         self._refresh()
-        self._optimizers.follow_copies(stateful_objects)
         self._checkpoints.writer(stateful_objects).save(Path(directory), strict)
 
     def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
@@ -545,7 +545,6 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             CheckpointError: in all processes, if a file is missing, damaged or does not fit.
         """
         self._refresh()
-        self._optimizers.follow_copies(stateful_objects)
         reader = self._checkpoints.reader(stateful_objects)
         self._parameters.count_as_trained(reader.read(Path(directory), strict))  # the script may have frozen some again
         self._refresh()
@@ -559,7 +558,6 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         Every process calls it. It is complete only on rank 0, to which all processes send their state uncompressed.
         """
         self._refresh()
-        self._optimizers.follow_copies(stateful_objects)
         return self._checkpoints.writer(stateful_objects).as_dict()
 
     def load_checkpoint_dict(self, state: Mapping[str, Any], *stateful_objects: Any, strict: bool = True) -> None:

@@ -36,17 +36,10 @@ class CollectiveWatch:
         count = count_collectives_beyond(self._near)
         if self._count is not None and not is_round:
             self._recent.append(count > self._count)
-        if is_round:
-            self._count = None
-        else:
-            self._count = count
+        self._count = None if is_round else count
         steps = sum(self._recent)
-        if steps >= WARN_FROM and not self._warned:
-            self._warned = True
-            self._warn(steps)
-
-    def _warn(self, steps: int) -> None:
-        if dist.get_rank() == 0:
+        self._warned = steps >= WARN_FROM
+        if self._warned and dist.get_rank() == 0:
             log.warning(
                 "replicas wait for each other between rounds: %d of the last %d steps ran a collective across "
                 "replicas, such as an all-reduce of the loss for logging. Run it at most once in sync_every steps, or "

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any, TypeVar
 
-from kvstore.bindings.torch.edits.hooks import unwrap
+from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
 from kvstore.bindings.torch.local_steps.checkpoint.periodic_entry import PeriodicEntry
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.data.samples import Samples
@@ -17,10 +16,8 @@ from kvstore.bindings.torch.local_steps.data.stream import Stream
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
-from kvstore.errors import ParameterError
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
-from torch.optim import Optimizer
 
 Result = TypeVar("Result")
 
@@ -79,7 +76,8 @@ class FrameworkHandle:
         return samples
 
     def is_registered(self, stateful: Any) -> bool:
-        return any(_inner(stateful) is _inner(registered) for registered in self._checkpoints.registered)
+        inner = optimizer_in(stateful) or stateful  # a framework may have wrapped the optimizer since
+        return any(inner is (optimizer_in(other) or other) for other in self._checkpoints.registered)
 
     def unregistered(self, stateful_objects: Iterable[Any]) -> Iterator[Any]:
         """Yield each of these that is not registered by the time that its turn comes."""
@@ -110,10 +108,7 @@ class FrameworkHandle:
     def first_replica_value(self, value: Any, topic: str) -> Any:
         """Return the first replica's value, which must fit JSON. Every process calls it. A joiner gets None."""
         values = self._link.run(lambda worker: worker.kvstore.group.all_gather(value, topic))
-        first = None
-        if values is not None and not values.is_late:
-            first = values[values.root]
-        return self.replica_group.leader_value(first)
+        return self.replica_group.leader_value(None if values is None or values.is_late else values[values.root])
 
     def set_final_note(self, note: Any) -> None:
         """Have `finish` send this value, which must fit JSON, to all replicas."""
@@ -124,11 +119,3 @@ class FrameworkHandle:
         """Return the notes of the last `finish` by replica. Every process calls it. All have the first one's model."""
         notes = {} if self._link.worker is None else self._link.worker.final_state.notes
         return dict(self.replica_group.leader_value(list(notes.items())))
-
-
-def _inner(stateful: Any) -> Any:
-    """Return the optimizer inside a framework's wrapper. Any other object is returned as it is."""
-    if isinstance(stateful, Optimizer):
-        with contextlib.suppress(ParameterError):
-            return unwrap(stateful)
-    return stateful

@@ -20,7 +20,7 @@ from kvstore.bindings.torch.local_steps.worker.recovery import RECOVER_SHARDS, r
 from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
-from kvstore.local_steps.status import Status
+from kvstore.local_steps.loop_engine import Status
 from kvstore.runtime.termination import Watch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
 
@@ -33,7 +33,7 @@ class _Outcome(msgspec.Struct):
     status: Status = Status()
     written: list[str] = []
     failure: Failure | None = None
-    saves_on_sigterm: bool = False
+    has_periodic_checkpoints: bool = False
     is_ending: bool = False
 
 
@@ -55,7 +55,7 @@ class WorkerLink:
         self.worker: Worker | None = None
         """None in a follower, and after `close`."""
         self.status = Status()
-        self.is_closed = False
+        self.is_closed = self.has_periodic_checkpoints = False
         self.requests = Requests(layout.replica)
         self.process_edits: ProcessEdits | None = None
         """None in a follower under DDP, which only has a copy of the leader's weights."""
@@ -161,7 +161,7 @@ class WorkerLink:
                 self.status = self.worker.status()
             own.status = self.status
             own.written = self.worker.take_written()
-            own.saves_on_sigterm = self.worker.kvstore.checkpoints.steps.enabled
+            own.has_periodic_checkpoints = self.has_periodic_checkpoints = self.worker.kvstore.checkpoints.steps.enabled
         replica = self._layout.replica
         if replica.size == 1:
             return None
@@ -171,8 +171,8 @@ class WorkerLink:
         own.is_ending = is_ending()
         outcomes = msgspec.convert(self.requests.exchange_outcomes(own), list[_Outcome])
         of_worker = outcomes[self._layout.worker_position]
-        self.status = of_worker.status
-        if of_worker.saves_on_sigterm and self._layout.is_follower and self._sigterm is None:
+        self.status, self.has_periodic_checkpoints = of_worker.status, of_worker.has_periodic_checkpoints
+        if self.has_periodic_checkpoints and self._layout.is_follower and self._sigterm is None:
             self._sigterm = Watch(outlive_leader)
         if any(outcome.is_ending for outcome in outcomes) and not is_ending():
             signal.raise_signal(signal.SIGTERM)  # a replica cannot train without one of its processes

@@ -18,7 +18,7 @@ class Loaded(Flag):
     """What a load has replaced."""
 
     GLOBAL_WEIGHTS = auto()
-    """The engine has written them, and the optimizers' copies have moved along: a restart, a catch-up or standby."""
+    """In a restart, a catch-up, standby or the recovery from a fault. The optimizers' copies have moved along."""
     WEIGHTS = auto()
     """Those of a checkpoint or of the script."""
     STEPS = auto()

@@ -17,7 +17,9 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
+from kvstore.bindings.torch.checkpoint.serialize import check_version
 from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.edits.hooks import StepObserver
 from kvstore.bindings.torch.internals import takes_hooks
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements
 from kvstore.bindings.torch.weight_copies.named import NamedCopies, Names
@@ -31,7 +33,6 @@ from kvstore.bindings.torch.weight_copies.search import (
     is_wider,
     states_of,
 )
-from kvstore.errors import CheckpointError
 from kvstore.values.buckets import copy_all, moved
 from torch import Tensor
 
@@ -69,7 +70,7 @@ class _Copy(NamedTuple):
     owner: _Known
 
 
-class WeightCopies:
+class WeightCopies(StepObserver):
     """Create it before the initial broadcast. It holds optimizers weakly."""
 
     def __init__(self, parameters: Parameters, names: Names = None) -> None:
@@ -109,9 +110,6 @@ class WeightCopies:
         """For `StepHooks`, in a script that has given no optimizer."""
         if optimizer not in self._known and self._parameters.names_in(optimizer):
             self.add(optimizer)
-
-    def after_step(self, optimizer: Any) -> None:
-        pass
 
     def masters_of(self, optimizer: Any) -> list[Tensor]:
         """Return the copies that are this optimizer's parameters."""
@@ -298,16 +296,12 @@ class WeightCopies:
 
     def _on_load(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
         known, saved = self._known[optimizer], state_dict.get(SAVED)
-        if saved is not None and saved.get("version") != VERSION:
-            raise CheckpointError(
-                f"the optimizer's {SAVED} have version {saved.get('version')!r}, but this release reads up to version "
-                f"{VERSION}: upgrade gradkv"
-            )
-        known.saved, known.is_aligned, known.has_trained = saved, False, False
         if saved is not None:
+            check_version(saved, VERSION, f"the optimizer's entry {SAVED}")
             held = held_by(optimizer)
             known.entries.update(saved["entries"])
             known.masters |= {name: held[place] for name, place in saved["places"] if place < len(held)}
+        known.saved, known.is_aligned, known.has_trained = saved, False, False
 
 
 @contextmanager

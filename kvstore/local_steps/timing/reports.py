@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 
-from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
@@ -19,19 +18,12 @@ class Reports:
         self._schedule = schedule
         self._advisor = Advisor(schedule, settings)
 
-    @property
-    def last_step(self) -> int | None:
-        return self._advisor.last_step
-
-    def note_plan(self, plan: Plan | None) -> None:
-        if plan is not None:
-            self._advisor.last_step = plan.end
-
     def after_step(self) -> None:
         self._tell(self._advisor.scaling())
 
-    def after_round(self) -> None:
+    def after_round(self, last_step: int | None) -> None:
         kv, schedule, advisor = self._kv, self._schedule, self._advisor
+        advisor.last_step = last_step
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
@@ -42,8 +34,8 @@ class Reports:
         if standby := advisor.standby(kv.rank):
             log.warning("%s", standby)
 
-    def after_finish(self, workers: int) -> None:
-        self._tell(self._advisor.too_few_rounds(self.last_step or self._schedule.steps, workers))
+    def after_finish(self, workers: int, last_step: int | None) -> None:
+        self._tell(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
         self._tell(self._advisor.pinning_settings(is_last_chance=True))
 
     def _tell(self, advice: str | None) -> None:

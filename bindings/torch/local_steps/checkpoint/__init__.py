@@ -2,7 +2,7 @@
 
 | file | job |
 |---|---|
-| `worker`, `progress` | a worker's part in every kind of checkpoint, and its format |
+| `worker` | a worker's part in every kind of checkpoint, and its format |
 | `replica` | each process's registered objects, and how they get into a checkpoint |
 | `per_process` | state that differs between the processes of a replica |
 | `save_and_load`, `file_names` | `save_checkpoint` and `load_checkpoint`; the names and versions of their files |

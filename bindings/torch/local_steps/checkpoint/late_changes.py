@@ -11,14 +11,15 @@ import contextlib
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState, is_scheduler, represented
 from kvstore.bindings.torch.checkpoint.serialize import serialize
-from kvstore.bindings.torch.edits import StepHooks, checksums
+from kvstore.bindings.torch.edits import checksums
+from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements
 from kvstore.errors import KVStoreError, ParameterError
 from torch import Tensor
 from torch.optim import Optimizer
 
 
-class LateChanges:
+class LateChanges(StepObserver):
     """Call `watch` at the end of the step that a checkpoint has copied, and `close` in the next one."""
 
     def __init__(self, state: RegisteredState, frozen: FrozenState) -> None:
@@ -63,9 +64,6 @@ class LateChanges:
             # The optimizers hold the learning rate.
             changed = [one for one in self._state.objects if is_scheduler(one) or isinstance(one, Optimizer)]
             self._state.copy_again(changed)
-
-    def after_step(self, optimizer: Optimizer) -> None:
-        pass
 
     def after_equalize(self) -> None:
         """The workers have made their frozen parameters equal, which belongs to the step of the checkpoint too."""

@@ -18,22 +18,16 @@ class PeriodicEntry:
         self._name = name
         self._collect = collect
         self._collected: NDArray | None = None
-        self._is_periodic = False
 
     def register(self, source: str) -> NDArray | None:
         """Return the entry in the checkpoint from which this replica continues, if any. `source` names it in errors."""
         self._link.requests.add(self._name, self._run_collect)
-        data, is_periodic = None, False
-        with self._link.call() as worker:
-            if worker is not None:
-                data = worker.checkpoints.registered.add_to_periodic(self._name, self._serialize)
-                is_periodic = worker.kvstore.checkpoints.steps.enabled
-        self._is_periodic = self._replica.leader_value(is_periodic)
+        data = self._link.run(lambda worker: worker.checkpoints.registered.add_to_periodic(self._name, self._serialize))
         return self._replica.broadcast_bytes(data, source)
 
     def collect_again(self) -> None:
         """Replace the entry in the checkpoint that waits to be written."""
-        if self._is_periodic:
+        if self._link.has_periodic_checkpoints:
             self._link.run(lambda worker: worker.checkpoints.registered.copy_entry_again(self._name))
 
     def _run_collect(self) -> None:

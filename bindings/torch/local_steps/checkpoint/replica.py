@@ -5,18 +5,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from kvstore.bindings.torch.local_steps.checkpoint import per_process
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import Retention
 from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import CheckpointReader, CheckpointWriter
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.model.parameters import Parameters, refused
-
-if TYPE_CHECKING:
-    from kvstore.bindings.torch.local_steps.link import WorkerLink
-    from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
-    from kvstore.bindings.torch.local_steps.replica.layout import Layout
 
 log = logging.getLogger("kvstore")
 
@@ -53,12 +51,12 @@ class ReplicaCheckpoints:
             self._layout.replica.broadcast(per_process.shared_buffers(self._parameters).values())
 
     def writer(self, stateful_objects: Sequence[Any]) -> CheckpointWriter:
+        objects = self._select(stateful_objects)
         if not (stateful_objects or self.registered) and self._optimizers.with_state(self._parameters):
             log.warning(
                 "this checkpoint lacks the state of the inner optimizer, which differs between replicas: pass the "
                 "optimizer when you save and load, or call local.register_state(optimizer)"
             )
-        objects = self._select(stateful_objects)
         self._device = _accelerator_of(self._parameters) or self._device
         return CheckpointWriter(self._layout, self._link, self._parameters, objects, self._retentions, self._device)
 
@@ -68,6 +66,7 @@ class ReplicaCheckpoints:
 
     def _select(self, stateful_objects: Sequence[Any]) -> list[Any]:
         """Return the objects of a checkpoint: these, or else the registered ones. The model is saved in any case."""
+        self._optimizers.follow_copies(stateful_objects)
         selected = []
         for stateful in stateful_objects or self.registered:
             if stateful is self._parameters.source:
@@ -80,12 +79,10 @@ class ReplicaCheckpoints:
         return selected
 
     def _register_with_worker(self, objects: Sequence[Any], is_excluded_state: bool) -> None:
-        replica = self._layout.replica
+        replica, worker = self._layout.replica, self._link.worker
         if self._layout.has_followers:
             objects = [self._for_leader(stateful) for stateful in objects]
-        with self._link.call() as worker:
-            if worker is not None:
-                worker.checkpoints.register(objects, is_excluded_state)
+        self._link.run(lambda worker: worker.checkpoints.register(objects, is_excluded_state))
         if self._layout.has_followers:
             equal = [stateful for stateful in objects if not isinstance(stateful, per_process.PerProcess)]
             if replica.leader_value(worker is not None and worker.checkpoints.has_loaded_state):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -41,7 +41,10 @@ from kvstore.bindings.torch.local_steps.checkpoint.per_process import (
     is_equal_in_replica,
     shared_buffers,
 )
-from kvstore.bindings.torch.local_steps.checkpoint.progress import PROGRESS
+from kvstore.bindings.torch.local_steps.checkpoint.worker import PROGRESS
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.replica.layout import Layout
+from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.checkpoint.format import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import OuterFile, staged
@@ -50,11 +53,6 @@ from kvstore.errors import CheckpointError
 from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
-
-if TYPE_CHECKING:
-    from kvstore.bindings.torch.local_steps.link import WorkerLink
-    from kvstore.bindings.torch.local_steps.replica.layout import Layout
-    from kvstore.bindings.torch.local_steps.worker.worker import Worker
 
 log = logging.getLogger("kvstore")
 
@@ -114,7 +112,7 @@ class CheckpointWriter(_Participant):
         retention.note_saved(self._own.save, worker.kvstore.round)
         when_known = partial(_settle, self._own.save, retention, directory, self._layout.index)
         if strict:
-            worker.checkpoints.announce(directory, when_known)
+            worker.checkpoints.completeness.note_checkpoint(directory, worker.engine.common_steps or 0, when_known)
         else:
             when_known(True)
 

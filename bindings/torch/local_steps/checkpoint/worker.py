@@ -1,33 +1,34 @@
-"""`WorkerCheckpoints`: a worker's part in periodic checkpoints, in the store's `save` and in `save_checkpoint`."""
+"""`WorkerCheckpoints`: a worker's part in periodic checkpoints, in the store's `save` and in `save_checkpoint`.
+
+Its *progress* in a checkpoint is its weights, and the `state_dict` of `kvstore.LocalSteps`.
+"""
 
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.local_steps.checkpoint.completeness import CheckpointCheck
 from kvstore.bindings.torch.local_steps.checkpoint.late_changes import LateChanges
-from kvstore.bindings.torch.local_steps.checkpoint.progress import (
-    PROGRESS,
-    progress_at_last_round,
-    progress_of,
-    state_dict_in,
-    with_tensors,
-)
 from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedState
 from kvstore.bindings.torch.model.parameters import Parameters, trained_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.local_steps.loop_engine import LoopEngine
+from kvstore.local_steps.resume.periodic_checkpoint import with_unsent_progress
+from kvstore.local_steps.resume.step_count import steps_after
 from kvstore.local_steps.rounds.facts import RoundFacts
+from kvstore.values.arrays import Template, host_view, like
+from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import LAST_ROUND, UserState
+from torch import Tensor
 
-log = logging.getLogger("kvstore")
+PROGRESS = "local steps"
+"""Its entry in `Checkpoint.registered`."""
+_ARRAYS = ("sent", "loaded")
 
 
 class WorkerCheckpoints:
@@ -88,7 +89,9 @@ class WorkerCheckpoints:
 
     def state_dict(self) -> dict[str, Any]:
         self.before_state_dict()
-        return with_tensors(self._engine.state_dict())
+        state = self._engine.state_dict()
+        # By default `torch.load` refuses NumPy arrays.
+        return state | {part: {key: _as_tensor(array) for key, array in state[part].items()} for part in _ARRAYS}
 
     def progress(self) -> dict[str, Any]:
         """Return this worker's weights, modified frozen parameters and `state_dict`. It waits for a round in flight."""
@@ -101,16 +104,17 @@ class WorkerCheckpoints:
 
     def _trained_progress(self) -> dict[str, Any]:
         """For the store's `save`, in which the frozen parameters have an entry of their own."""
-        return progress_of(self.state_dict(), NamedTensors(self._tensors))
+        return self._progress_of(self.state_dict())
+
+    def _progress_of(self, state: dict[str, Any]) -> dict[str, Any]:
+        counts = {name: value for name, value in state.items() if name not in _ARRAYS}
+        arrays = {part: list(state[part].items()) for part in _ARRAYS}  # names may look like numbers
+        return {"counts": counts, "arrays": arrays, "weights": NamedTensors(self._tensors).state_dict()}
 
     def checkpoint_id(self, progress: Mapping[str, Any]) -> str:
         """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
         steps = self._engine.common_steps
         return f"{progress['counts']['checksum']} {'' if steps is None else steps}"
-
-    def announce(self, directory: Path, when_known: Callable[[bool], None]) -> None:
-        """Note that this worker has saved. Later, `when_known` may be told whether the others have saved too."""
-        self.completeness.note_checkpoint(directory, self._engine.common_steps or 0, when_known)
 
     def find_mismatch(self, trained_names: list[str]) -> str | None:
         """Return a parameter that is trained now but not among these, or one of these that the model lacks."""
@@ -137,18 +141,30 @@ class WorkerCheckpoints:
         counts = self._engine.state_dict()
         # The weights lack the others' steps since the last round, where the user state has the position in the data.
         counts["riders"] = {} if user_state else progress["counts"].get("riders", {})  # gradkv 0.6 saved only these
-        self.restore({**progress, **progress_of(counts, NamedTensors(self._tensors))})
+        self.restore({**progress, **self._progress_of(counts)})
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
-        self._engine.load_state_dict(state_dict_in(progress))
+        arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
+        self._engine.load_state_dict({**progress["counts"], **arrays})
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
         self._engine.convert_restored(self._tensors(), dict(progress["weights"]["tensors"]))
 
     def restore_saved(self, checkpoint: Checkpoint) -> None:
         """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
-        progress = self.registered.saved_state(PROGRESS, checkpoint)
-        if progress is None:
-            names = list(self._parameters.tensors)
-            progress = progress_at_last_round(self._store, checkpoint, names, self._engine.status().sync_every)
-        self.restore(progress)
+        self.restore(self.registered.saved_state(PROGRESS, checkpoint) or self._progress_at_last_round(checkpoint))
         self.has_loaded_state = True
+
+    def _progress_at_last_round(self, checkpoint: Checkpoint) -> dict[str, Any]:
+        store, names = self._store, list(self._parameters.tensors)
+        pulled = zip(names, store.pull(names), strict=True)
+        weights = with_unsent_progress({name: host_view(one, name) for name, one in pulled}, checkpoint.registered)
+        return {
+            "counts": {"steps": steps_after(store, store.round, self._engine.status().sync_every)},
+            "arrays": {"sent": []},
+            "weights": {"tensors": [(name, _as_tensor(array)) for name, array in weights.items()]},
+            "stale": not checkpoint.registered,  # this worker has no file
+        }
+
+
+def _as_tensor(array: NDArray) -> Tensor:
+    return like(Template(array.shape, array.dtype, "torch", "cpu"), array)

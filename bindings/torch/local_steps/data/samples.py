@@ -34,6 +34,7 @@ class Samples:
 
     Attributes:
         divides: as in the ledger.
+        share: the share of `per_step` that the next step has.
         steps_taken: by this process. Unlike the job's count, it also rises with a joiner's first step.
     """
 
@@ -51,7 +52,7 @@ class Samples:
         """How many indices this process has yielded beyond its steps."""
         self._last_lead = self._growing_steps = 0
         self._iterator: object = None
-        self._share, self.divides, self.steps_taken = Fraction(1), False, 0
+        self.share, self.divides, self.steps_taken = Fraction(1), False, 0
         self.follow_leader()
 
     @property
@@ -64,22 +65,13 @@ class Samples:
         assert self._reader.ledger.plan is not None
         return self._reader.ledger.plan
 
-    @property
-    def epochs_trained(self) -> float:
-        """It exists under `LocalSteps.share_data`."""
-        return self.epochs_at(self._link.steps)
-
     def epochs_at(self, step: int) -> float:
+        """It exists under `LocalSteps.share_data`."""
         return self._reader.ledger.epochs_at(step)
-
-    @property
-    def share(self) -> Fraction:
-        """The share of `per_step` that the next step has."""
-        return self._share
 
     def keep_accumulation(self) -> None:
         """Use the script's whole accumulation, from the current step on. Every process calls it."""
-        self._share = Fraction(1)
+        self.share = Fraction(1)
         if self._ledger is not None:
             self._ledger.offer(1)
 
@@ -136,7 +128,7 @@ class Samples:
 
     def count_step(self) -> None:
         """Raises ConfigError if the script draws another number of samples in each step than it has declared."""
-        completed, begun = divmod(self.begun + self.per_step * self._share, 1)
+        completed, begun = divmod(self.begun + self.per_step * self.share, 1)
         lead = self._lead - completed
         self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
         if lead < 0 or self._growing_steps >= MAX_GROWING_STEPS:
@@ -180,12 +172,12 @@ class Samples:
                     self._ledger.plan_start()
         if self._ledger is not None:
             self._reader, self.divides = self._ledger.reader, self._ledger.divides
-            self._share = self._ledger.share_of_accumulation()
+            self.share = self._ledger.share_of_accumulation()
         if self._replica.size > 1:
-            own = self._ledger and (msgspec.json.encode(self._reader).decode(), str(self._share), self.divides)
+            own = self._ledger and (msgspec.json.encode(self._reader).decode(), str(self.share), self.divides)
             text, share, self.divides = self._replica.leader_value(own)
             if self._ledger is None:
-                self._reader, self._share = msgspec.json.decode(text, type=self._reader_type), Fraction(share)
+                self._reader, self.share = msgspec.json.decode(text, type=self._reader_type), Fraction(share)
 
 
 def warn_if_elastic(store: KVStore) -> None:

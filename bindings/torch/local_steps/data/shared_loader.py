@@ -126,7 +126,7 @@ class SharedLoader:
     @property
     def epoch(self) -> float:
         """The number of epochs that the job has trained so far, such as 1.25. A stream's counts whole shards."""
-        return self._samples.epochs_trained
+        return self.epoch_at(self._link.steps)
 
     @property
     def total_steps(self) -> int:

@@ -19,6 +19,7 @@ import msgspec
 from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.optim.scheduler_chain import set_setting
 from kvstore.bindings.torch.local_steps.optim.schedules import Schedules
 from kvstore.bindings.torch.local_steps.replica.group import Replica
 from kvstore.errors import ParameterError
@@ -127,7 +128,7 @@ class OptimizerSettings:
             for name in sorted(own.keys() & settings.keys()):
                 if own[name] != settings[name]:
                     changes[name] = f"{name}={settings[name]} in place of {own[name]}"
-                    _write(group, name, settings[name])
+                    set_setting(group, "initial_lr" if name == "lr" and "initial_lr" in group else name, settings[name])
         if changes and self._replica.position == 0:
             log.warning("this machine takes the settings of the job's checkpoint: %s", ", ".join(changes.values()))
 
@@ -152,15 +153,6 @@ def _read(group: dict[str, Any]) -> dict[str, float | tuple[float, ...]]:
             if all(map(math.isfinite, numbers)):
                 settings[name] = numbers if isinstance(value, tuple | list) else numbers[0]
     return settings
-
-
-def _write(group: dict[str, Any], name: str, value: Any) -> None:
-    if name == "lr" and "initial_lr" in group:
-        name = "initial_lr"
-    if isinstance(group[name], Tensor):  # a compiled step refers to this tensor
-        group[name].fill_(value)
-    else:
-        group[name] = value
 
 
 def _as_tuple(value: Any) -> tuple[Any, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -29,10 +29,10 @@ class InnerOptimizers:
         self.copies = copies
         self.given: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # unlike a set, it keeps their order
         self._hooks: StepHooks | None = None
-        self._global_hooks: discovery.AllOptimizerHooks | None = None
-        self._hooks_for_copies: discovery.AllOptimizerHooks | None = None
+        self._global_hooks = ExitStack()
+        """The hooks on all optimizers of the process, which last until one is given."""
         if given is None:
-            self._hooks_for_copies = discovery.AllOptimizerHooks(StepHooks(copies))
+            self._hook_all(StepHooks(copies))
         elif isinstance(given, Iterable):
             self.add(given)
         else:
@@ -43,7 +43,7 @@ class InnerOptimizers:
         optimizers = list(optimizers)
         self.given.update(dict.fromkeys(map(unwrap, optimizers)))
         self.are_given = True
-        self._remove_hooks_for_copies()
+        self._global_hooks.close()
         self._update_hooks()
         return self.follow_copies(optimizers)
 
@@ -70,40 +70,25 @@ class InnerOptimizers:
     def with_state(self, parameters: Parameters) -> list[tuple[Optimizer, Tensor]]:
         """Return each optimizer with each of the model's parameters, or their masters, for which it has state."""
         trained = {id(tensor) for tensor in (parameters.tensors | parameters.excluded).values()}
-        optimizers = self._all()
+        optimizers = list(self.given) if self.are_given else discovery.find_optimizers()
         trained.update(id(master) for optimizer in optimizers for master in self.copies.masters_of(optimizer))
         return [(optimizer, tensor) for optimizer in optimizers for tensor in optimizer.state if id(tensor) in trained]
 
     def close(self) -> None:
         """Remove the hooks."""
         self.copies.close()
-        self._remove_hooks_for_copies()
-        self._remove_global_hooks()
+        self._global_hooks.close()
         if self._hooks is not None:
             self._hooks.close()
             self._hooks = None
-
-    def _all(self) -> list[Optimizer]:
-        if self.are_given:
-            return list(self.given)
-        return discovery.find_optimizers()
 
     def _update_hooks(self) -> None:
         if self._hooks is None:
             return
         if not self.are_given:
-            self._global_hooks = discovery.AllOptimizerHooks(self._hooks)
-            return
-        self._remove_global_hooks()
+            self._hook_all(self._hooks)
         for optimizer in self.given:
             self._hooks.add(optimizer)
 
-    def _remove_hooks_for_copies(self) -> None:
-        if self._hooks_for_copies is not None:
-            self._hooks_for_copies.close()
-            self._hooks_for_copies = None
-
-    def _remove_global_hooks(self) -> None:
-        if self._global_hooks is not None:
-            self._global_hooks.close()
-            self._global_hooks = None
+    def _hook_all(self, hooks: StepHooks) -> None:
+        self._global_hooks.callback(discovery.AllOptimizerHooks(hooks).close)

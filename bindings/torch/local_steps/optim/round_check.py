@@ -48,7 +48,6 @@ class RoundCheck:
         """The weights one step before the next round."""
         self._around_round: list[Sample] = []
         """The weights one step before the last round, just before it, and after it."""
-        self._left_out = 0
 
     def before_step(self) -> None:
         """Raises ConfigError if the optimizer's step has undone the round before it."""
@@ -61,15 +60,13 @@ class RoundCheck:
             self._early.append(self._sample())
         if self._tries and self._previous is not None and self._link.status.syncs_next:
             self._around_round = [self._previous, self._sample()]
-            self._left_out = self._link.status.times_left_out
 
     def after_step(self) -> None:
         if not self._tries:
             return
         status = self._link.status
         if self._around_round:
-            was_faulty = status.times_left_out > self._left_out
-            self._around_round.append({} if was_faulty else self._sample())
+            self._around_round.append(self._sample())
         is_due = len(status.workers) > 1 and self._steps + 1 >= FEWEST_STEPS and status.syncs_next
         self._previous = self._sample() if is_due else None
 

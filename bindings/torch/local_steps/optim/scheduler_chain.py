@@ -80,10 +80,14 @@ class SchedulerChain:
         for scheduler, state_dict in zip(self._schedulers, state.state_dicts, strict=True):
             scheduler.load_state_dict(copy.deepcopy(state_dict))
         for group, rate in zip(self.optimizer.param_groups, state.learning_rates, strict=False):
-            if isinstance(group["lr"], Tensor):  # a compiled step refers to this tensor
-                group["lr"].fill_(rate)
-            else:
-                group["lr"] = rate
+            set_setting(group, "lr", rate)
+
+
+def set_setting(group: dict[str, Any], name: str, value: Any) -> None:
+    if isinstance(group[name], Tensor):  # a compiled step refers to this tensor
+        group[name].fill_(value)
+    else:
+        group[name] = value
 
 
 def _base_rates_in(state_dicts: Sequence[dict[str, Any]]) -> list[float]:

@@ -20,8 +20,9 @@ from typing import Any
 
 import msgspec
 
+from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.edits.hooks import StepHooks, unwrap
+from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import Report
 from kvstore.bindings.torch.local_steps.optim.scheduler_chain import SchedulerChain
@@ -86,7 +87,7 @@ class _Entry:
         self.is_stale = last_jump > of_job.step
 
 
-class Schedules:
+class Schedules(StepObserver):
     """Every process of a replica has one, and they make the same calls."""
 
     def __init__(self, layout: Layout, link: WorkerLink) -> None:
@@ -100,8 +101,8 @@ class Schedules:
         """The step count after the last jump."""
         self._has_new_step = False
         """Whether `local.step()` was called since the last optimizer step."""
-        recorded = layout.replica.leader_value(self._user_state().get(SCHEDULERS, "[]"))
-        self._recorded = msgspec.json.decode(recorded, type=list[Report])
+        recorded = layout.replica.leader_value(layout.store and layout.store.checkpoints.user_state.get(SCHEDULERS))
+        self._recorded = msgspec.json.decode(recorded or "[]", type=list[Report])
         """The reports in the checkpoint that the job has resumed from."""
 
     @contextmanager
@@ -114,7 +115,7 @@ class Schedules:
         for entry, position in zip(entries, before, strict=True):
             entry.last_position = entry.scheduler.last_epoch
             loaded_nothing = entry.last_position == position and self._link.steps > 0
-            recorded = self._recorded_report(entry)
+            recorded = dict(zip(self._entries, self._recorded, strict=False)).get(entry.scheduler)
             if recorded is not None and (is_new_to_job or loaded_nothing):
                 # The first step of a resumed job counts, so its learning rate must not wait for an observation.
                 entry.is_stale = True
@@ -187,9 +188,8 @@ class Schedules:
     def recompute(self, optimizer: Optimizer, base_rates: Sequence[float] | None = None) -> None:
         """See `SchedulerChain.recompute`."""
         for chain in {entry.chain for entry in self._entries.values()}:
-            with suppress(ParameterError):  # that of a script's own class
-                if unwrap(chain.optimizer) is optimizer:
-                    chain.recompute(base_rates)
+            if optimizer_in(chain.optimizer) is optimizer:
+                chain.recompute(base_rates)
 
     def before_update(self) -> None:
         """The next training step is about to change the weights, so the script has stepped all schedulers."""
@@ -209,9 +209,6 @@ class Schedules:
                 positions[entry.scheduler], chain = entry.position(), entry.chain
         if chain is not None:
             chain.move_to(positions)
-
-    def after_step(self, optimizer: Optimizer) -> None:
-        """The optimizers' post-hook."""
 
     def close(self) -> None:
         self._hooks.close()
@@ -243,14 +240,12 @@ class Schedules:
             return
         reports = [entry.report(self._link.steps + 1) for entry in self._entries.values()]
         worker.schedule_reports.send(reports)
-        self._user_state()[SCHEDULERS] = json.dumps(reports)
+        worker.kvstore.checkpoints.user_state[SCHEDULERS] = json.dumps(reports)
 
     def _follow_reports(self, last_jump: int) -> None:
         """Correct the stale schedulers by the last round's reports. A collective of the replica."""
-        received = None
-        if self._link.worker is not None:
-            received = [self._link.worker.schedule_reports.received(index) for index in range(len(self._entries))]
-        received = self._layout.replica.leader_value(received)
+        worker, indices = self._link.worker, range(len(self._entries))
+        received = self._layout.replica.leader_value(worker and list(map(worker.schedule_reports.received, indices)))
         pairs = msgspec.convert(received, list[tuple[Report | None, Report | None]])
         for entry, (of_job, own) in zip(self._entries.values(), pairs, strict=False):
             if not entry.is_stale or entry.position is not None:
@@ -269,14 +264,3 @@ class Schedules:
             "not step with each local.step(), and no worker that has taken all steps has reported its position",
             self._layout.rank, self._link.steps, type(entry.scheduler).__name__, entry.scheduler.last_epoch,
         )  # fmt: skip
-
-    def _recorded_report(self, entry: _Entry) -> Report | None:
-        index = list(self._entries).index(entry.scheduler)
-        if index >= len(self._recorded):
-            return None
-        return self._recorded[index]
-
-    def _user_state(self) -> dict[str, Any]:
-        if self._layout.store is None:
-            return {}
-        return self._layout.store.checkpoints.user_state

@@ -48,7 +48,7 @@ class GatheredParameters:
         """Copies of this process's shards from before the optimizer step that followed an edit."""
         requests.add("gather", self._gather_own)
         requests.add("scatter", self._scatter_own)
-        requests.add("loaded names", self._loaded_names)
+        requests.add("loaded names", lambda: list(self._loaded))
         self.modified = _ModifiedShards(self, parameters)
 
     def __getattr__(self, name: str) -> Any:
@@ -69,10 +69,7 @@ class GatheredParameters:
     @property
     def frozen(self) -> Mapping[str, Tensor]:
         """The frozen parameters and the buffers. Listing their names gathers nothing."""
-        return _Frozen(self)
-
-    def frozen_names(self) -> Collection[str]:
-        return self._parameters.frozen.keys()
+        return _Frozen(self, self._parameters.frozen)
 
     def frozen_tensor(self, name: str) -> Tensor:
         """The worker asks for a frozen parameter only to equalize, save or load it, so it counts as written."""
@@ -160,9 +157,6 @@ class GatheredParameters:
             copy_all((tensor.detach(), whole.detach()) for tensor, whole in unsharded if whole is not None)
             self._replica.broadcast(tensor for tensor, _ in unsharded)
 
-    def _loaded_names(self) -> list[str]:
-        return list(self._loaded)
-
     def _own(self, name: str) -> Tensor:
         trained = self._parameters.tensors
         return trained[name] if name in trained else self._parameters.frozen[name]
@@ -199,20 +193,20 @@ class _ModifiedShards(ModifiedFrozen):
 
 
 class _Frozen(Mapping[str, Tensor]):
-    def __init__(self, gathered: GatheredParameters) -> None:
-        self._gathered = gathered
+    def __init__(self, gathered: GatheredParameters, names: Collection[str]) -> None:
+        self._gathered, self._names = gathered, names
 
     def __getitem__(self, name: str) -> Tensor:
         return self._gathered.frozen_tensor(name)
 
     def __contains__(self, name: object) -> bool:
-        return name in self._gathered.frozen_names()
+        return name in self._names
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._gathered.frozen_names())
+        return iter(self._names)
 
     def __len__(self) -> int:
-        return len(self._gathered.frozen_names())
+        return len(self._names)
 
 
 def _is_gathered(frozen: Tensor) -> bool:

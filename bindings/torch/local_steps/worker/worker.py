@@ -20,11 +20,10 @@ from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedS
 from kvstore.bindings.torch.model.parameters import Change, Parameters, as_stored, is_sharded, trained_tensors
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.checks.piggyback import JobChecks
-from kvstore.local_steps.loop_engine import LoopEngine
+from kvstore.local_steps.loop_engine import LoopEngine, Status
 from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import RoundFacts
 from kvstore.local_steps.settings import Settings
-from kvstore.local_steps.status import Status
 from kvstore.store import KVStore
 from torch import Tensor
 from torch.profiler import record_function

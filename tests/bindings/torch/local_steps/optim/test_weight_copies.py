@@ -338,7 +338,7 @@ def test_the_stored_format_of_version_1_loads_and_a_later_one_is_refused():
     optimizer.load_state_dict(state | {"weight_copies": saved})
     local.set_weights()
     assert optimizer.state[net.weight]["master"].tolist() == [[1 + 2**-10], [2 + 2**-10]]
-    with pytest.raises(CheckpointError, match="weight_copies have version 2"):
+    with pytest.raises(CheckpointError, match="weight_copies has version 2"):
         optimizer.load_state_dict(state | {"weight_copies": saved | {"version": 2}})
 
 
