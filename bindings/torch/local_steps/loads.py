@@ -60,7 +60,7 @@ class Loads:
         steps.schedules.rebase()  # otherwise the next jump of the step count would move them by the old offset
         if steps.samples is not None:
             steps.samples.follow_leader(is_new_position=Loaded.DATA in loaded)
-        if self.view is not None:
+        if self.view is not None and Loaded.WEIGHTS in loaded:  # only a checkpoint has the store's `user_state`
             self.view.refresh()
 
     def finish_store_load(self) -> None:

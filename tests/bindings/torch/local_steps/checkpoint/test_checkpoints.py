@@ -307,23 +307,36 @@ def test_files_with_the_notice_keys_of_earlier_releases_and_without_the_facts_lo
     assert "notice" not in caplog.text.replace(str(tmp_path), "")
 
 
-def test_a_framework_does_not_resume_from_the_stores_checkpoint_unawares(make_job, tmp_path):
+@pytest.mark.parametrize("by_store", [False, True])
+def test_a_framework_does_not_resume_from_the_stores_checkpoint_unawares(make_job, tmp_path, by_store):
     from kvstore.checkpoint.layouts import SavedFile, resume_text_of
 
     def first(store):
         run = Run(store).train(2)
         run.local.save_checkpoint(tmp_path / "own", run.optimizer)
+        run.local.kvstore.save(tmp_path / "earlier")
         run.train(4).local.kvstore.save(tmp_path / "store")
 
     def second(store):
         run = Run(store, auto_resume=False)
         with pytest.raises(ConfigError, match="resumed from a periodic checkpoint at step 4"):
             run.local.step()
-        run.local.load_checkpoint(tmp_path / "own", run.optimizer)
+        if by_store:
+            run.local.kvstore.load(tmp_path / "earlier")
+        else:
+            run.local.load_checkpoint(tmp_path / "own", run.optimizer)
         return run.train(3).local.steps
 
     make_job(2, 1).parallel(first)
     assert make_job(2, 1, resume=resume_text_of(SavedFile(tmp_path / "store"))).parallel(second) == [3, 3]
+
+
+def test_the_next_round_follows_the_stores_own_load(tmp_path):
+    run = Run(kvstore.create("device")).train(2)
+    run.local.kvstore.save(tmp_path / "store")
+    assert run.train(9).local.next_round == 12
+    run.local.kvstore.load(tmp_path / "store")
+    assert (run.local.steps, run.local.next_round) == (2, 4)
 
 
 def test_a_checkpoint_without_the_inner_optimizer_gets_a_warning(tmp_path, caplog):
