@@ -2,12 +2,14 @@
 
 import contextlib
 import errno
+import json
 import socket
 import threading
 import time
 from unittest.mock import Mock
 
 import pytest
+from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import AddressError
@@ -24,9 +26,10 @@ PATIENCE = 60.0
 class Pair:
     """A server with a gateway, and a worker that reconnects as a session does."""
 
-    def __init__(self, stack):
-        self.server = stack.enter_context(contextlib.closing(ZmqTransport(CONFIG)))
-        self.worker = stack.enter_context(contextlib.closing(ZmqTransport(CONFIG, watch=True)))
+    def __init__(self, stack, round_trip=0.0):
+        config = structs.replace(CONFIG, timings=json.dumps({"round_trip": round_trip}))
+        self.server = stack.enter_context(contextlib.closing(ZmqTransport(config)))
+        self.worker = stack.enter_context(contextlib.closing(ZmqTransport(config, watch=True)))
         self.endpoint = self.server.bind("tcp://127.0.0.1:0")
         self.gateway_port = self.server.offer_gateway(self.endpoint)
         self.at_server, self.at_worker, self.breaks = [], [], 0
@@ -60,6 +63,7 @@ def proxy_to(stack, port, rate=None):
     return stack.enter_context(Proxy(("127.0.0.1", int(port)), rate))
 
 
+@pytest.mark.real_clock
 @pytest.mark.parametrize("direction", ["up", "down"])
 @pytest.mark.parametrize("through_gateway", [False, True])
 def test_a_frame_that_takes_longer_than_dead_after_is_not_cut(stack, direction, through_gateway):
@@ -90,9 +94,8 @@ def test_a_direct_connection_that_carries_nothing_is_replaced(stack):
 
 
 @pytest.mark.parametrize("far", [False, True])
-def test_a_link_moves_to_the_servers_gateway_only_if_it_is_far(stack, monkeypatch, far):
-    monkeypatch.setattr(links, "FAR", 0.0 if far else 60.0)
-    pair = Pair(stack)
+def test_a_link_moves_to_the_servers_gateway_only_if_it_is_far(stack, far):
+    pair = Pair(stack, round_trip=0.005 if far else 0.004)
     proxy = proxy_to(stack, pair.gateway_port)
     pair.worker.connect("s", f"{pair.endpoint}|{join_gateway(*proxy.address, SERVER_ROUTE)}")
     pair.until(lambda: not pair.worker._links._links["s"].gateway)
@@ -102,9 +105,8 @@ def test_a_link_moves_to_the_servers_gateway_only_if_it_is_far(stack, monkeypatc
     assert (proxy.connections >= 2, pair.server._links._tunnel is not None) == (far, far)
 
 
-def test_a_far_link_stays_direct_and_says_why_if_the_gateway_is_unreachable(stack, monkeypatch):
-    monkeypatch.setattr(links, "FAR", 0.0)
-    pair, closed = Pair(stack), stack.enter_context(socket.socket())
+def test_a_far_link_stays_direct_and_says_why_if_the_gateway_is_unreachable(stack):
+    pair, closed = Pair(stack, round_trip=0.1), stack.enter_context(socket.socket())
     closed.bind(("127.0.0.1", 0))
     pair.worker.connect("s", f"{pair.endpoint}|{join_gateway(*closed.getsockname(), SERVER_ROUTE)}")
     pair.until(lambda: f"127.0.0.1:{closed.getsockname()[1]}: connection refused" in pair.worker.link("s").problem)

@@ -26,7 +26,6 @@ class Network:
     """Ranks on machines of their own, 0.1 s apart. The gateways of the `hidden` ranks refuse connections."""
 
     def __init__(self, monkeypatch):
-        self.round_trip = self.stream_round_trip = 0.1
         self.hidden, self.tunnels, self.own = set(), [], threading.local()
         network = self
 
@@ -39,18 +38,14 @@ class Network:
                 if network.own.rank not in network.hidden:
                     super().serve(listener)
 
-            def status(self, *arguments):
-                status = super().status(*arguments)
-                return LinkStatus(status.connected, network.stream_round_trip, status.connections, status.problem)
-
         monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
         monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
         monkeypatch.setattr(connect, "Tunnel", Watched)
         monkeypatch.setattr(connect, "_CONNECT_SECONDS", 60)
         monkeypatch.setattr(connect, "host_fingerprint", lambda: str(self.own.rank))
-        monkeypatch.setattr(Channel, "round_trip", lambda _: self.round_trip)
+        monkeypatch.setenv("KVSTORE_TIMINGS", '{"round_trip": 0.1}')
 
-    def kinds(self, count):
+    def kinds(self, count, collectives=Channel):
         """Connect the ranks, check that each receives from all, and return the classes of their channels."""
         store, done = torch.distributed.HashStore(), threading.Barrier(count)
 
@@ -59,13 +54,13 @@ class Network:
             options = gloo._Options()
             options._devices, options._timeout = [gloo.create_device(hostname="127.0.0.1")], TIMEOUT
             backend = gloo(store, rank, count, options)
-            channel = connect.fastest(Channel(backend), TIMEOUT)
+            channel = connect.fastest(collectives(backend), TIMEOUT)
             assert channel.all_gather_numbers([10 * rank]) == [[10 * other] for other in range(count)]
             done.wait(60)
             channel.close()
             if isinstance(channel, StreamChannel):
                 channel._pump._thread.join()
-            return type(channel)
+            return StreamChannel if isinstance(channel, StreamChannel) else Channel
 
         with ThreadPoolExecutor(count) as threads:
             kinds = set(threads.map(run, range(count)))
@@ -78,15 +73,27 @@ def network(monkeypatch):
     return Network(monkeypatch)
 
 
-def test_near_ranks_start_no_relay(network):
-    network.round_trip = 0.004
+def busy(*round_trips):
+    """Return a kind of channel that measures these round trips, and then always the last one."""
+
+    class Busy(Channel):
+        calls = 0
+
+        def round_trip(self):
+            self.calls += 1
+            return round_trips[: self.calls][-1]
+
+    return Busy
+
+
+def test_near_ranks_start_no_relay(network, monkeypatch):
+    monkeypatch.setenv("KVSTORE_TIMINGS", '{"round_trip": 0.004}')
     assert (network.kinds(2), network.tunnels) == ({Channel}, [])
 
 
 def test_ranks_that_were_busy_at_first_start_no_relay(network, monkeypatch):
-    measured = {rank: iter([0.02, 0.03, 0.01, 0.004]) for rank in range(2)}
-    monkeypatch.setattr(Channel, "round_trip", lambda channel: next(measured[channel.rank]))
-    assert (network.kinds(2), network.tunnels) == ({Channel}, [])
+    monkeypatch.delenv("KVSTORE_TIMINGS")
+    assert (network.kinds(2, busy(0.02, 0.03, 0.01, 0.004)), network.tunnels) == ({Channel}, [])
 
 
 def test_the_ranks_of_one_busy_machine_start_no_relay(network, monkeypatch):
@@ -94,9 +101,16 @@ def test_the_ranks_of_one_busy_machine_start_no_relay(network, monkeypatch):
     assert (network.kinds(2), network.tunnels) == ({Channel}, [])
 
 
-def test_busy_ranks_whose_streams_are_near_keep_collectives(network, caplog):
-    network.stream_round_trip = 0.004
-    assert (network.kinds(2), caplog.messages) == ({Channel}, [])
+@pytest.mark.parametrize(("round_trip", "kind"), [(0.004, Channel), (0.1, StreamChannel)])
+def test_busy_ranks_keep_collectives_if_their_streams_are_near(network, monkeypatch, caplog, round_trip, kind):
+    class Measured(connect.Tunnel):
+        def status(self, *arguments):
+            status = super().status(*arguments)
+            return LinkStatus(status.connected, round_trip, status.connections, status.problem)
+
+    monkeypatch.delenv("KVSTORE_TIMINGS")  # a model has one distance, and no measurements that disagree
+    monkeypatch.setattr(connect, "Tunnel", Measured)
+    assert (network.kinds(2, busy(0.1)), caplog.messages) == ({kind}, [])
 
 
 @pytest.mark.parametrize(("count", "hidden"), [(2, 0), (3, 1)])

@@ -25,13 +25,8 @@ pytestmark = pytest.mark.slow
 @contextmanager
 def distant():
     """Channels that are opened in this block use streams."""
-    changes = {
-        "FAR": 0,
-        "_DOUBTFUL_ROUND_TRIP": 0,
-        "_CONNECT_SECONDS": 60,
-        "host_fingerprint": lambda: str(os.getpid()),
-    }
-    with mock.patch.multiple(connect, **changes):
+    changes = {"_CONNECT_SECONDS": 60, "host_fingerprint": lambda: str(os.getpid())}
+    with mock.patch.dict(os.environ, KVSTORE_TIMINGS='{"round_trip": 0.2}'), mock.patch.multiple(connect, **changes):
         yield
 
 

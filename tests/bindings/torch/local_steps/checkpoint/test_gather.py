@@ -64,7 +64,7 @@ def main(folder):
     net = model_of(rank % 2)
     gather.equalize(net, CPU, exclude=[net[2].bias])
     found |= {"model": values(net), "collectives": default_group._get_sequence_number_for_group() - collectives}
-    connect.FAR, connect.host_fingerprint, connect._DOUBTFUL_ROUND_TRIP = 0, lambda: str(rank), 0
+    os.environ["KVSTORE_TIMINGS"], connect.host_fingerprint = '{"round_trip": 0.2}', lambda: str(rank)
     sizes.clear()
     found |= {"far": gathered(rank), "pieces by gloo when far": sizes.count(channel.PIECE_BYTES)}
     Path(folder, f"{rank}.json").write_text(json.dumps(found))
