@@ -5,6 +5,8 @@ import io
 
 import pytest
 
+from tests.kvstore.conftest import NO_WAITS
+
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import LocalSteps, broadcast_parameters  # noqa: E402
@@ -79,5 +81,5 @@ def test_copies_casts_compilation_and_skipped_steps(make_job, caplog):
                 net.to(torch.float64)
         return net.weight.item(), average.module.weight.item(), frozen.weight.item()
 
-    assert make_job(2, 1).parallel(work) == [(-3.5, -2.5, 0.0)] * 2
+    assert make_job(2, 1, timings=NO_WAITS).parallel(work) == [(-3.5, -2.5, 0.0)] * 2
     assert not caplog.text

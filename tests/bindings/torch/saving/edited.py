@@ -178,6 +178,4 @@ def assert_same(found, expected, tolerance=0.0):
 
 
 def warnings_in(caplog):
-    """Without the advice on blocked time, which depends on this machine's load."""
-    texts = [text for name, level, text in caplog.record_tuples if name == "kvstore" and level >= logging.WARNING]
-    return [text for text in texts if not text.startswith("rounds have blocked training")]
+    return [text for name, level, text in caplog.record_tuples if name == "kvstore" and level >= logging.WARNING]

@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ArrayError, ConfigError
-from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.conftest import NO_WAITS, wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -55,7 +55,7 @@ def expected():
 @pytest.mark.parametrize("binding", BINDINGS)
 def test_each_edit_gives_the_weights_of_one_process(make_job, binding, expected, caplog):
     """With equal data every binding follows one process. With data of their own, ranks must still end up equal."""
-    (first, end), (second, other_end) = make_job(2, 2).parallel(partial(through_all_edits, binding))
+    (first, end), (second, other_end) = make_job(2, 2, timings=NO_WAITS).parallel(partial(through_all_edits, binding))
     for found in (first, second):
         assert_same(found, expected, 2e-5)
     if binding != "delayed":  # which always has a round in flight
@@ -132,7 +132,7 @@ def test_a_layer_reinitialized_with_other_seeds_becomes_that_of_rank_0(make_job,
         run.net[2].load_state_dict(linear(70, 70, 7 + store.rank).state_dict())
         return run.train(10).net[2].weight.detach()
 
-    first, second = make_job(2, 1).parallel(train)
+    first, second = make_job(2, 1, timings=NO_WAITS).parallel(train)
     assert_same(first, second, 1e-3 if binding == "delayed" else 0)
     assert (first - linear(70, 70, 7).weight).norm() < 0.05 * first.norm()
     assert [text for text in warnings_in(caplog) if "rank 0" in text or "worker 0" in text] == warnings_in(caplog) != []
@@ -159,7 +159,7 @@ def test_after_a_load_on_one_rank_all_continue_from_rank_0(make_job, binding, ed
             load(run)
         return run.train(2).net[2].weight.detach()
 
-    first, second = make_job(2, 1).parallel(train)
+    first, second = make_job(2, 1, timings=NO_WAITS).parallel(train)
     assert_same(first, second)
     assert (first - model(1 - editing)[2].weight).norm() < 0.1 * first.norm()
     assert [text.startswith(f"rank {editing} changed '0.weight'") for text in warnings_in(caplog)] == [True]
@@ -191,7 +191,7 @@ def test_an_embedding_with_max_norm_is_no_edit(make_job, sparse, caplog):
             optimizer.step()
         return table.weight.detach().flatten().tolist()
 
-    assert make_job(2, 1).parallel(train) == [pytest.approx([0.5, 4.5]), pytest.approx([4.5, 0.5])]
+    assert make_job(2, 1, timings=NO_WAITS).parallel(train) == [pytest.approx([0.5, 4.5]), pytest.approx([4.5, 0.5])]
     assert warnings_in(caplog) == []
 
 
@@ -255,7 +255,7 @@ def test_local_steps_of_a_list_warns_of_new_parameters_and_takes_them_by_rebind(
         run.train(2, True).local.rebind(run.net)
         return run.train(2, True).weights()
 
-    assert_same(*make_job(2, 1).parallel(train))
+    assert_same(*make_job(2, 1, timings=NO_WAITS).parallel(train))
     assert ["call local.rebind(model)" in text for text in warnings_in(caplog)] == [True, True]
 
 
@@ -308,9 +308,10 @@ def test_in_a_resumed_job_the_step_of_another_trainer_is_no_edit(make_job, tmp_p
             wait_for_snapshot(store)
         return (start - net[0].weight).mean().item()
 
-    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(partial(train, steps=6))
+    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2, timings=NO_WAITS).parallel(partial(train, steps=6))
     caplog.clear()
-    moved = make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(partial(train, steps=2))
+    job = make_job(2, 1, resume=resume_text(latest_whole(tmp_path)), timings=NO_WAITS)
+    moved = job.parallel(partial(train, steps=2))
     assert moved == pytest.approx([0.2, 0.2], abs=1e-6)
     assert warnings_in(caplog) == []
 

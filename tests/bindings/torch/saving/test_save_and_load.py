@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from kvstore.errors import CheckpointError
 from kvstore.launchers.resume import find_starting_point
-from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.conftest import NO_WAITS, wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -62,6 +62,7 @@ def train(kv, way, save=None, load=None, width=8):
 @pytest.mark.parametrize("way", ["DistributedOptimizer", "Trainer", "store's optimizer", "LocalSteps"])
 def test_load_and_resume_continue_bit_for_bit_from_either_layout(make_job, tmp_path, way, caplog):
     file, directory, work = tmp_path / "saved", tmp_path / "periodic", partial(train, way=way)
+    make_job = partial(make_job, timings=NO_WAITS)
     directory.mkdir()
     every = 3 if way == "LocalSteps" else 6
     undisturbed = make_job(2, 2, snapshot_dir=str(directory), snapshot_every=every).parallel(partial(work, save=file))

@@ -10,7 +10,7 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.conftest import NO_WAITS, wait_for_snapshot
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -73,9 +73,9 @@ def test_a_resumed_training_ends_bit_for_bit(
     make_job: Any, tmp_path: Path, way: str, codec: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     work = partial(train, way=way, codec=codec)
-    undisturbed = make_job(2, 2, snapshot_dir=str(tmp_path), snapshot_every=5).parallel(work)
+    undisturbed = make_job(2, 2, snapshot_dir=str(tmp_path), snapshot_every=5, timings=NO_WAITS).parallel(work)
     caplog.clear()  # kernels may have been compiled
-    resumed = make_job(2, 3, resume=resume_text(latest_whole(tmp_path))).parallel(work)
+    resumed = make_job(2, 3, resume=resume_text(latest_whole(tmp_path)), timings=NO_WAITS).parallel(work)
     assert resumed == [[5, digest] for _, digest in undisturbed]
     assert not caplog.messages
 

@@ -8,6 +8,7 @@ import pytest
 import kvstore
 from kvstore.errors import MismatchError, ParameterError
 from tests.bindings.torch.local_steps.optim.calls import recorded_calls
+from tests.kvstore.conftest import NO_WAITS
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -125,9 +126,9 @@ def test_an_optimizer_that_was_not_given_still_trains_and_gets_a_warning(make_jo
             run.local.add_optimizer(run.optimizer)
         return run.train(36, own_data=True).weights()
 
-    expected = make_job(2, 1).parallel(lambda store: train(store, True))
+    expected = make_job(2, 1, timings=NO_WAITS).parallel(lambda store: train(store, True))
     assert warnings_in(caplog) == []
-    assert_same(make_job(2, 1).parallel(lambda store: train(store, False)), expected)
+    assert_same(make_job(2, 1, timings=NO_WAITS).parallel(lambda store: train(store, False)), expected)
     assert ["Call local.add_optimizer" in text for text in warnings_in(caplog)] == [True, True]
 
 

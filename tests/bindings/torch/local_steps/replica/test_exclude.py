@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.conftest import NO_WAITS, wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -49,7 +49,7 @@ def test_excluded_tensors_stay_on_their_rank(make_job, caplog):
         assert all(run.values()[name] == before[name] for name in run.local.excluded)
         return run.values()
 
-    first, second = make_job(2, 1).parallel(work)
+    first, second = make_job(2, 1, timings=NO_WAITS).parallel(work)
     assert [name for name in first if first[name] != second[name]] == ["0.weight", "1.running_mean", "1.running_var"]
     assert not caplog.text
 
@@ -101,7 +101,8 @@ def test_max_norm_is_training_and_no_edit(make_job, frozen, caplog):
         run.local.finish()
         return run.values()
 
-    detected, undetected = (make_job(2, 1).parallel(lambda store, d=d: work(store, d)) for d in (True, False))
+    detected = make_job(2, 1, timings=NO_WAITS).parallel(lambda store: work(store, True))
+    undetected = make_job(2, 1, timings=NO_WAITS).parallel(lambda store: work(store, False))
     assert detected[0] == detected[1] == undetected[0]
     assert not caplog.text
 

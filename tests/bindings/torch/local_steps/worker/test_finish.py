@@ -146,6 +146,7 @@ def test_an_elastic_job_equalizes_late_edits_and_buffers_of_any_size(make_job):
     assert make_job(2, 2, min_workers=1).parallel(work) == [([3, 3, 3], 2**20, [7])] * 2
 
 
+@pytest.mark.real_clock
 def test_waiting_for_a_rank_that_does_not_finish_ends(make_job):
     def work(store):
         run = Run(store).train(4)

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ArrayError
-from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.conftest import NO_WAITS, wait_for_snapshot
 from tests.kvstore.local_steps.resume.test_catch_up import replace, together
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -56,7 +56,8 @@ def assert_weights(runs, dtypes, expected):
 @PAIRS
 @SCHEDULES
 def test_rounds_average_the_steps_and_not_the_rounding(make_job, dtypes, schedule, caplog):
-    runs = make_job(2).parallel(lambda kv: Run(kv, dtypes[kv.rank], **schedule).train(10, kv.rank * STEP).finish())
+    job = make_job(2, timings=NO_WAITS)
+    runs = job.parallel(lambda kv: Run(kv, dtypes[kv.rank], **schedule).train(10, kv.rank * STEP).finish())
     assert_weights(runs, dtypes, START.to(dtypes[0]) - 5 * STEP)
     assert torch.equal(runs[1].net.frozen, START.to(dtypes[0]).to(dtypes[1]))
     assert runs[1].net.seen == 10
