@@ -17,10 +17,12 @@ from tests.launched import GRADKV, VARIABLES, run_to_end
 pytestmark = pytest.mark.slow
 
 JOB, ELASTIC = Path(__file__).with_name("sharded_job.py"), Path(__file__).with_name("sharded_elastic.py")
+TIMINGS = '{"step": [0.01, 0.02, 0.01]}'
+"""Machine 1 is a straggler, and the jobs are too short for advice on blocked time."""
 
 
 def launch(options, command, machines):
-    run_to_end(*GRADKV, "launch", *options, "--", *command, timeout=600, MACHINES=machines)
+    run_to_end(*GRADKV, "launch", *options, "--", *command, timeout=600, MACHINES=machines, KVSTORE_TIMINGS=TIMINGS)
 
 
 def results(folder):
@@ -44,7 +46,7 @@ def test_a_job_resumes_from_a_periodic_checkpoint_and_a_sharded_machine_joins(tm
     options += ["--host", "127.0.0.1"]
     launch(["-n", "3", *options], [*preloaded, ELASTIC, first, 12], "fsdp2,fsdp2,fsdp3")
 
-    variables = os.environ | VARIABLES | {"MACHINES": "fsdp2,plain1,fsdp2", "JOINER": "2"}
+    variables = os.environ | VARIABLES | {"MACHINES": "fsdp2,plain1,fsdp2", "JOINER": "2", "KVSTORE_TIMINGS": TIMINGS}
     program, log = [*preloaded, str(ELASTIC), str(second), "20"], tmp_path / "launch.log"
     with log.open("w") as output:
         command = [*GRADKV, "launch", "-n", "2", *options, "--", *program]
