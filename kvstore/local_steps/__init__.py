@@ -7,7 +7,6 @@
 | `launch_options` | the settings of `launch --local-steps`, as text |
 | `engine` | what happens in a step, and in `finish`; the public class holds one |
 | `loop_engine` | the engine that PyTorch's worker holds, and its state after each call |
-| `last_step` | one last step for workers whose loops end at different steps |
 | `ownership`, `arrays` | configure the store; read and write the user's arrays |
 | `time_split` | how a worker's time divides into training and rounds |
 | `rounds/` | the fragments of the model, their pseudo-gradients, and the life cycle of a round |

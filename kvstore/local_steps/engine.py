@@ -15,7 +15,6 @@ from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
-from kvstore.local_steps.last_step import LastStep
 from kvstore.local_steps.ownership import check_owner, check_store, is_owner, keep_auto_scale, outer_obstacle, take_over
 from kvstore.local_steps.resume.catch_up import CatchUp
 from kvstore.local_steps.resume.periodic_checkpoint import PeriodicSteps
@@ -115,7 +114,6 @@ class Engine:
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
         self._catch_up = CatchUp(kv, self._partition, settings.round_deadline)
-        self._last_step = LastStep(kv, schedule, self._partition, self._catch_up)
         job_step = kv.participation.job_step
         if self._catch_up.is_behind and job_step is not None:
             schedule.move_to(job_step)
@@ -145,7 +143,7 @@ class Engine:
         if steps == 0:  # at a later step, checkpoints still describe the script's position by their step count
             self._current_run = begin_run(kv, self._current_run.record.name)
         kv.checkpoints.user_state.pop(SCHEDULE, None)  # also in a resumed job
-        del self._partition, self._last_step, self._periodic, self._catch_up  # frees their copies of the model first
+        del self._partition, self._periodic, self._catch_up  # frees their copies of the model first
         self._begin(arrays)
         for piggyback in self._attached:
             self._partition.attach(piggyback, is_resumed=self.steps > 0)
@@ -423,7 +421,6 @@ class Engine:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if not isinstance(state, Mapping) or not isinstance(state.get("steps"), int) or "sent" not in state:
             raise wrong_parameter("LocalSteps", "state", state, "the result of state_dict")
-        self._last_step.reset()
         self._checkpoints.discard()
         self._partition.pull()
         self.schedule.move_to(state["steps"])

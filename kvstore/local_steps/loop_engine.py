@@ -1,6 +1,11 @@
 """`LoopEngine`: the engine of a binding that follows the script's training loop, and so can share its data or end it.
 
 Bindings use its methods and plain values only. `tests/test_layout.py` keeps them from the parts behind those.
+
+Loops may end at different steps. A worker that wants to finish tells the scheduler its step. The answer is that step
+once all workers are there, or a later one as soon as any worker has passed it (`server/scheduler/collective.py`). The
+worker then counts *idle* steps up to that one, so that the others' rounds complete, and asks again. DDP's `Join` treats
+uneven inputs in the same way.
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 import numpy as np
 
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, OperationTimeoutError
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.local_steps.engine import Arrays, Engine
@@ -24,12 +29,15 @@ from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.settings import Settings, check_division
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.piggyback import is_piggyback_key
-from kvstore.shared_types import Key
+from kvstore.shared_types import LAST_STEP_TOPIC, Key
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
+from kvstore.wording import remedy
 
 log = logging.getLogger("kvstore")
 
+_NEWS_SECONDS = 3.0
+"""Added to a `round_deadline`, because the scheduler learns the workers' steps from their heartbeats."""
 _BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
 _TRAINED_KEYS: WeakKeyDictionary[KVStore, set[Key]] = WeakKeyDictionary()
 """The names of all arrays that have ever been trained on each store, which cannot delete a key."""
@@ -81,11 +89,14 @@ class LoopEngine(Engine):
         self._job_runs_loop = False
         self._inner_obstacle: str | None = None
         self._stops_others = True
+        self._is_early = False  # whether it counts idle steps, because another worker has trained further
         self._earlier_step_jumps = int(kv.checkpoints.lacks_own_checkpoint or kv.checkpoints.resumes_without_file)
         self._byte_counts: dict[str, int] | None = None
         """Cached until a round ends, like the two below: the store takes too long to compute them in every step."""
         self._rounds = 0
         self._workers: tuple[int, ...] = ()
+        self._may_be_overlooked = self._catch_up.is_behind
+        self._forget_finish()
         kv.participation.tally = None  # that of an earlier run
         _TRAINED_KEYS.setdefault(kv, set()).update(self._partition.templates)
         self._follow_loop()
@@ -179,7 +190,7 @@ class LoopEngine(Engine):
             byte_counts=self._byte_counts,
             straggler_seconds=schedule.time.straggler_seconds,
             workers=self._workers,
-            should_stop=bool(self._facts.result[:, Fact.STOP].any()) or self._last_step.others_have_finished,
+            should_stop=bool(self._facts.result[:, Fact.STOP].any()) or self._others_have_finished,
             stands_by=schedule.stands_by,
             scaling=schedule.scaling if schedule.auto_scale else None,
         )
@@ -227,13 +238,18 @@ class LoopEngine(Engine):
 
     def take_step(self, arrays: Arrays) -> bool:
         """`step` in place, while other workers may be waiting to finish. Return whether it has written the arrays."""
-        self._last_step.before_step()
+        if self._may_be_overlooked and not self._catch_up.is_behind and any(self._partition.due()):
+            self._may_be_overlooked = False  # the others may have finished before the scheduler heard of this joiner
+            self._catch_up.notice_missed_finish(self.steps)
+        if not self._catch_up.is_behind:  # before the step, since its round may wait for a worker that wants to finish
+            self.kvstore.participation.step = self.schedule.next_step(self.steps)
+        self._finishes, self._has_asked = 0, False
         syncs = self.syncs_next
         writes = syncs and self.writes_next
         if syncs:
             self._before_round(writes)
         self.step(arrays)
-        self._last_step.after_step()
+        self.kvstore.participation.step = self.steps
         return writes
 
     def stand_by(self, idle_step: Callable[[], bool]) -> None:
@@ -249,13 +265,56 @@ class LoopEngine(Engine):
             log.warning("the job stops at step %d, because worker %d has ended its loop", self.steps, stoppers[0])
         self.catch_up(arrays)
         self._stops_others = stops_others
-        with self.schedule.idling():
-            self._last_step.reach(idle_step, stops_others)
+        schedule, target = self.schedule, self.steps
+        while self.kvstore.num_workers > 1:
+            with schedule.idling():
+                while schedule.steps < max(target, schedule.common_step()):
+                    idle_step()
+            if self._others_have_finished or self._has_asked:  # the second: `finish` is repeated after Ctrl-C
+                break
+            self._has_asked = True
+            target = self._furthest(schedule.steps, f"finish {self._finishes + 1}")
+            if target == schedule.steps:
+                break
+            if not self._is_early:
+                self._is_early = True
+                action = "asks the others to stop after their next round"
+                if not stops_others:
+                    action = "waits for the others to end theirs"
+                log.warning("worker %d has ended its loop at step %d, and %s", self.kvstore.rank, self.steps, action)
+            if self._catch_up.round_deadline is not None:  # following the heartbeats, it could be late for every round
+                target = schedule.grid.next_start(target - 1)
+        self._is_early = False
+
+    def _furthest(self, step: int, call: str) -> int:
+        self.kvstore.participation.step = self.steps  # the last call of `step` may have been refused
+        deadline = None
+        if self._catch_up.round_deadline is not None and self.kvstore.checkpoints.workers_replaceable:
+            deadline = self._catch_up.round_deadline + _NEWS_SECONDS
+        advice = remedy(script="Call finish() on every rank", command="See that worker's output")
+        try:
+            steps = self.kvstore.group_at_round(deadline).all_gather(step, f"{LAST_STEP_TOPIC}{step} ({call})", int)
+        except OperationTimeoutError as error:
+            raise OperationTimeoutError(f"{error}. {advice}", **error.facts) from None
+        return int(max([step, *steps.values()]))
+
+    @property
+    def _others_have_finished(self) -> bool:
+        """Whether this worker has caught up with others that have called `finish`, and has yet to call it."""
+        return self._catch_up.entered_at_finish and not self._finishes
+
+    def _forget_finish(self) -> None:
+        """Call it before the step count is set, or others would count idle steps up to the old one."""
+        self._is_early = False
+        self.kvstore.participation.step = None
+        self._finishes = 0
+        """At this step. It pairs up the calls of a joiner, which may have missed the first, with the others'."""
+        self._has_asked = False
 
     def finish(self, arrays: Arrays) -> Arrays:
         self._before_round(writes=True)
         arrays = super().finish(arrays)
-        self._last_step.after_finish()
+        self._finishes, self._has_asked = self._finishes + 1, False
         self._facts.clear(Fact.STOP)
         ledger = self._ledger
         self.kvstore.participation.tally = tally = ledger.tally() if ledger else None
@@ -268,7 +327,7 @@ class LoopEngine(Engine):
         if self._ledger is not None and (plan := self._ledger.plan) is not None:
             self._planned_end = plan.end
         self._facts.compare_idle_times(self.schedule.time)
-        self._facts.set(Fact.STOP, self._last_step.is_early and self._stops_others)
+        self._facts.set(Fact.STOP, self._is_early and self._stops_others)
 
     # Other weights, and other runs
 
@@ -288,14 +347,15 @@ class LoopEngine(Engine):
         return arrays
 
     def load_state_dict(self, state: Arrays) -> None:
+        self._forget_finish()
         super().load_state_dict(state)
         self._byte_counts = None
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
-        self._last_step.reset()
+        self._forget_finish()
         self.release_keys()
         arrays = super().restart(arrays, steps)
-        self._byte_counts = None
+        self._byte_counts, self._may_be_overlooked = None, self._catch_up.is_behind
         self._follow_loop()
         if self._ledger is not None:
             self._ledger.schedule = self.schedule
@@ -304,8 +364,17 @@ class LoopEngine(Engine):
 
     def leave(self) -> None:
         """Raises ConfigError if the other workers train on, since they would wait for this one's rounds."""
-        self._last_step.check_all_close()
-        self._last_step.reset()
+        schedule, step = self.schedule, self.steps
+        may_be_awaited = self.kvstore.num_workers > 1 and not (self._catch_up.is_behind or self._finishes)
+        while may_be_awaited and (furthest := self._furthest(step, "close")) > step:
+            step = furthest
+            if any(schedule.last_start(fragment, step) > schedule.steps for fragment in range(schedule.fragments)):
+                raise ConfigError(
+                    f"worker {self.kvstore.rank} has given up its training at step {self.steps} to begin another, but "
+                    "the other workers train on, so it has to leave the job. If it ran out of memory, as under "
+                    "auto_find_batch_size, start it again with a smaller batch size"
+                )
+        self._forget_finish()
 
     def release_keys(self, include_trained: bool = False) -> dict[Key, NDArray]:
         """Empty the keys of arrays that are no longer trained, and return their new values. All ranks call it."""

@@ -20,7 +20,7 @@ class Participation:
     """`KVStore.participation`. This base class is that of a store with one worker, which misses no round."""
 
     step: int | None = None
-    """The step count that this worker's heartbeats carry; see `kvstore.local_steps.last_step`."""
+    """The step count that this worker's heartbeats carry; see `kvstore.local_steps.loop_engine`."""
     takes_fewer_steps = False
     """Whether `balance` has given it fewer steps than the fastest worker. Its reports say so."""
     straggler_seconds = 0.0

@@ -116,9 +116,7 @@ class WorkerLink:
     def run(self, action: Callable[[Worker], T]) -> T | None:
         """Make a `call` in which the worker does `action`, and return its result. A follower gets None."""
         with self.call() as worker:
-            if worker is None:
-                return None
-            return action(worker)
+            return None if worker is None else action(worker)
 
     def check_open(self) -> None:
         if self.is_closed:

@@ -50,14 +50,11 @@ def _repair_buffers(module: torch.nn.Module) -> None:
             module.reset_running_stats()
         return
     for name, buffer in module.named_buffers(recurse=False):
-        if _has_nan(buffer):  # infinity is regular in masks and observers
+        # Infinity is regular in masks and observers.
+        if has_elements(buffer) and buffer.is_floating_point() and as_stored(buffer).isnan().any():
             as_stored(buffer).nan_to_num_(0.0, torch.inf, -torch.inf)
             log.warning("NaN in the buffer %r of a %s is replaced by 0", name, type(module).__name__)
 
 
 def _is_finite(tensor: torch.Tensor) -> bool:
     return not has_elements(tensor) or bool(as_stored(tensor).isfinite().all())
-
-
-def _has_nan(tensor: torch.Tensor) -> bool:
-    return has_elements(tensor) and tensor.is_floating_point() and bool(as_stored(tensor).isnan().any())
