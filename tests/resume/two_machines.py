@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
-from tests.launched import GRADKV, TOKEN, VARIABLES, Command, Commands, finish_all
+from tests.launched import GRADKV, TIMINGS, TOKEN, VARIABLES, Command, Commands, finish_all
 
 ARCHIVES = Path(__file__).with_name("releases") / "two_machines"
 PROGRAM = Path(__file__).with_name("machine.py")
@@ -31,7 +31,7 @@ def start_job(commands: Commands, root: Path, command: list[Any]) -> list[Comman
 
     def start(machine: str, *words: str) -> Command:
         (disk := root / machine).mkdir(exist_ok=True)
-        variables = VARIABLES | {"KVSTORE_STATE_DIR": str(disk / "state"), "KVSTORE_TRANSPORT": "tcp"}
+        variables = VARIABLES | TIMINGS | {"KVSTORE_STATE_DIR": str(disk / "state"), "KVSTORE_TRANSPORT": "tcp"}
         return commands.start("sh", "-c", 'cd "$0" && exec "$@"', disk, *GRADKV, *words, "--", *command, **variables)
 
     options = "-n 2 --remote-workers 1 --interface lo --checkpoint-dir saved --checkpoint-every 1 --dashboard off"

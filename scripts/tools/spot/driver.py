@@ -42,6 +42,8 @@ STUCK = 240.0
 POLL_SECONDS = 0.02
 MEMORY_SECONDS = 5.0
 NO_LIMIT = 1 << 60
+TIMINGS = '{"step": [1, 2, 1], "exchange": 1}'
+"""For a plan with `balance`: worker 1 has half the speed. Measured speeds would include the waits at the gate."""
 
 
 class RunError(Exception):
@@ -68,6 +70,8 @@ def evaluate(loop: str, models: Iterable[Path], folder: Path, python: Sequence[s
 def run(plan: Plan, folder: Path, python: Sequence[str] = (sys.executable,)) -> Outcome:
     """Run the job in an empty folder, which keeps the disks and the output. Raises RunError."""
     variables = {"KVSTORE_DEAD_AFTER": str(DEAD_AFTER), "KVSTORE_DASHBOARD": "off", "PYTHONUNBUFFERED": "1"}
+    if plan.settings.get("balance"):
+        variables["KVSTORE_TIMINGS"] = TIMINGS
     with machines(len(plan.all_sizes), folder, plan.link, **variables) as made:
         return _Driver(plan, folder, made, python).run()
 

@@ -14,7 +14,7 @@ from torch.torch_version import TorchVersion
 from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.bindings.torch.local_steps.replica.test_sharded import launch, results
-from tests.launched import run_ranks
+from tests.launched import TIMINGS, run_ranks
 
 pytestmark = pytest.mark.slow
 needs_fsdp2 = pytest.mark.skipif(TorchVersion(version("accelerate")) < "1.12", reason="FSDP2 needs accelerate 1.12")
@@ -31,7 +31,9 @@ def test_two_machines_of_two_ranks(scenario, request, preloaded):
 
 @needs_fsdp2
 @scenarios_of(LAUNCHED_JOB)
-def test_launched_machines_of_two_and_three_ranks(scenario, request, preloaded):
+def test_launched_machines_of_two_and_three_ranks(scenario, request, preloaded, monkeypatch):
+    monkeypatch.setenv("KVSTORE_TIMINGS", TIMINGS["KVSTORE_TIMINGS"])
+
     def start(arguments, folder):
         launch(["-n", "2"], [*preloaded, *arguments], "fsdp2,fsdp3")
 

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.launched import Commands, finish_all
+from tests.launched import TIMINGS, Commands, finish_all
 
 pytestmark = [
     pytest.mark.slow,
@@ -69,7 +69,7 @@ def test_an_unchanged_command_publishes_once(hub, tmp_path):
     with Commands() as commands:
         commands.LIMIT = 240
         options = ["--local-steps", "-n", "2", "--remote-workers", "1", "--host", "127.0.0.1"]
-        first = commands.start_launcher(options, command, HF_TOKEN="mock", **variables)
+        first = commands.start_launcher(options, command, HF_TOKEN="mock", **variables, **TIMINGS)
         other = commands.start_joiner(first.token, command, HF_TOKEN="", **variables)
         finish_all([first, other])
     assert hub.tokens == {"Bearer mock"}
