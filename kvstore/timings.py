@@ -30,6 +30,7 @@ class Timings(Durations, frozen=True):
 
     jitter: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     changes: dict[int, Durations] = msgspec.field(default_factory=dict)
+    parameters: Annotated[int, msgspec.Meta(ge=1)] | None = None
     round_trip: _Seconds | None = None
     scale: _Positive = 1.0
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tests.cases.conftest import run_job
-from tests.kvstore.conftest import large_model, make_job
+from tests.kvstore.conftest import make_job
 
-__all__ = ["Regression", "large_model", "make_job", "regression", "run_job"]
+__all__ = ["Regression", "make_job", "regression", "run_job"]
 
 
 class Regression:

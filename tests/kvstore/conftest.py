@@ -148,12 +148,6 @@ def make_job() -> Iterator[Callable[..., Job]]:
         job.close()
 
 
-LARGE_SIZE = 80_000
+LARGE_SIZE = first_length.LARGE_MODEL
 LARGE_STEP = auto_length_rule.SECONDS_PER_PARAMETER * LARGE_SIZE / 10
 """The first exchange of `LARGE_SIZE` parameters is assumed to take 10 steps of so many seconds."""
-
-
-@pytest.fixture
-def large_model(monkeypatch):
-    """`LARGE_SIZE` parameters count as a large model. Each round of a really large one takes seconds of CPU time."""
-    monkeypatch.setattr(first_length, "LARGE_MODEL", LARGE_SIZE)

@@ -22,7 +22,7 @@ def agree_on_first_length(
     clock: Callable[[], float],
 ) -> None:
     """Lengthen a large model's rounds before the first one. They would block training until they are measured."""
-    auto = schedule.auto
+    auto, parameters = schedule.auto, kv.timings.parameters or parameters
     if not (schedule.length_adapts and auto.is_at_first_round) or parameters < LARGE_MODEL:
         return
     length = auto.rule.estimate(parameters, schedule.time.shortest_step)

@@ -19,7 +19,12 @@ pytestmark = pytest.mark.slow
 each_setting = pytest.mark.parametrize("settings", [{}, {"fragments": 1}, {"fragments": 4}, {"delay": 0}], ids=str)
 
 TIMINGS = {"step": 1, "exchange": 9, "changes": {150: {"exchange": 0.3}}}
-LARGE_TIMINGS = {"step": LARGE_STEP, "exchange": 9 * LARGE_STEP, "changes": {150: {"exchange": 0.3 * LARGE_STEP}}}
+LARGE_TIMINGS = {
+    "parameters": LARGE_SIZE,
+    "step": LARGE_STEP,
+    "exchange": 9 * LARGE_STEP,
+    "changes": {150: {"exchange": 0.3 * LARGE_STEP}},
+}
 
 
 @pytest.fixture
@@ -122,9 +127,9 @@ def test_a_saved_job_continues_with_its_rounds(make_job, tmp_path, saved_at, is_
     assert_a_loaded_job_continues(job, make_job(2, 1) if is_new_job else job, tmp_path / "store", saved_at)
 
 
-def test_a_large_model_overlaps_even_its_first_round(make_job, large_model):
+def test_a_large_model_overlaps_even_its_first_round(make_job):
     def train(store):
-        trainer = Auto(store, untrained=LARGE_SIZE).train(3)
+        trainer = Auto(store).train(3)
         assert (trainer.local.sync_every, trainer.local.delay) == (39, 13), "by the slower worker's steps"
         assert not trainer.train(14).local.writes_next and trainer.train(15).local.writes_next
         return trainer.finish(500)
@@ -151,16 +156,16 @@ def test_a_large_model_that_restarts_at_a_later_step_gets_the_estimate_too(make_
     ("settings", "length"), [({}, 39), ({"fragments": 1}, 39), ({"fragments": 4}, 12), ({"delay": 0}, 99)], ids=str
 )
 @pytest.mark.parametrize("lost_at", [1, 3, 8])
-def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, large_model, settings, length, lost_at):
+def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, settings, length, lost_at):
     job = make_job(2, 2, min_workers=2, timings=LARGE_TIMINGS)
-    joiner = assert_a_joiner_agrees(job, lost_at, 300, untrained=LARGE_SIZE, **settings)
+    joiner = assert_a_joiner_agrees(job, lost_at, 300, **settings)
     assert joiner.lengths[min(step for step in joiner.lengths if step > 6)] == length
 
 
 @pytest.mark.parametrize("saved_at", [2, 3, 8])
-def test_a_large_model_is_saved_in_its_first_round(make_job, large_model, tmp_path, saved_at):
+def test_a_large_model_is_saved_in_its_first_round(make_job, tmp_path, saved_at):
     jobs = [make_job(2, 1, timings=LARGE_TIMINGS) for _ in range(2)]
-    assert_a_loaded_job_continues(*jobs, tmp_path / "store", saved_at, untrained=LARGE_SIZE)
+    assert_a_loaded_job_continues(*jobs, tmp_path / "store", saved_at)
 
 
 def alone(**settings):

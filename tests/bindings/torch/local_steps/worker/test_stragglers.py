@@ -31,10 +31,10 @@ def timings(seconds, **more):
 class Machine:
     """A step takes one sample. `times`, `lengths` and `machines` are by the step count after it."""
 
-    def __init__(self, store, size=600, epochs=1, interval=10**6, parameters=1, **settings):
+    def __init__(self, store, size=600, epochs=1, interval=10**6, **settings):
         self.epochs = epochs
         self.seen, self.times, self.lengths, self.machines, self.epoch_ends = [], {}, {}, {}, []
-        self.net = torch.nn.ParameterDict({"weight": torch.zeros(parameters), "bias": torch.zeros(1)})
+        self.net = torch.nn.ParameterDict({"weight": torch.zeros(1), "bias": torch.zeros(1)})
         self.net.register_buffer("owner", torch.zeros(()))
         self.optimizer = torch.optim.AdamW(self.net.parameters(), 0.01)
         settings = {"sync_every": "auto", "compression_params": None} | settings
@@ -107,9 +107,9 @@ def test_any_mix_of_machines_sees_all_samples_and_outruns_its_fastest(make_job, 
 
 
 @pytest.mark.parametrize(("seconds", "size", "length"), [(1, 600, 39), (4, 600, 9), (1, 60, 9)])
-def test_the_long_first_round_of_a_large_model_loses_no_samples(make_job, large_model, seconds, size, length):
-    job = make_job(2, 1, timings={"step": [LARGE_STEP, seconds * LARGE_STEP], "latency": EXCHANGE * LARGE_STEP})
-    machines = job.parallel(lambda store: Machine(store, size, parameters=LARGE_SIZE).train())
+def test_the_long_first_round_of_a_large_model_loses_no_samples(make_job, seconds, size, length):
+    large = {"parameters": LARGE_SIZE, "step": [LARGE_STEP, seconds * LARGE_STEP], "latency": EXCHANGE * LARGE_STEP}
+    machines = make_job(2, 1, timings=large).parallel(lambda store: Machine(store, size).train())
     assert machines[0].lengths[4] == length
     assert {index for machine in machines for index in machine.seen} == set(range(size))
     assert sum(len(machine.seen) for machine in machines) <= size + length
