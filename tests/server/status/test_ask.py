@@ -132,6 +132,7 @@ def test_ask_ignores_answers_to_other_questions() -> None:
     assert answered
 
 
+@pytest.mark.real_clock
 def test_ask_nobody(dead: str) -> None:
     began = time.monotonic()
     with pytest.raises(OperationTimeoutError, match=f"no answer from {dead} within 0.2 s") as raised:
