@@ -47,4 +47,4 @@ with tempfile.TemporaryDirectory() as folder:
     LocalStepsCallback(sync_every=6, delay=2, share_data=True, divide_accumulation=True).attach(trainer)
     trainer.train()
 weights = torch.cat([parameter.detach().flatten() for parameter in trainer.model.parameters()])
-print(f"result: {hashlib.sha256(weights.numpy().tobytes()).hexdigest()} {accumulations}\n", end="", flush=True)
+sys.stdout.write(f"result: {hashlib.sha256(weights.numpy().tobytes()).hexdigest()} {accumulations}\n")
