@@ -136,8 +136,10 @@ class AutoLength(Piggyback):
             self.agreement = agreement._replace(parts_before=agreement.parts_after)
 
     def keep_parts(self) -> None:
-        """Undo the last round's change of the parts."""
-        self.agreement = self.agreement._replace(parts_after=self.agreement.parts_before)
+        """Undo the last round's change of the parts, and of the length. That would shrink again in every round."""
+        agreement = self.agreement
+        length = self.rule.allowed(agreement.after * agreement.parts_before / agreement.parts_after)
+        self.agreement = agreement._replace(parts_after=agreement.parts_before, after=length)
 
     def note_round(self, flight: Flight) -> None:
         self._flight = max(self._flight, flight)

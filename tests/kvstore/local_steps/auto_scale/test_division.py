@@ -158,3 +158,10 @@ def test_machines_that_hardly_pay_are_reported_once(accumulation, agree, times):
         job.round(agree)
         texts.append(advisor.after_round(8) or "")
     assert sum("hardly pay" in text and "more gradient accumulation" in text for text in texts) == times
+
+
+def test_keeping_the_parts_keeps_the_length_that_suits_them():
+    auto = Schedule(Settings("auto"), 0, 2, 0.0).auto
+    auto.agreement = auto.agreement._replace(pivot=60, before=30, after=15, parts_before=2000, parts_after=1000)
+    auto.keep_parts()
+    assert (auto.agreement.after, auto.agreement.division.parts) == (30, 2)
