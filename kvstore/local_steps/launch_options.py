@@ -11,7 +11,7 @@ from typing import Any
 
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError
-from kvstore.local_steps.settings import Interface, Settings, check_division
+from kvstore.local_steps.settings import Interface, Settings
 from kvstore.wording import OPTION
 
 DEFAULTS = {"sync_every": "auto", "delay": "auto", "share_data": True}
@@ -53,6 +53,4 @@ def _checked(given: Mapping[str, Any]) -> dict[str, Any]:
     arguments = {**DEFAULTS, **given}
     settings = Settings.parse(arguments, Interface.LAUNCH, OPTION)
     settings.check_codec()
-    if settings.divide_accumulation:
-        check_division(OPTION, settings.follows_diversity)
     return settings.values_of(arguments)

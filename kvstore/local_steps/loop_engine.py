@@ -26,7 +26,7 @@ from kvstore.local_steps.engine import Arrays, Engine
 from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import Fact, RoundFacts
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.settings import Settings, check_division
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.piggyback import is_piggyback_key
 from kvstore.shared_types import LAST_STEP_TOPIC, Key
@@ -127,7 +127,6 @@ class LoopEngine(Engine):
         kv, settings = self.kvstore, self.settings
         if divides:
             settings = settings.changed("divide_accumulation", True)
-            check_division("share_data", settings.follows_diversity)
         ledger = LedgerPiggyback(kv, size, seed, self.schedule)
         self._check_new(ledger)
         if not self.schedule.length_adapts:

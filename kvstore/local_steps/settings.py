@@ -23,6 +23,7 @@ from kvstore.compression.registry import codec_class, params_to_strings, parse_p
 from kvstore.errors import ParameterError, nearest_first
 from kvstore.local_steps.outer.optimizer import (
     AUTO_SCALED_DEFAULT,
+    DEFAULT,
     Merge,
     is_auto_scaled,
     outer_optimizer,
@@ -212,7 +213,7 @@ class Settings:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "delay", check_delay(self.delay, self.sync_every))
-        may_scale = self.auto_scale is not False and {self.outer_lr, self.outer_momentum, self.outer_merge} == {None}
+        may_scale = self.auto_scale is not False and not self._outer_settings
         if self.divide_accumulation and self.sync_every != "auto" and may_scale:
             object.__setattr__(self, "auto_scale", "diversity")  # the parts follow the diversity, and need the factors
 
@@ -240,8 +241,8 @@ class Settings:
                 values[name] = _converted(name, used[0], given[used[0]], owner, interface)
         settings = cls(**values)
         settings.check_fragments()
-        if settings.divide_accumulation:
-            check_division(owner, settings.share_data)
+        if settings.divide_accumulation and not settings.share_data:
+            raise wrong_parameter(owner, "divide_accumulation", True, "False, unless share_data is True too")
         return settings
 
     def changed(self, name: str, value: object) -> Settings:
@@ -263,8 +264,12 @@ class Settings:
     def check_codec(self) -> None:
         """Raise ParameterError if the codec is invalid, or does not suit the outer optimizer or the deadline."""
         _ = self.outer
-        if self.auto_scale == "diversity" and not self.follows_diversity:
-            raise wrong_parameter("LocalSteps", "auto_scale", "diversity", "True or False with an outer_lr")
+        if (self.divide_accumulation or self.auto_scale == "diversity") and not self.follows_diversity:
+            name = "divide_accumulation" if self.divide_accumulation else "auto_scale"
+            cause = next((f"{one} and any other outer_* setting" for one in self._outer_settings), None)
+            cause = "auto_scale=False" if self.auto_scale is False else cause or "a codec with error feedback"
+            allowed = f"False with {cause}, since it needs the default scaling of the outer optimizer"
+            raise wrong_parameter("LocalSteps", name, getattr(self, name), allowed)
         if self.round_deadline is None or self.compression_params is None:
             return
         for params in CompressionPolicy.parse(self.compression_params).all_params():
@@ -278,7 +283,12 @@ class Settings:
         outer = outer_optimizer(
             self.outer_lr, self.outer_momentum, self.sync_every, self.compression_params, self.outer_merge
         )
-        return with_auto_scale(outer, self.auto_scale and True, self._scales_by_default)
+        is_asked_for = outer == DEFAULT if self.auto_scale == "diversity" else self.auto_scale  # see `check_codec`
+        return with_auto_scale(outer, is_asked_for, self._scales_by_default)
+
+    @property
+    def _outer_settings(self) -> list[str]:
+        return [name for name in ("outer_lr", "outer_momentum", "outer_merge") if getattr(self, name) is not None]
 
     @property
     def _scales_by_default(self) -> bool:
@@ -372,13 +382,6 @@ def check_delay(delay: object, sync_every: Interval) -> Delay:
         allowed = f"'auto', or an integer in [0, {sync_every}): fewer steps than sync_every"
         raise wrong_parameter("LocalSteps", "delay", delay, allowed) from None
     return steps
-
-
-def check_division(owner: str, is_possible: bool) -> None:
-    """Raise ParameterError for a `divide_accumulation=True` that cannot hold."""
-    if not is_possible:
-        allowed = "False, unless the job has share_data, no auto_scale=False and no outer_* setting"
-        raise wrong_parameter(owner, "divide_accumulation", True, allowed)
 
 
 class FixedSettings:

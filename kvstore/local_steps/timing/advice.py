@@ -88,7 +88,7 @@ class Advisor:
             pins["auto_scale"] = "diversity" if schedule.adaptive else True
         elif replace(given, sync_every=length).outer.params["momentum"] != given.outer.params["momentum"]:
             pins["outer_momentum"] = 0  # a long fixed round would turn it on
-        return f"'auto' follows measured times, so runs differ. To repeat a run bit for bit, set {settings(**pins)}"
+        return f"'auto' depends on timing, so runs can differ. To repeat a run bit for bit, set {settings(**pins)}"
 
     def scaling(self) -> str | None:
         """Return what `auto_scale` applies, if that is due. Call it in each step."""
@@ -155,7 +155,7 @@ class Advisor:
         has_few_rounds = min(length, steps) >= LONG_ROUND and steps < FEW_ROUNDS * length
         if self._has_reported_few_rounds or workers < 2 or not has_few_rounds:
             return None
-        remedy = f"Use {setting('sync_every', 'auto')}, or train longer"
+        remedy = f"Use {setting('sync_every', 'auto')} or a smaller number, or train longer"
         if self._schedule.length_adapts:
             if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
                 return None  # a tiny model's rounds have many steps on any link

@@ -71,6 +71,7 @@ def test_a_scale_multiplies_the_measured_time():
     assert 4 * real.now() <= scaled.now() <= 4 * real.now()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("timings", "seconds"),
     [
@@ -85,6 +86,7 @@ def test_a_blocking_round_waits_for_the_slowest_worker_and_the_exchange(make_job
     assert [ended for _, ended in results] == [seconds] * 2
 
 
+@pytest.mark.slow
 def test_a_delay_hides_the_exchange_and_fragments_divide_it(make_job):
     def seconds(**settings):
         job = make_job(2, 1, timings={"step": 1, "exchange": 6})
@@ -94,6 +96,7 @@ def test_a_delay_hides_the_exchange_and_fragments_divide_it(make_job):
     assert seconds(fragments=3) == 60 + 2 + 2  # only `finish` waits: for the round in flight, and for a last one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("timings", "choice"),
     [({"exchange": 1}, (6, 2)), ({"exchange": 2}, (15, 5)), ({"exchange": 0.5, "overhead": 0.5}, (15, 2))],
@@ -104,6 +107,7 @@ def test_the_automatic_length_follows_the_model(make_job, timings, choice):
         assert choices[90] == choice
 
 
+@pytest.mark.slow
 def test_jitter_is_seeded(make_job):
     timings = {"step": 1, "exchange": 2, "jitter": 0.5}
     first, second = (make_job(2, 1, timings=timings).parallel(lambda kv: train(kv, 30, every="auto")) for _ in "12")
@@ -115,6 +119,7 @@ def test_a_local_store_reads_the_variable(monkeypatch):
     assert train(kvstore.create("device"), 5, sync_every=2)[1] == 10
 
 
+@pytest.mark.slow
 def test_workers_with_different_sources_refuse_each_other(make_job, monkeypatch):
     measured, modelled = make_job(2, 1).stores
     monkeypatch.setattr(modelled, "_config", read_config({}, (), timings={"step": 1}))
@@ -126,6 +131,7 @@ def test_workers_with_different_sources_refuse_each_other(make_job, monkeypatch)
     together(lambda: refused(measured), lambda: refused(modelled))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "pins"),
     [

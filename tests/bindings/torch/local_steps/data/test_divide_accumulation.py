@@ -214,17 +214,23 @@ def test_a_checkpoint_of_an_earlier_release_keeps_its_rule(make_job, tmp_path, k
 
 
 @pytest.mark.parametrize(
-    ("settings", "dataset"),
+    ("settings", "dataset", "cause"),
     [
-        ({"sync_every": 3, "auto_scale": False}, range(8)),
-        ({"sync_every": 3, "outer_momentum": 0.5}, range(8)),
-        ({"auto_scale": False}, range(8)),
-        ({"outer_lr": 0.5}, range(8)),
-        ({}, None),
+        ({"sync_every": 3, "auto_scale": False}, range(8), "with auto_scale=False"),
+        ({"sync_every": 3, "outer_momentum": 0.5}, range(8), "with outer_momentum"),
+        ({"sync_every": 3, "compression_params": "2bit"}, range(8), "with a codec with error feedback"),
+        ({"auto_scale": False}, range(8), "with auto_scale=False"),
+        ({"outer_lr": 0.5}, range(8), "with outer_lr"),
+        ({}, None, "allowed"),
     ],
 )
-def test_a_job_that_cannot_divide_refuses_the_setting(settings, dataset):
+def test_a_job_that_cannot_divide_refuses_the_setting(settings, dataset, cause):
     local = LocalSteps(torch.nn.Linear(1, 1), kvstore="device", optimizer=(), **{"sync_every": "auto"} | settings)
     loader = torch.utils.data.DataLoader(dataset or Numbers(range(4), 4, []))
-    with pytest.raises(ParameterError, match="divide_accumulation"):
+    with pytest.raises(ParameterError, match=f"divide_accumulation.*{cause}"):
         local.share_data(loader, steps=4, accumulation_steps=2, divide_accumulation=True)
+
+
+def test_the_diversity_is_refused_with_an_outer_setting():
+    with pytest.raises(ParameterError, match=r"'auto_scale' is 'diversity'.*with outer_lr"):
+        LocalSteps(torch.nn.Linear(1, 1), 3, "device", optimizer=(), auto_scale="diversity", outer_lr=0.7)
