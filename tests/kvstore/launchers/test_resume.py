@@ -50,6 +50,7 @@ def test_what_is_refused(tmp_path):
         find_starting_point(str(tmp_path / "other"), str(tmp_path))
     with pytest.raises(CheckpointError, match="cannot be used"):
         find_starting_point(str(part), "")
-    part.write_bytes(part.read_bytes()[:-1] + b"?")
+    whole = part.read_bytes()
+    part.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
     with pytest.raises(CheckpointError, match="contains no"):  # instead of starting from scratch
         find_starting_point(str(tmp_path), "")

@@ -84,7 +84,8 @@ def test_a_killed_job_goes_on_bit_for_bit(run_job: Any) -> None:
         assert result["digests"] == uninterrupted["digests"][10:]
 
     (latest,) = damaged.glob("round-10.*.server-1-of-2")
-    latest.write_bytes(latest.read_bytes()[:-1] + b"?")
+    whole = latest.read_bytes()
+    latest.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
     before = run_job(train, servers=1, args={"steps": 16}, env=CHUNKS, options=["--resume", str(damaged)])
     assert f"skipping the checkpoint of round 10: {latest} is corrupt" in before.output
     assert [result["digests"] for result in before.ok()] == [uninterrupted["digests"][5:]] * 2
