@@ -20,6 +20,8 @@ from kvstore.launchers import guard
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # Ray uses what it calls deprecated
 
+needs_idle_machine = pytest.mark.real_clock
+"""Ray gives a node a fixed time to start, which a busy machine exceeds."""
 MARK = f"ray-{os.getpid()}"
 """In the environment of all processes of the cluster."""
 VARIABLES = {
@@ -94,6 +96,7 @@ def check(folder: Path, nodes: list[str]) -> None:
     assert sorted(node for *_, node in found) == sorted(nodes)
 
 
+@needs_idle_machine
 def test_tasks_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     import ray
 
@@ -111,6 +114,7 @@ def test_tasks_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     cluster.remove_node(node)
 
 
+@needs_idle_machine
 def test_a_trainer_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     from ray.train import FailureConfig, RunConfig, ScalingConfig
     from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
