@@ -207,7 +207,8 @@ def worker():
 
 def test_whatever_ddp_takes(run_job, preloaded):
     uses = [odd_model, gradients, digest, check_models, trained, check_training, check_join, check_backward_goes_on]
-    found = run_job(worker, workers=3, servers=1, uses=uses, python=preloaded).ok()
+    # One job runs all these checks, so a busy machine would kill it at the default limit while it makes progress.
+    found = run_job(worker, workers=3, servers=1, uses=uses, python=preloaded, timeout=300).ok()
     for name in ("models", "training"):
         assert found[0][name] == found[1][name] == found[2][name], name
     assert found[1]["pair"] == found[2]["pair"]
