@@ -62,9 +62,8 @@ class ModelledTimes(MeasuredTimes, Piggyback):
     """
 
     def __init__(self, timings: Timings, rank: int, workers: int) -> None:
-        MeasuredTimes.__init__(self, timings)
         Piggyback.__init__(self, "timings", (workers, 1))
-        self._rank = rank
+        self._timings, self._rank = timings, rank
         self._now = self._own_upload = self._last_upload = 0.0
         self._random = random.Random(rank)
 

@@ -111,7 +111,8 @@ class Worker:
 
     def step(self) -> bool:
         """Return whether the step has written the trained parameters."""
-        self.checkpoints.late_changes.close()
+        if self.checkpoints.late_changes.is_watching:  # a step between rounds runs no checkpoint code
+            self.checkpoints.late_changes.close()
         if not self.engine.syncs_next:
             return self.engine.take_step(self._tensors())
         self._before_round()
