@@ -26,7 +26,7 @@ from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.first_length import agree_on_first_length
 from kvstore.local_steps.timing.reports import Reports
 from kvstore.local_steps.timing.schedule import Schedule
-from kvstore.local_steps.timing.source import source_for
+from kvstore.local_steps.timing.source import Stopwatch, source_for
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import held
 from kvstore.shared_types import Key
@@ -218,8 +218,9 @@ class Engine:
                     try:
                         self._prepare_rounds(starting)
                     finally:  # also after Ctrl-C, since all ranks must begin the same rounds
-                        if starting:
-                            self._start_rounds(starting, weights)
+                        with self._sending(starting) if starting else nullcontext(False) as borrow:
+                            for fragment in starting:
+                                fragment.start_round(weights, self.steps, self.frozen, self._time(fragment), borrow)
                     arrays = self._end_rounds(ending, arrays, weights)
                 return self._after_rounds(starting, ending, arrays)
             finally:
@@ -264,17 +265,20 @@ class Engine:
         if self._partition.first in starting:
             self._periodic.announce(self.steps)
 
-    def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], is_final: bool = False) -> None:
-        steps, borrow = self.steps, is_final or self.schedule.max_delay == 0
+    @contextmanager
+    def _sending(self, fragments: list[Fragment], is_final: bool = False) -> Iterator[bool]:
+        """Enclose the start of these fragments' rounds. Yield whether they may borrow the weights."""
         with self._label("gradkv::send"):
             # With `balance`, this step may have passed the count at which their rounds begin.
-            announced = steps if is_final else max(fragment.last_start(steps) for fragment in fragments)
+            announced = self.steps if is_final else max(fragment.last_start(self.steps) for fragment in fragments)
             self._catch_up.announce(fragments, announced, is_final)
-            for fragment in fragments:
-                share = sum(array.size for array in fragment.global_weights.values()) / max(self._partition.size, 1)
-                fragment.start_round(weights, steps, self.frozen, self._times.stopwatch(steps, share), borrow=borrow)
+            yield is_final or self.schedule.max_delay == 0
             if is_final or self._partition.first in fragments:
-                record_round(self.kvstore, steps)
+                record_round(self.kvstore, self.steps)
+
+    def _time(self, fragment: Fragment) -> Stopwatch:
+        size = sum(array.size for array in fragment.global_weights.values())
+        return self._times.stopwatch(self.steps, size / max(self._partition.size, 1))
 
     def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
         """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
@@ -340,7 +344,9 @@ class Engine:
             self._phase = Phase.TRAINING
             self._synced = True
             fragments = [fragment for fragment in self._partition if fragment.global_weights]
-            self._start_rounds(fragments, weights, is_final=True)
+            with self._sending(fragments, is_final=True) as borrow:
+                for fragment in fragments:
+                    fragment.start_round(weights, self.steps, self.frozen, self._time(fragment), borrow)
             arrays = self._end_rounds(fragments, arrays, weights)
             return self.catch_up(arrays)
 

@@ -235,8 +235,9 @@ class LoopEngine(Engine):
             job_seconds = time.training_seconds + time.blocked_seconds
             self._checks.note_duration(time.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds)
 
-    def take_step(self, arrays: Arrays) -> bool:
-        """`step` in place, while other workers may be waiting to finish. Return whether it has written the arrays."""
+    @contextmanager
+    def stepping(self) -> Iterator[bool]:
+        """Enclose `step`, while other workers may be waiting to finish. Yield whether it writes the arrays."""
         if self._may_be_overlooked and not self._catch_up.is_behind and any(self._partition.due()):
             self._may_be_overlooked = False  # the others may have finished before the scheduler heard of this joiner
             self._catch_up.notice_missed_finish(self.steps)
@@ -247,9 +248,8 @@ class LoopEngine(Engine):
         writes = syncs and self.writes_next
         if syncs:
             self._before_round(writes)
-        self.step(arrays)
+        yield writes
         self.kvstore.participation.step = self.steps
-        return writes
 
     def stand_by(self, idle_step: Callable[[], bool]) -> None:
         """Count idle steps until one has the result of a round, or this worker is needed again."""

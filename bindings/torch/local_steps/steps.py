@@ -141,7 +141,7 @@ class ReplicaSteps:
                 if worker is not None:
                     with record_function("gradkv::detect_edits"):
                         link.edits.before_round()
-                    self._round_step(worker)
+                    self._after_round(worker, worker.step())
         else:
             with link.call(between_rounds=True) as worker:
                 if worker is not None:
@@ -149,19 +149,17 @@ class ReplicaSteps:
                     worker.step()
         self.schedules.after_local_step(steps_before, is_round)
 
-    def _round_step(self, worker: Worker) -> bool:
-        """Take a step of the worker that begins or ends a round. Return whether it has written the weights."""
-        has_written = worker.step()
+    def _after_round(self, worker: Worker, has_written: bool) -> bool:
         self._link.edits.after_round(has_written)
         worker.checkpoints.settle()
         return has_written
 
     def _idle_step(self, worker: Worker) -> bool:
-        """Count a step that only other workers have trained. The result is as in `_round_step`."""
+        """Count a step that only other workers have trained. Return whether it has written the weights."""
         if not worker.engine.syncs_next:
             return worker.step()
         self._link.edits.before_idle_round()
-        return self._round_step(worker)
+        return self._after_round(worker, worker.step())
 
     def _before_first_step(self) -> None:
         self.has_stepped = True

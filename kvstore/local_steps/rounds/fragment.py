@@ -90,7 +90,7 @@ class Fragment:
         self._detector.first_step_norm = math.hypot(*norms)
 
     def start_round(
-        self, weights: Mapping[Key, Any], steps: int, frozen: Container[Key], stopwatch: Stopwatch, *, borrow: bool
+        self, weights: Mapping[Key, Any], steps: int, frozen: Container[Key], stopwatch: Stopwatch, borrow: bool
     ) -> None:
         """Push the pseudo-gradient, and start to pull the new global weights. Errors surface in `wait`.
 

@@ -17,10 +17,10 @@ _TICKS = 2.0**20
 
 
 class Stopwatch:
-    """Measures how long an exchange takes, although its result is only read some steps later."""
+    """Measures how long an exchange takes, although its result is only read some steps later. Or a `model` says it."""
 
-    def __init__(self, scale: float = 1.0) -> None:
-        self._scale = scale
+    def __init__(self, scale: float = 1.0, model: Callable[[], Flight] | None = None) -> None:
+        self._scale, self._model = scale, model
         self._started: float | None = None
         self._flight: Flight | None = None
 
@@ -37,7 +37,7 @@ class Stopwatch:
         """Call it once the result has arrived."""
         if self._flight is None:  # a wait can return before the handle's callbacks have run
             self._stop()
-        return self._flight or Flight()
+        return self._model() if self._model else self._flight or Flight()
 
 
 class MeasuredTimes:
@@ -87,7 +87,7 @@ class ModelledTimes(MeasuredTimes, Piggyback):
             self._now = max(self._now, uploaded + idle_seconds + one_way)
             return Flight(max(2 * one_way + idle_seconds, 1 / _TICKS), idle_seconds, one_way)  # 0 means unmeasured
 
-        return _ModelledStopwatch(arrive)
+        return Stopwatch(model=arrive)
 
     def before_round(self) -> NDArray:
         self.own[self._rank] = round(self._own_upload * _TICKS)
@@ -97,15 +97,6 @@ class ModelledTimes(MeasuredTimes, Piggyback):
         super().after_round()
         self._last_upload = float(self.result.max()) / _TICKS
         self._now = max(self._now, self._last_upload)  # so a joiner does not seem to be ahead of all others
-
-
-class _ModelledStopwatch(Stopwatch):
-    def __init__(self, arrive: Callable[[], Flight]) -> None:
-        super().__init__()
-        self._arrive = arrive
-
-    def flight(self) -> Flight:
-        return self._arrive()
 
 
 def source_for(timings: Timings, rank: int, workers: int) -> MeasuredTimes:
