@@ -20,6 +20,7 @@ import msgspec
 import numpy as np
 
 from kvstore.errors import ConfigError, OperationTimeoutError
+from kvstore.local_steps.auto_scale.hint import DivisionHint
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.checks.piggyback import JobChecks
 from kvstore.local_steps.engine import Arrays, Engine
@@ -84,6 +85,7 @@ class LoopEngine(Engine):
         super().__init__(kv, arrays, settings, run, label)
         self._facts, self._checks = facts, checks
         self._ledger: LedgerPiggyback | None = None
+        self._division_hint: DivisionHint | None = None
         self._may_skip = settings.balance is not None
         self._intervals: set[float] = set()
         self._job_runs_loop = False
@@ -140,6 +142,11 @@ class LoopEngine(Engine):
         self._ledger, self._job_runs_loop = ledger, job_runs_loop
         self._follow_loop()
         return ledger
+
+    def suggest_division(self, accumulation: int, ends_by_data: bool) -> None:
+        """The script has left out `divide_accumulation`. The job says once what that would gain, if anything."""
+        self._facts.set(Fact.UNDIVIDED_BATCHES, accumulation)
+        self._division_hint = DivisionHint(self.settings, ends_by_data)
 
     def _follow_diversity(self, settings: Settings) -> None:
         """Turn on what the division needs. With a fixed length, the constructor could not know that it would."""
@@ -325,6 +332,9 @@ class LoopEngine(Engine):
             self._byte_counts = None
         if self._ledger is not None and (plan := self._ledger.plan) is not None:
             self._planned_end = plan.end
+        if self._division_hint is not None:
+            accumulations = self._facts.received(Fact.UNDIVIDED_BATCHES).values()
+            self._reports.tell(self._division_hint.take(accumulations, self.schedule.auto_scale))
         self._facts.compare_idle_times(self.schedule.time)
         self._facts.set(Fact.STOP, self._is_early and self._stops_others)
 

@@ -13,7 +13,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Annotated, Any, cast
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 import torch
 from kvstore.bindings.torch.communication.store import Compression, Store
@@ -68,7 +68,7 @@ from kvstore.validation import convert_value, refuse_url
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 
 class LocalSteps(FixedSettings, EarlierFrameworkMembers):
@@ -358,7 +358,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         scheduler: LRScheduler | Iterable[LRScheduler] = (),
         accumulation_steps: int = 1,
         seed: int = 0,
-        divide_accumulation: bool | None = False,
+        divide_accumulation: bool | UnsetType | None = UNSET,
     ) -> SharedLoader:
         """Divide a loader's data among the processes that are present, and end the job when they have seen it::
 
@@ -385,7 +385,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             divide_accumulation: True lets the machines divide those batches, and turns on `auto_scale`. Step after
                 the result's `accumulation_steps` batches, and divide the loss by that number. `steps` then stands
                 for the first machine's data in so many steps. None means True with `epochs`, if the job's scaling
-                follows the gradient diversity.
+                follows the gradient diversity. The default is as False, but the job logs once what True would gain.
 
         Raises:
             ParameterError: an argument is invalid, or the loader's sampler cannot be shared.
@@ -407,6 +407,9 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         size = data.size if isinstance(data, Batches) else data
         samples = self._handle.share_samples(size, settings.seed, per_step, settings)
         shared = SharedLoader(loader, data, settings, samples, self._link)
+        could_divide = not (self._layout.job_per_shard or isinstance(loader.dataset, IterableDataset))
+        if divide_accumulation is UNSET and could_divide and self._link.worker is not None:
+            self._link.worker.engine.suggest_division(settings.accumulation_steps, settings.ends_by_data)
         for one in schedulers:
             for stateful in self._handle.unregistered([one.optimizer, one]):
                 self.register_state(stateful)

@@ -6,4 +6,5 @@
 | `machine_count` | the piggyback that counts the machines by speed |
 | `diversity` | measures how much the workers' updates differ |
 | `division` | the rule that divides the gradient accumulation, for `divide_accumulation` |
+| `hint` | what a script that leaves that argument out would gain by it |
 """

@@ -33,6 +33,8 @@ class Fact(IntEnum):
     HAS_IDLE_TIME = 9
     IDLE_MICROSECONDS = 10
     """Those of `TimeSplit.last_idle`."""
+    UNDIVIDED_BATCHES = 11
+    """The worker's accumulation, if its script could let the job divide it and has not said whether it wants that."""
 
 
 class RoundFacts(Piggyback):

@@ -19,7 +19,7 @@ class Reports:
         self._advisor = Advisor(schedule, settings)
 
     def after_step(self) -> None:
-        self._tell(self._advisor.scaling())
+        self.tell(self._advisor.scaling())
 
     def after_round(self, last_step: int | None) -> None:
         kv, schedule, advisor = self._kv, self._schedule, self._advisor
@@ -27,18 +27,18 @@ class Reports:
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
-        self._tell(advisor.after_round(len(kv.workers)))
-        self._tell(advisor.pinning_settings())
+        self.tell(advisor.after_round(len(kv.workers)))
+        self.tell(advisor.pinning_settings())
         if slow_link := advisor.slow_link(kv.rank, speaker=kv.workers[0]):
             log.warning("%s", slow_link)
         if standby := advisor.standby(kv.rank):
             log.warning("%s", standby)
 
     def after_finish(self, workers: int, last_step: int | None) -> None:
-        self._tell(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
-        self._tell(self._advisor.pinning_settings(is_last_chance=True))
+        self.tell(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
+        self.tell(self._advisor.pinning_settings(is_last_chance=True))
 
-    def _tell(self, advice: str | None) -> None:
+    def tell(self, advice: str | None) -> None:
         """One worker speaks for the job."""
         if advice and self._kv.num_workers > 1 and self._kv.rank == self._kv.workers[0]:
             log.warning("%s", advice)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Annotated, Any
 
-from msgspec import Meta
+from msgspec import UNSET, Meta
 
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.batches import Batches, DivisibleBatches, InOrder
@@ -69,7 +69,7 @@ class DataSettings:
             convert_value(steps, _Positive | None, "steps", _OWNER),
             convert_value(accumulation_steps, _Positive, "accumulation_steps", _OWNER),
             convert_value(seed, int, "seed", _OWNER),
-            convert_value(divides, bool | None, "divide_accumulation", _OWNER),
+            convert_value(False if divides is UNSET else divides, bool | None, "divide_accumulation", _OWNER),
         )
 
     @property

@@ -1,0 +1,40 @@
+"""`DivisionHint`: tells the author of a training loop what `divide_accumulation=True` would gain. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
+from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.settings import Settings
+
+
+class DivisionHint:
+    """It is silent in a job that would refuse the argument. `ends_by_data`: the job's length is given in epochs."""
+
+    def __init__(self, settings: Settings, ends_by_data: bool) -> None:
+        self._is_due = replace(settings, divide_accumulation=True).follows_diversity
+        self._ends_by_data = ends_by_data
+
+    def take(self, accumulations: Collection[int], auto_scale: AutoScale | None) -> str | None:
+        """Return the hint, once. `accumulations`: those of the last round's workers, with 0 for one that opts out."""
+        fewest = min(accumulations, default=0)
+        if not self._is_due or fewest < 2 or (auto_scale is not None and auto_scale.obstacle):
+            return None
+        machines = len(accumulations) if auto_scale is None else min(auto_scale.machines, len(accumulations))
+        parts = next_division(Division(), machines, fewest).parts
+        if parts == 1:
+            return None
+        self._is_due = False
+        text = (
+            f"with share_data(..., divide_accumulation=True), these {len(accumulations)} machines would take up to "
+            f"{parts:.3g} times as many optimizer steps on the same data, by accumulating "
+            f"{batches_per_step(fewest, parts)} of {fewest} batches. The loop must then step after "
+            "loader.accumulation_steps batches, as accelerator.accumulate does, and run until the loader ends. "
+        )
+        if auto_scale is None:  # such a job has not looked at its optimizer
+            text += "This turns on auto_scale, which needs Adam or AdamW. "
+        if not self._ends_by_data:
+            text += "`steps` then stands for the data that one machine reads in so many steps. "
+        return text + "Pass divide_accumulation=False to hide this message"
