@@ -171,7 +171,8 @@ class LocalTraining(LifeCycle):
             advice = f"With {setting('share_data', False)}, each machine reads its own data, with its own data_seed"
             raise ParameterError(f"{error}. {advice}", **error.facts) from None
         if self.local.num_replicas > 1:
-            self._randomness = randomness = OwnRandomness(self.local.replica, self._training.device)
+            gather = self.handle.replica_group.all_gather_bytes
+            self._randomness = randomness = OwnRandomness(self.local.replica, self._training.device, gather)
             self.loader.before_step = lambda: randomness.before("loading", self.local.steps)
         return self.loader
 

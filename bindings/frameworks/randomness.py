@@ -4,47 +4,111 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from typing import Literal
+import random
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, NamedTuple
 
+import numpy as np
 import torch
 
-from kvstore.bindings.torch.checkpoint.random_state import global_state, seed_globally, set_global_state
+from kvstore.bindings.torch.checkpoint.random_state import (
+    global_state,
+    gpu_generators,
+    seed_globally,
+    set_global_state,
+    set_initial_seed,
+)
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
+from kvstore.values.dtypes import NDArray
+
+
+class _Offsets(NamedTuple):
+    """What is added to a step's seed. Generators of one kind have equal offsets if the script has left them equal."""
+
+    python: int = 0
+    numpy: int = 0
+    gpus: tuple[int, ...] = ()
 
 
 class OwnRandomness:
     """The first replica draws what it would without gradkv. The others seed the global generators in every step.
 
     Their seeds follow from the script's seed, the replica and the step. So a join or a resume needs no state, and may
-    load another machine's generators. The processes of a replica have equal seeds if the script gave them equal ones.
+    load another machine's generators. The script's seed is `torch.initial_seed()`, which keeps its value, also in the
+    frameworks' checkpoints. A script may seed only another generator by rank, so the processes of a replica compare
+    those before their first step. `all_gather` is the replica's.
     """
 
-    def __init__(self, replica: int, device: torch.device) -> None:
-        self._replica, self._device = replica, device
-        self._seed = torch.initial_seed()
-        self._initial_state = global_state()
+    def __init__(self, replica: int, device: torch.device, all_gather: Callable[[NDArray], Sequence[Any]]) -> None:
+        self._replica, self._device, self._all_gather = replica, device, all_gather
+        self._seed, self._initial_state = torch.initial_seed(), self._state()
+        self._offsets = _Offsets()
         self._seeded: dict[str, int] = {}
 
     def before(self, stage: Literal["loading", "training"], step: int) -> None:
         """Further calls for one stage of a step do nothing. A framework may restore its generators between the two."""
-        if self._replica == 0 or self._seeded.get(stage) == step:
+        if self._seeded.get(stage) == step:
             return
+        if not self._seeded:
+            self._seed, self._initial_state = torch.initial_seed(), self._state()
+            if self._replica:
+                self._offsets = self._compare_generators()
         self._seeded[stage] = step
-        digest = hashlib.blake2b(f"{self._seed} {self._replica} {step} {stage}".encode(), digest_size=4).digest()
-        seed_globally(int.from_bytes(digest), self._device)
+        if self._replica:
+            of_script = torch.initial_seed()
+            self._seed_generators(_digest(f"{of_script} {self._replica} {step} {stage}".encode()))
+            set_initial_seed(of_script)
 
     def final_note(self) -> tuple[int, str] | None:
         """Return the first replica's seed and generators, for `after_training`."""
         if self._replica:
             return None
-        return self._seed, base64.b64encode(serialize(global_state()).tobytes()).decode()
+        return self._seed, base64.b64encode(serialize(self._state()).tobytes()).decode()
 
     def after_training(self, of_first: tuple[int, str] | None) -> None:
         """The rest of the script may rely on equal numbers on all machines, for example to split the next dataset."""
+        self._seeded.clear()
         if self._replica == 0:
             return
-        self._seeded.clear()
+        self._set_state(self._initial_state)
         if of_first is not None and of_first[0] == self._seed:
-            set_global_state(deserialize(base64.b64decode(of_first[1]), "the first machine's generators"))
-        else:
-            set_global_state(self._initial_state)
+            python, numpy, gpus = self._offsets
+            is_own = {"python": python, "numpy": numpy, "cuda": any(gpus), "gpus": any(gpus)}
+            own = {name: state for name, state in self._initial_state.items() if is_own.get(name)}
+            state = deserialize(base64.b64decode(of_first[1]), "the first machine's generators")
+            if state["device"] != self._device.type:
+                state["gpus"] = []
+            self._set_state(state | own)
+
+    def _compare_generators(self) -> _Offsets:
+        own = [[_digest(serialize([self._initial_state[name]]).tobytes())] for name in ("python", "numpy")]
+        own.append([_digest(str(gpu.initial_seed()).encode()) for gpu in gpu_generators(self._device)])
+        processes = [deserialize(data, "the seeds of another process") for data in self._all_gather(serialize(own))]
+        offsets = []
+        for kind, digests in enumerate(own):
+            of_all = [digest for process in processes for digest in process[kind]]
+            offsets += [of_all.index(digest) for digest in digests]
+        return _Offsets(offsets[0], offsets[1], tuple(offsets[2:]))
+
+    def _seed_generators(self, seed: int) -> None:
+        seed_globally(seed, self._device)
+        python, numpy, gpus = self._offsets
+        if python:
+            random.seed(seed + python)
+        if numpy:
+            np.random.seed((seed + numpy) % 2**32)
+        for gpu, offset in zip(gpu_generators(self._device), gpus, strict=False):
+            gpu.manual_seed(seed + offset)
+
+    def _state(self) -> dict[str, Any]:
+        gpus = [gpu.get_state() for gpu in gpu_generators(self._device)]
+        return global_state() | {"device": self._device.type, "gpus": gpus}
+
+    def _set_state(self, state: dict[str, Any]) -> None:
+        for gpu, saved in zip(gpu_generators(self._device), state["gpus"], strict=False):
+            gpu.set_state(saved)
+        set_global_state(state)
+
+
+def _digest(data: bytes) -> int:
+    return int.from_bytes(hashlib.blake2b(data, digest_size=4).digest())

@@ -43,7 +43,20 @@ def seed_globally(seed: int, device: torch.device) -> None:
     np.random.seed(seed)
     torch.default_generator.manual_seed(seed)
     if device.type != "cpu":
-        getattr(torch, device.type).manual_seed(seed)
+        backend = getattr(torch, device.type)
+        getattr(backend, "manual_seed_all", backend.manual_seed)(seed)  # MPS has only one device
+
+
+def gpu_generators(device: torch.device) -> tuple[torch.Generator, ...]:
+    """Return the global generators of all devices of this type. Using them allocates nothing on those devices."""
+    return tuple(getattr(getattr(torch, device.type), "default_generators", ()))
+
+
+def set_initial_seed(seed: int) -> None:
+    """Set the result of `torch.initial_seed()`, but not the numbers that follow. Saved states begin with that value."""
+    state = torch.get_rng_state()
+    state.numpy()[:8].view(np.uint64)[0] = seed
+    torch.set_rng_state(state)
 
 
 @contextmanager

@@ -18,7 +18,7 @@ def draw():
 
 def train(replica, steps, seed=42):
     seed_globally(seed, CPU)
-    randomness, drawn = OwnRandomness(replica, CPU), []
+    randomness, drawn = OwnRandomness(replica, CPU, lambda own: [own]), []
     for step in steps:
         for stage in ("loading", "training", "training"):
             randomness.before(stage, step)
