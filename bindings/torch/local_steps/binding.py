@@ -20,6 +20,7 @@ from kvstore.bindings.torch.communication.store import Compression, Store
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.internals import local_part
+from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.data.batches import Batches
@@ -186,6 +187,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self.group_spans_replicas = group_size > self.replica_size
         if settings.sync_frozen is None:
             settings = replace(settings, sync_frozen=self.group_spans_replicas)
+        self._averages: list[Average] = []
         self._has_deadline = settings.round_deadline is not None
         self._link = WorkerLink(layout, self._parameters)
         with self._copies.following(at_start=True), self._link.call():
@@ -349,6 +351,17 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
 
     keep = register_state
 
+    def register_average(self, average: Any) -> None:
+        """`register_state` for a moving average of the weights, which `finish` then makes equal in all processes.
+
+        Raises:
+            ParameterError: it is neither an object with `state_dict` and `load_state_dict`, nor a list or dict of
+                tensors. Or its tensors are sharded.
+        """
+        registered = Average(average)
+        self.register_state(registered)
+        self._averages.append(registered)
+
     def share_data(
         self,
         loader: DataLoader[Any],
@@ -463,6 +476,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             self._steps.finish(stop_others)
         if len(self._link.status.workers) > 1:
             self._copies.reset()  # an optimizer may compute the final model from them
+        for average in self._averages:
+            average.equalize(self._layout, self._link)
 
     def restart(self, steps: int = 0, *, epoch: float | None = None) -> None:
         """Begin a new training run at this step count, from rank 0's weights and buffers and a new outer optimizer.

@@ -1,0 +1,82 @@
+"""`Average`: a moving average of the weights that a script keeps outside of its model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
+from kvstore.bindings.torch.communication.horovod_api import equalize_workers
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.replica.layout import Layout
+from kvstore.bindings.torch.model.parameters import is_sharded, refused
+from torch import Tensor
+
+_OTHER_ENTRIES = "entries that are no tensors"
+
+
+class Average:
+    """Loads in place, because classes such as diffusers' `EMAModel` would adopt the loaded tensors' device."""
+
+    def __init__(self, given: Any) -> None:
+        """Raises ParameterError."""
+        self._given = given
+        self._is_stateful = hasattr(given, "state_dict") and hasattr(given, "load_state_dict")
+        tensors = _tensors_in(self.state_dict())
+        if not tensors:
+            allowed = "an object with state_dict and load_state_dict, or a list or dict, that holds tensors"
+            raise refused("average", type(given).__name__, allowed)
+        if any(map(is_sharded, tensors.values())):
+            raise refused("average", "sharded tensors", "whole ones: under FSDP2, make it a frozen part of the model")
+
+    def state_dict(self) -> Any:
+        return self._given.state_dict() if self._is_stateful else self._given
+
+    def load_state_dict(self, state: Any) -> None:
+        own, loaded = _tensors_in(self.state_dict()), _tensors_in(state)
+        if _shapes(own) != _shapes(loaded):
+            raise ValueError("the saved average has other tensors")
+        for path, tensor in own.items():
+            tensor.copy_(loaded[path])
+        self._load_other_entries(state, own)
+
+    def equalize(self, layout: Layout, link: WorkerLink) -> None:
+        """Give all processes the average of the first worker that has followed the whole run. All of them call it."""
+        state = self.state_dict()
+        own = _tensors_in(state)
+        # Such as the count of updates, on which the decay of the next one depends.
+        others = torch.tensor(serialize([_replace_tensors(state, lambda *_: torch.zeros(1))]))
+        tensors = {**own, _OTHER_ENTRIES: others}
+        with link.call() as worker:
+            if worker is not None:
+                lags = link.status.step_jumps or link.status.times_left_out or worker.engine.is_straggler
+                stale = tensors if lags else ()
+                equalize_workers(worker.kvstore, tensors, "the average", stale=stale, any_precision=True)
+        if layout.has_followers:
+            layout.replica.broadcast(tensors.values())
+        self._load_other_entries(deserialize(others.numpy(), "another worker's average")[0], own)
+
+    def _load_other_entries(self, state: Any, own: Mapping[str, Tensor]) -> None:
+        if self._is_stateful:
+            self._given.load_state_dict(_replace_tensors(state, lambda path, _: own[path]))
+
+
+def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    return {path: tensor.shape for path, tensor in tensors.items()}
+
+
+def _tensors_in(state: Any) -> dict[str, Tensor]:
+    found: dict[str, Tensor] = {}
+    _replace_tensors(state, lambda path, tensor: found.setdefault(path, tensor.detach()))
+    return found
+
+
+def _replace_tensors(state: Any, replace: Callable[[str, Tensor], Tensor], path: str = "") -> Any:
+    if isinstance(state, Tensor):
+        return replace(path, state)
+    if isinstance(state, Mapping):
+        return {key: _replace_tensors(value, replace, f"{path}/{key}") for key, value in state.items()}
+    if type(state) in (list, tuple):
+        return type(state)(_replace_tensors(value, replace, f"{path}/{index}") for index, value in enumerate(state))
+    return state
