@@ -17,6 +17,7 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.torch.local_steps.data.shared_loader import passes_of
 from kvstore.config import read_config
 from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import Rendezvous
@@ -75,7 +76,9 @@ class Extension:
         if cycle is None or self._has_chosen_checkpoint:
             return True
         self._has_chosen_checkpoint = True
-        return cycle.resumes_from_framework(checkpoint)
+        if checkpoint is not None and cycle.loader is not None:
+            passes_of(cycle.loader).may_skip = True
+        return cycle.resumes_from_framework(checkpoint, script_counts=True)
 
     def _local_training(self) -> LocalTraining | None:
         return next((cycle for cycle in self.cycles.values() if isinstance(cycle, LocalTraining)), None)

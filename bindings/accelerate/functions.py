@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from msgspec import UNSET
 from torch import nn
 
 from kvstore.bindings.accelerate import checks, internals
@@ -25,7 +26,8 @@ from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.ddp.job.job import find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
+from kvstore.bindings.torch.local_steps.averages import Average
+from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, passes_of
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
@@ -196,7 +198,7 @@ class LocalStepsHandle(FixedSettings):
         self._cycle = local
         self._loader: JobLoader | None = None
         self._steps = 0
-        self._accelerator = accelerator
+        self._accelerator, self._optimizer = accelerator, optimizer
         self._extension = extension = Extension.of(accelerator)
         patches = extension.patches
         internals.around_update(patches, accelerator, optimizer, self._before_step, self._step)
@@ -229,6 +231,7 @@ class LocalStepsHandle(FixedSettings):
         scheduler: Any | Iterable[Any] = (),
         seed: int = 0,
         divide_accumulation: bool | None = None,
+        accumulation_steps: int | None = None,
     ) -> JobLoader | SingleProcessLoader:
         """Return the loader to train on; see `kvstore.bindings.torch.LocalSteps.share_data`. Its end calls `finish`.
 
@@ -239,18 +242,29 @@ class LocalStepsHandle(FixedSettings):
         Args:
             loader: the training loader, prepared or not.
             scheduler: further schedulers, which were not prepared.
-            divide_accumulation: sets `accelerator.gradient_accumulation_steps` to the job's number in each step.
+            divide_accumulation: True sets `accelerator.gradient_accumulation_steps` to the job's number in each step.
+                None is as False, but the job logs once what True would gain.
+            accumulation_steps: the batches of a step, for a loop that accumulates without telling the accelerator.
 
         Raises:
             ConfigError: the accelerator has `split_batches`. Otherwise as `LocalSteps.share_data`.
         """
         accelerator, cycle = self._accelerator, self._cycle
-        accumulation_steps = accelerator.gradient_accumulation_steps
-        settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation)
+        patches, of_accelerator = self._extension.patches, accelerator.gradient_accumulation_steps
+        if accumulation_steps is None:
+            accumulation_steps = of_accelerator
+        divides = UNSET if divide_accumulation is None else divide_accumulation
+        settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divides)
+        if settings.accumulation_steps != of_accelerator and (of_accelerator > 1 or settings.divides):
+            reason = "with divide_accumulation" if settings.divides else "unless that is 1"
+            allowed = f"the accelerator's gradient_accumulation_steps, {of_accelerator}, {reason}"
+            raise refused("accumulation_steps", accumulation_steps, allowed)
         if cycle is None:
-            return SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
+            alone = SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
+            internals.replace_skipping(patches, accelerator, alone, alone.skipping)
+            return alone
         check_shared_data(accelerator)
-        loader = unprepared(accelerator, loader)
+        given, loader = loader, unprepared(accelerator, loader)
         shared = cycle.share_data(
             loader,
             epochs=epochs,
@@ -258,16 +272,26 @@ class LocalStepsHandle(FixedSettings):
             scheduler=scheduler,
             accumulation_steps=accumulation_steps,
             seed=seed,
-            divide_accumulation=divide_accumulation,
+            divide_accumulation=divides,
         )
-        position = shared.position_in(steps * accelerator.num_processes if steps else settings.steps_of(loader))
-        if not shared.ends_by_data:
-            position = partial(_accelerated_position, cycle.local, accelerator.num_processes)
+        passes_of(shared).limits.add(settings.steps_of(given))
         for prepared in internals.prepared(accelerator).schedulers:
             if prepared.step_with_optimizer and is_schedule(prepared.scheduler):
+                position = shared.position_in(steps * accelerator.num_processes if steps else settings.steps_of(loader))
+                if not shared.ends_by_data:
+                    position = partial(_accelerated_position, cycle.local, accelerator.num_processes)
                 cycle.handle.schedules.drive(prepared.scheduler, position)
-        self._loader = JobLoader(accelerator, shared, self._extension.before_training, cycle)
-        return self._loader
+        self._loader = of_job = JobLoader(accelerator, shared, self._extension.before_training, cycle)
+        internals.replace_skipping(patches, accelerator, of_job, lambda _: of_job)  # the job has the position
+        internals.before_backward(patches, accelerator, of_job.before_backward)
+        return of_job
+
+    def register_average(self, average: Any) -> None:
+        """See `kvstore.bindings.torch.LocalSteps.register_average`. Call it before `accelerator.load_state`."""
+        if self._cycle is None:
+            Average(average)  # so that a trial in one process finds a wrong argument
+        else:
+            self._cycle.local.register_average(average)
 
     def finish(self) -> None:
         """Synchronize now, so that all processes have one model. Call it on every process; training may continue."""
@@ -299,6 +323,8 @@ class LocalStepsHandle(FixedSettings):
         self._steps += 1
         if self._cycle is not None:
             self._cycle.step()
+        if self._loader is not None:
+            self._loader.after_step(self._optimizer)
 
     def _warn_if_unfinished(self) -> None:
         if self._cycle is not None and self._cycle.unfinished:

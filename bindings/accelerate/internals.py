@@ -9,6 +9,7 @@
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
 | `backward` | wrapped | nothing else sees the loss |
 | `gradient_accumulation_steps`, `step` | set, with `share_data` | `accumulate` assumes a constant number of batches |
+| `skip_first_batches` | wrapped, with `share_data` | it rebuilds a loader from its sampler |
 | `no_sync` | wrapped | it does nothing in a single process |
 | `prepare_data_loader` | replaced while a Trainer makes its loader | the Trainer returns only the sharded loader |
 | a prepared scheduler's `step`, `split_batches`, `_step_count` | wrapped, set, read | it counts one machine's ranks |
@@ -218,6 +219,15 @@ def before_backward(patches: Patches, accelerator: Any, callback: Callable[[Any]
         return method(loss, **options)
 
     patches.wrap(accelerator, "backward", backward)
+
+
+def replace_skipping(patches: Patches, accelerator: Any, loader: Any, skip: Callable[[int], Any]) -> None:
+    """Have `accelerator.skip_first_batches(loader, count)` return `skip(count)`."""
+
+    def skip_first_batches(method: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+        return skip(num_batches) if dataloader is loader else method(dataloader, num_batches)
+
+    patches.wrap(accelerator, "skip_first_batches", skip_first_batches)
 
 
 def extend_no_sync(patches: Patches, accelerator: Any, model: nn.Module, wrapper: Any) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+import logging
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from itertools import islice
 from typing import Any
 
 from torch.utils.data import BatchSampler, IterableDataset
@@ -11,8 +14,14 @@ from torch.utils.data import BatchSampler, IterableDataset
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import require_version
-from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, SharedLoader, loader_like
+from kvstore.bindings.torch.local_steps.data.passes import END_OF_PASS
+from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, SharedLoader, loader_like, passes_of
 from kvstore.errors import ConfigError
+
+log = logging.getLogger("kvstore")
+
+_RATE_CHANGES = 3
+"""A learning rate that changes in so many steps in a row follows a schedule of steps, and not one of epochs."""
 
 
 class JobLoader:
@@ -29,19 +38,26 @@ class JobLoader:
         self._shared = shared
         self._before_pass = before_pass
         self._cycle = cycle
-        self._has_finished = False
+        self._passes = passes_of(shared)
+        self._has_finished = self._has_backward = False
+        self._rates: list[float] = []
         self._of_script: int = accelerator.gradient_accumulation_steps
         self._step: int | None = None
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
+        if name == "sampler":
+            raise AttributeError(
+                "a shared loader has no sampler, because the job shuffles the data and restores its position in it: "
+                "remove that line, or call skip_first_batches as a method of the accelerator"
+            )
         return getattr(self._shared, name)
 
     def __len__(self) -> int:
         return len(self._shared)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Generator[Any, None, str]:
         accelerator = self._accelerator
         self._before_pass()
         self._step = None
@@ -58,6 +74,37 @@ class JobLoader:
             if self._shared.divides_accumulation:
                 internals.set_accumulation(accelerator, self._of_script, begins_step=False)
         self.finish_at_last_step()
+        return END_OF_PASS
+
+    def before_backward(self, loss: Any) -> None:
+        if not self._has_backward:
+            self._has_backward = True
+            self._passes.before_first_backward()
+
+    def after_step(self, optimizer: Any) -> None:
+        """Finish now if the script may leave its last pass with `break`, and so never reach the end of `__iter__`."""
+        cycle, shared, steps = self._cycle, self._shared, self._cycle.local.steps
+        if len(self._rates) <= _RATE_CHANGES:
+            self._check_schedule(optimizer.param_groups[0])
+        if steps < shared.total_steps or self._has_finished or all(steps < limit for limit in self._passes.limits):
+            return
+        counts_all_steps = shared.steps_taken == steps
+        cycle.finish(note=counts_all_steps)
+        # The script may yet update buffers in this step, so the end of the pass finishes again. That needs all
+        # machines to get there or none, which is certain only if their scripts have counted the same steps.
+        self._has_finished = not (counts_all_steps and all(cycle.notes.values()))
+
+    def _check_schedule(self, group: dict[str, Any]) -> None:
+        """Only a warning: a schedule that does not depend on the run's length is right as it is."""
+        self._rates.append(float(group["lr"]) if "initial_lr" in group else 0.0)  # schedulers add that entry
+        local, passes = self._cycle.local, self._passes
+        is_right = passes.drives_schedule or passes.has_announced_true_length or not self._shared.ends_by_data
+        has_other_machines = local.num_replicas > 1 and not local.group_spans_replicas
+        if len(set(self._rates)) > _RATE_CHANGES and has_other_machines and not is_right:
+            log.warning(
+                "the job does not set this learning-rate schedule, which may therefore not end with the data: create "
+                "the scheduler before share_data, and pass it to accelerator.prepare or as share_data(scheduler=...)"
+            )
 
     def _set_accumulation(self) -> None:
         shared = self._shared
@@ -79,7 +126,14 @@ class SingleProcessLoader:
         self._loader = accelerator.prepare_data_loader(loader)
         self._settings = settings
         self._steps = steps
+        self._to_skip = 0
         self.dataset = loader.dataset
+
+    def skipping(self, batches: int) -> SingleProcessLoader:
+        """Return the result of `accelerator.skip_first_batches`. Without a job, only the script knows its position."""
+        rest = copy.copy(self)
+        rest._to_skip = batches
+        return rest
 
     @property
     def total_steps(self) -> int:
@@ -102,13 +156,19 @@ class SingleProcessLoader:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
+        return islice(self._batches(), self._to_skip, None)
+
+    def _batches(self) -> Iterator[Any]:
+        count = 0
         while not self.is_done:
-            steps_before = self._steps()
+            steps_before, count_before = self._steps(), count
             for batch in self._loader:
+                count += 1
                 yield batch
                 if self.is_done:
                     return
-            if self._settings.epochs is not None or self._steps() == steps_before:
+            is_skipping = count_before < count < len(self)  # a resumed script may skip whole epochs
+            if self._settings.epochs is not None or (self._steps() == steps_before and not is_skipping):
                 return
 
 

@@ -37,6 +37,7 @@ from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN, VERSION
+from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import saved_steps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.model.parameters import Exclusion
@@ -186,12 +187,14 @@ class LocalTraining(LifeCycle):
         store = self.local.kvstore
         return bool(store.replaces or (store.joined_at and self.loader is not None))
 
-    def resumes_from_framework(self, checkpoint: str | None) -> bool:
+    def resumes_from_framework(self, checkpoint: str | None, script_counts: bool = False) -> bool:
         """Return whether all processes have to `restore`, given the name of the checkpoint that this one has found.
 
         Machines have their own disks, so each may have found another checkpoint, or none. The first replica decides.
+        `script_counts`: the script takes its step and epoch from that checkpoint's name. It would end too early if the
+        job continued from an older periodic checkpoint.
         """
-        if self.continues_job:
+        if self.continues_job and not (script_counts and self._is_ahead_of_job(checkpoint)):
             if checkpoint is not None:
                 log.warning("the job continues at its step %d, so %s is not used", self.local.steps, checkpoint)
             return False
@@ -203,6 +206,13 @@ class LocalTraining(LifeCycle):
             text = "the job's first worker resumes from no checkpoint, so %s is not used: the job is at step %d"
             log.warning(text, checkpoint, self.local.steps)
         return False
+
+    def _is_ahead_of_job(self, checkpoint: str | None) -> bool:
+        if self.local.kvstore.replaces:
+            return False
+        is_first = self.local.replica == 0 and self.handle.replica_group.position == 0
+        own = saved_steps(Path(checkpoint)) if checkpoint is not None and is_first else 0
+        return (self.handle.first_replica_value(own, "the checkpoint's step") or 0) > self.local.steps
 
     def check_last_step(self, last_step: int) -> None:
         """Refuse a periodic checkpoint from beyond the framework's last step. `share_data` makes its own check."""

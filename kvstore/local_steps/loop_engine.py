@@ -64,6 +64,8 @@ class Status(msgspec.Struct, frozen=True):
     workers: tuple[int, ...] = ()
     should_stop: bool = False
     stands_by: bool = False
+    shares_may_change: bool = False
+    """Whether this worker's share of the data depends on events: joins, losses, or the speed of the workers."""
     scaling: Scaling | None = None
     """None without `auto_scale`."""
 
@@ -87,6 +89,7 @@ class LoopEngine(Engine):
         self._ledger: LedgerPiggyback | None = None
         self._division_hint: DivisionHint | None = None
         self._may_skip = settings.balance is not None
+        self._may_lose_workers = kv.checkpoints.workers_replaceable or settings.round_deadline is not None
         self._intervals: set[float] = set()
         self._job_runs_loop = False
         self._inner_obstacle: str | None = None
@@ -198,6 +201,7 @@ class LoopEngine(Engine):
             workers=self._workers,
             should_stop=bool(self._facts.result[:, Fact.STOP].any()) or self._others_have_finished,
             stands_by=schedule.stands_by,
+            shares_may_change=self._may_lose_workers or (schedule.balancer is not None and self._may_skip),
             scaling=schedule.scaling if schedule.auto_scale else None,
         )
 

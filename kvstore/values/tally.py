@@ -16,6 +16,7 @@ class Tally(Entry, frozen=True):
         missed: the part of `asked` that no round has merged.
         is_stopped: the job has not reached its last step, so if it ends now, its script has stopped it.
         repeated: the part of a partial last epoch for which the job has trained on repeats instead of new samples.
+        is_at_limit: the script has stopped it at the step that its loader's length implied, so not on purpose.
     """  # fmt: skip
 
     unit: Literal["samples", "batches", "steps"]
@@ -24,10 +25,13 @@ class Tally(Entry, frozen=True):
     missed: Count
     is_stopped: bool
     repeated: Count = 0
+    is_at_limit: bool = False
 
     @property
     def falls_short(self) -> bool:
-        return not self.is_stopped and self.missed > TOLERATED_SHORTFALL * self.asked
+        if self.is_stopped:
+            return self.is_at_limit and self.missed > 0
+        return self.missed > TOLERATED_SHORTFALL * self.asked
 
     def __str__(self) -> str:
         text = f"{self.trained:,} {self.unit} trained, {self.asked:,} asked for"
@@ -43,4 +47,9 @@ class Tally(Entry, frozen=True):
         cause = "A worker was lost or late in the last round. To train on the rest, run the job again"
         if self.unit == "steps":
             cause = "A worker was lost while all others were on standby. To make up for it, run the job for more steps"
+        if self.is_at_limit:
+            cause = (
+                "The loop has ended at the step that len(loader) implied, but the job needed more steps. Replace that "
+                "test by `if loader.is_done: break`, and run the job again"
+            )
         return f"the job has fallen short: {self}. {cause}, with its checkpoint directory"

@@ -78,8 +78,9 @@ class RosterView:
 
     @property
     def tally(self) -> Tally | None:
-        """That of the worker which has finished at the latest round."""
+        """That of the worker which has finished at the latest round. Only the one that stopped a job knows why."""
         reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
+        reports.sort(key=lambda report: not (report.tally and report.tally.is_at_limit))
         return max(reports, key=lambda report: report.round).tally if reports else None
 
     @property

@@ -121,7 +121,7 @@ class JobChecks(Piggyback):
                 f"{100 * rise.share:.0f} % of this run. Unless the later data is harder, the learning rate is too high "
                 "for this job: train again with half of it, in an empty checkpoint directory"
             )
-        if tally is None or tally.is_stopped or self._has_judged_tally:
+        if tally is None or (tally.is_stopped and not tally.falls_short) or self._has_judged_tally:
             return
         self._has_judged_tally = True
         if tally.falls_short:

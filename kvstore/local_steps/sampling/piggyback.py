@@ -74,6 +74,7 @@ class LedgerPiggyback(Piggyback):
         step: the step count at the next round, which the caller sets. Only the plan needs it.
         accumulation: the batches of this worker's step, if the job may divide them. Otherwise 1.
         repeats_goal: the job has resumed from a checkpoint that was to end where this run does.
+        limits: the step counts at which the script may leave its loop, in the belief that it has seen all data.
     """
 
     def __init__(self, kv: KVStore, size: int, seed: int, schedule: Schedule) -> None:
@@ -121,6 +122,8 @@ class LedgerPiggyback(Piggyback):
         self.accumulation = 1
         self._initial_accumulations: Mapping[int, int] = {}
         self.repeats_goal = False
+        self.limits: set[int] = set()
+        self._own_steps = self._first_step = 0
         self._trained = 0
         """The job's samples as of the last round. Repeats from before a resume are not known."""
         self._last_round: int | None = None
@@ -201,6 +204,7 @@ class LedgerPiggyback(Piggyback):
         """Plan the steps until the first round, from `step`. Call it again after a checkpoint was loaded."""
         if self._planner is None:
             return
+        self._own_steps, self._first_step = 0, self.step
         self.start_division()
         planner, reports = self._planner, {}
         if self.divides:
@@ -228,10 +232,22 @@ class LedgerPiggyback(Piggyback):
 
     def count_samples(self, count: int) -> None:
         """Add a step's samples to this worker's reports. Call it before the step is counted."""
-        self._kv.participation.samples += count
+        participation, step = self._kv.participation, self.schedule.next_step(self.schedule.steps)
+        participation.samples += count
         self._unsent += count
-        if self.plan is not None and self.schedule.next_step(self.schedule.steps) >= self.plan.end:
-            self._kv.participation.tally = None
+        self._own_steps += 1
+        if self.plan is not None and step >= self.plan.end:
+            participation.tally = None
+        elif participation.tally is not None:  # the script may exit before the next round
+            participation.tally = msgspec.structs.replace(participation.tally, is_at_limit=self._is_at_limit(step))
+
+    def _is_at_limit(self, step: int) -> bool:
+        """Whether one of the `limits` would explain it if the script ended its loop at this step."""
+        if self._planner is None or self._planner.epochs is None:
+            return False
+        if self._own_steps <= self._planner.epochs and any(limit <= self._first_step for limit in self.limits):
+            return True  # it has resumed beyond its limit, and leaves each pass at once
+        return not self.limits.isdisjoint((self._own_steps, self._first_step + self._own_steps, step))
 
     def tally(self) -> Tally | None:
         """None unless the script has said when the job ends. At the last step, it is complete only after `finish`."""
@@ -247,7 +263,8 @@ class LedgerPiggyback(Piggyback):
         # A partial epoch asks for an amount, not for certain samples. The last plan cannot foresee a joiner's repeats.
         missed = max(sum(map(ledger.missing, ledger.shards, ledger.cursors)), asked - trained)
         repeated = max(plan.remaining(ledger, self._planner.epochs) - missed, 0)
-        return Tally(unit, asked, trained, missed, is_stopped=step < end, repeated=repeated)
+        is_stopped = step < end
+        return Tally(unit, asked, trained, missed, is_stopped, repeated, is_stopped and self._is_at_limit(step))
 
     def samples_per_step(self) -> float:
         """Return the job's, as of the last round."""

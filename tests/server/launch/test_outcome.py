@@ -40,3 +40,16 @@ def test_the_last_line_has_what_was_trained_and_what_was_asked(tally, code, line
         job.exited(Exit(process, 0), 1.0)
     assert (job.phase, job.exit_code) == (Phase.OVER, code)
     assert (job.describe_success() + job.closing_message).partition(". ")[0] == line
+
+
+def test_a_job_fails_if_any_worker_has_stopped_it_at_a_limit_from_the_loaders_length():
+    job = supervised(Plan(command=("true",), workers=2, servers=1))
+    answer = status("left", "left", servers=["left"], is_final=True)
+    for rank in (0, 1):
+        report = Report(tally=Tally("samples", 80, 79, 1, is_stopped=True, is_at_limit=rank == 1))
+        answer.processes[rank] = structs.replace(answer.processes[rank], report=report)
+    job.update_roster(answer)
+    for process in (W0, W1, S0, SCHED):
+        job.exited(Exit(process, 0), 1.0)
+    assert (job.exit_code, job.describe_success()) == (1, "")
+    assert "`if loader.is_done: break`" in job.closing_message

@@ -61,6 +61,15 @@ BUFFERS = "buffers"
 EXCLUDED = "excluded"
 
 
+def saved_steps(directory: Path) -> int:
+    """Return the step count of the checkpoint in a directory, or 0 if this machine has no readable file of it."""
+    for replica in replicas_in(directory, 0):
+        with contextlib.suppress(CheckpointError):
+            progress = read_header(file_of(directory, replica, 0), registered=True).registered.get(PROGRESS)
+            return int(deserialize(progress, str(directory))["counts"]["steps"])
+    return 0
+
+
 class _Participant:
     """One process's part in saving or loading one checkpoint."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from fractions import Fraction
 
@@ -33,9 +33,11 @@ class Samples:
     """`ledger` is None in all processes but the leader. `per_step` is a fraction for `DivisibleBatches`.
 
     Attributes:
-        divides: as in the ledger.
+        divides, limits: as in the ledger.
         share: the share of `per_step` that the next step has.
         steps_taken: by this process. Unlike the job's count, it also rises with a joiner's first step.
+        has_loaded: the position in the data is that of a checkpoint which the script has loaded.
+        before_count: is called in each step.
     """
 
     _reader_type: type[Reader] = Reader
@@ -53,6 +55,9 @@ class Samples:
         self._last_lead = self._growing_steps = 0
         self._iterator: object = None
         self.share, self.divides, self.steps_taken = Fraction(1), False, 0
+        self.has_loaded = False
+        self.before_count: Callable[[], None] = lambda: None
+        self.limits: set[int] = set() if ledger is None else ledger.limits
         self.follow_leader()
 
     @property
@@ -82,6 +87,10 @@ class Samples:
         return ledger.size // (ledger.workers * self._replica.size * self.per_step)
 
     @property
+    def steps_per_epoch_alone(self) -> int:
+        return math.ceil(self._reader.ledger.size / (self.per_step * self._replica.size))
+
+    @property
     def is_unread(self) -> bool:
         """Whether the job has a plan, and no round has counted any samples."""
         return self._reader.ledger.plan is not None and self._reader.ledger.version == 0
@@ -94,7 +103,7 @@ class Samples:
     def epoch_alone(self, steps: int) -> float:
         """Return the epochs that this replica trains in so many steps without gradkv."""
         size, per_step = self._reader.ledger.size, self.per_step * self._replica.size
-        epochs, rest = divmod(steps, math.ceil(size / per_step))
+        epochs, rest = divmod(steps, self.steps_per_epoch_alone)
         return epochs + float(rest * per_step / size)
 
     def continue_run(self, steps: int, epoch: float | None) -> None:
@@ -128,6 +137,7 @@ class Samples:
 
     def count_step(self) -> None:
         """Raises ConfigError if the script draws another number of samples in each step than it has declared."""
+        self.before_count()
         completed, begun = divmod(self.begun + self.per_step * self.share, 1)
         lead = self._lead - completed
         self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
@@ -166,6 +176,7 @@ class Samples:
         """Copy the leader's reader. At a new position, the samples that iterators have prefetched must not count."""
         if is_new_position:
             self._iterator, self._lead, self.begun = None, 0, Fraction()
+            self.has_loaded = True
             with self._link.call():  # new parts change the status, whose factors the next optimizer step applies
                 if self._ledger is not None:
                     self._ledger.step = self._link.steps

@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta
 
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.batches import Batches, DivisibleBatches, InOrder
+from kvstore.bindings.torch.local_steps.data.passes import Passes
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
@@ -105,6 +106,7 @@ class SharedLoader:
         self._settings = settings
         self._samples = samples
         self._link = link
+        self._passes = Passes(self, settings, samples, link)
         self.before_step: Callable[[], None] = lambda: None
         """Is called before the first batch of each step is loaded, for the framework bindings."""
         if isinstance(samples, StreamSamples):
@@ -165,6 +167,7 @@ class SharedLoader:
 
     def position_in(self, schedule_steps: int) -> Callable[[], int]:
         """Return a function that gives the job's position in a schedule which ends after so many steps."""
+        self._passes.drives_schedule = True
 
         def position() -> int:
             if not self.ends_by_data:
@@ -237,17 +240,20 @@ class SharedLoader:
         )  # fmt: skip
 
     def __iter__(self) -> Iterator[Any]:
-        next_epoch = math.floor(self.epoch) + 1
-        if self._settings.epochs is None or next_epoch >= self._settings.epochs:
-            return self.batches()
-        return self.batches(until_epoch=next_epoch)
+        return self._passes.new_pass()
 
     def __len__(self) -> int:
-        """An estimate of the batches in a pass, for progress bars."""
-        steps = self.total_steps
-        if self._settings.epochs is not None:
-            steps = math.ceil(steps / self._settings.epochs)
-        return steps * self._settings.accumulation_steps
+        """The batches in a pass, with the workers that are present. Two cases differ if their shares may change.
+
+        Before training, a job that sets the scheduler gives the length of this machine alone, which no pass exceeds.
+        After a pass, it gives the number of batches that this pass had.
+        """
+        return self._passes.length()
+
+
+def passes_of(loader: SharedLoader) -> Passes:
+    """Return what a binding needs of a loader over which the script iterates itself."""
+    return loader._passes
 
 
 class _Sampler:

@@ -4,6 +4,7 @@ import io
 import os
 from collections import Counter
 from contextlib import redirect_stderr
+from itertools import islice
 from pathlib import Path
 from unittest import mock
 
@@ -208,6 +209,29 @@ def check_an_accelerate_loop_ends_with_one_model_and_its_schedule():
         assert counts(script.inner.seen) == dict.fromkeys(range(SIZE), 2)
         assert list(script.rates.values()) == pytest.approx([0.01 * (1 - step / 12) for step in range(12)])
         assert same_on_all_ranks(weights(script.model)) and script.local.local.steps == 12
+
+
+def check_a_loop_that_breaks_at_its_last_step_ends_with_one_model_and_one_average():
+    script = AccelerateScript(epochs=1)
+    accelerator, average = script.accelerator, [torch.full((3,), float(dist.get_rank()))]
+    script.local.register_average(average)
+    for batch in islice(script.loader, len(script.loader)):
+        with accelerator.accumulate(script.model):
+            accelerator.backward(script.model(**batch)["loss"])
+            script.optimizer.step()
+    assert script.local.steps == 6 and same_on_all_ranks(weights(script.model)) and average[0].tolist() == [0, 0, 0]
+
+
+def check_the_end_of_the_last_pass_equalizes_what_follows_the_last_optimizer_step():
+    script = AccelerateScript(steps=3)
+    accelerator, average = script.accelerator, [torch.zeros(1)]
+    script.local.register_average(average)
+    for batch in script.loader:
+        with accelerator.accumulate(script.model):
+            accelerator.backward(script.model(**batch)["loss"])
+            script.optimizer.step()
+        average[0] += 1 + dist.get_rank()
+    assert average[0] == 6
 
 
 def check_accelerates_checkpoint_resumes_exactly():

@@ -1,0 +1,168 @@
+"""`Passes`: a `SharedLoader` in a loop that the user wrote, which counts batches, steps and epochs itself."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Generator, Iterator
+from itertools import cycle, islice
+from typing import TYPE_CHECKING, Any
+
+from kvstore.bindings.torch.local_steps.data.samples import Samples
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.errors import ConfigError
+
+if TYPE_CHECKING:
+    from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, SharedLoader
+
+log = logging.getLogger("kvstore")
+
+MAX_IDLE_ITERATIONS = 10**6
+"""A loop that skips so many batches, or makes so many empty passes, is taken to be endless."""
+_CHECKED_STEPS = 4
+_READ_UNTIL_THE_END = (
+    "Instead of calling next() a fixed number of times, read each step's batches with "
+    "`while batches := list(itertools.islice(iterator, accumulation_steps)):`"
+)
+END_OF_PASS = f"this pass over the shared data has ended, which it may before len(loader). {_READ_UNTIL_THE_END}"
+"""The text of the `StopIteration`, which only a loop with a bare `next` gets to see."""
+
+
+class Passes:
+    """Keeps a script's own counts from ending the job early, or from skipping its data.
+
+    Attributes:
+        limits: as in `LedgerPiggyback`.
+        drives_schedule: the job sets a scheduler, so the script does not derive its schedule from `length`.
+        may_skip: the script has asked for a checkpoint, whether or not the job has used it.
+    """
+
+    def __init__(self, loader: SharedLoader, settings: DataSettings, samples: Samples, link: WorkerLink) -> None:
+        self._loader, self._settings, self._samples, self._link = loader, settings, samples, link
+        self.limits = samples.limits
+        self.drives_schedule = self.may_skip = False
+        self._announced: int | None = None
+        """The steps of a pass, according to a length that the script has read before training."""
+        self._until_epoch = math.inf
+        self._in_step = self._in_pass = self._empty_passes = 0
+        self._first_sizes: list[int] = []
+        self._has_warned = False
+        samples.before_count = self._count_step
+
+    def length(self) -> int:
+        """See `SharedLoader.__len__`."""
+        loader, epochs = self._loader, self._settings.epochs
+        steps = math.ceil(loader.total_steps / (epochs or 1))
+        if not loader.steps_taken:
+            if epochs is not None and self.drives_schedule and self._may_vary:
+                steps = max(steps, self._samples.steps_per_epoch_alone)  # all other machines may leave
+            self._announced = steps
+            self.limits.add(self._steps_in_passes_of(steps))
+        elif self._may_vary and self._in_pass and (loader.is_done or loader.epoch >= self._until_epoch):
+            return self._in_pass
+        return steps * self._settings.accumulation_steps
+
+    @property
+    def has_announced_true_length(self) -> bool:
+        """Whether the script has read a length before training, and that length will hold."""
+        return self._announced is not None and not self._may_vary
+
+    @property
+    def _may_vary(self) -> bool:
+        return self._link.status.shares_may_change or self._loader.divides_accumulation
+
+    @property
+    def _follows_checkpoint(self) -> bool:
+        return (self.may_skip or self._samples.has_loaded) and not self._loader.steps_taken
+
+    def _steps_in_passes_of(self, steps: int) -> int:
+        return math.ceil(steps * (self._settings.epochs or 1))
+
+    def new_pass(self) -> Generator[Any, None, str]:
+        loader = self._loader
+        if loader.is_done:
+            self._count_empty_pass()
+            return END_OF_PASS
+        self._until_epoch, self._in_pass, self._in_step = self._end_of_pass(), 0, 0
+        batches = loader.batches(self._until_epoch)
+        if self._follows_checkpoint:
+            yield from self._repeat_until_step(batches)
+        try:
+            for batch in batches:
+                self._in_step += 1
+                yield batch
+        finally:
+            self._in_step = 0  # a script may look at some batches before it trains
+        return END_OF_PASS
+
+    def _end_of_pass(self) -> float:
+        epoch, epochs = math.floor(self._loader.epoch), self._settings.epochs
+        if self._follows_checkpoint and self._announced:
+            # Scripts derive their first epoch in this way. If it is ahead of the job's, they make one pass too few.
+            epoch = max(epoch, self._link.steps // self._announced)
+        return math.inf if epochs is None or epoch + 1 >= epochs else epoch + 1
+
+    def _repeat_until_step(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """The job is at the checkpoint's position already, so a script that skips batches must not lose new ones.
+
+        Wherever it stops skipping, the next batches of the cycle are those of the first step.
+        """
+        for batch in islice(cycle(islice(batches, self._loader.accumulation_steps)), MAX_IDLE_ITERATIONS):
+            yield batch
+            if self._loader.steps_taken:
+                return
+        raise ConfigError(
+            f"the loop has read {MAX_IDLE_ITERATIONS:,} batches of the shared data without an optimizer step. The "
+            "job resumes at its checkpoint's position in the data: remove the lines that skip batches"
+        )
+
+    def _count_empty_pass(self) -> None:
+        self._empty_passes += 1
+        if self._empty_passes > MAX_IDLE_ITERATIONS:
+            raise ConfigError(
+                f"the job has ended at step {self._link.steps}, of which this machine has taken "
+                f"{self._loader.steps_taken}, but its loop keeps asking for batches: end it with "
+                "`while not loader.is_done:` instead of its own count of steps"
+            )
+
+    def before_first_backward(self) -> None:
+        """Warn a loop that reads a step's batches ahead. It is not refused, since it may handle the end of a pass."""
+        if self._in_step < 2 or self._announced is None:
+            return
+        if self._may_vary or self._steps_in_passes_of(self._announced) != self._loader.total_steps:
+            text = "this loop reads its batches ahead, but passes of this job may have fewer than len(loader)=%d. %s"
+            log.warning(text, self._announced * self._settings.accumulation_steps, _READ_UNTIL_THE_END)
+
+    def _count_step(self) -> None:
+        if self._loader.steps_taken < _CHECKED_STEPS:
+            self._check_size(self._in_step)
+        self._in_pass, self._in_step = self._in_pass + self._loader.accumulation_steps, 0
+        self._warn_of_longer_job()
+
+    def _check_size(self, size: int) -> None:
+        declared = self._settings.accumulation_steps
+        if 0 < size < self._loader.accumulation_steps:
+            raise ConfigError(
+                f"the loop has taken an optimizer step after {size} of the {declared} batches that it accumulates. "
+                f"With shared data all steps are whole: change a test such as `index % {declared} == 0` to "
+                f"`(index + 1) % {declared} == 0`"
+            )
+        self._first_sizes.append(size)
+        # Not at once, since a loop may drop a bad batch now and then.
+        if size > declared and self._first_sizes[1:] == [size] * (_CHECKED_STEPS - 1):
+            raise ConfigError(
+                f"the loop takes an optimizer step after every {size} batches, but the job expects {declared}: pass "
+                f"accumulation_steps={size} to share_data. Under accelerate, its default is the accelerator's "
+                "gradient_accumulation_steps"
+            )
+
+    def _warn_of_longer_job(self) -> None:
+        if self._has_warned or self._announced is None:
+            return
+        if (limit := self._steps_in_passes_of(self._announced)) < self._loader.total_steps:
+            self._has_warned = True
+            log.warning(
+                "len(loader) implied %d steps, but the job now needs %d. If the loop ends at a step that it has "
+                "derived from that length, replace that test by `if loader.is_done: break`",
+                limit, self._loader.total_steps,
+            )  # fmt: skip
