@@ -2,15 +2,24 @@
 
 Callbacks act when `global_step` is a multiple of their interval, and cannot tell the job of it. So each skipped step
 has its `on_step_begin` and `on_step_end`, with nothing in between.
+
+A callback that handles an event in between gets no event of a skipped step. It may undo there what it did at the
+step's beginning, or it may read the gradients, which a skipped step does not have.
 """
 
 from __future__ import annotations
 
+import logging
 import sys
 from typing import Any
 
 from kvstore.bindings.huggingface.internals import TrainerRun, call_callbacks, callbacks_of
 from kvstore.bindings.huggingface.shared_data import SharedData
+from kvstore.wording import setting
+
+log = logging.getLogger("kvstore")
+
+_INNER_EVENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
 
 
 class SkippedSteps:
@@ -20,6 +29,7 @@ class SkippedSteps:
         self._run, self._data, self._own = run, data, own
         self._control: Any = None
         """What the callbacks have asked for in skipped steps."""
+        self._reported: set[type] = set()
 
     def before_training(self, until: int) -> None:
         """Pass the steps up to this count, before the `on_step_begin` of the one that is trained."""
@@ -50,10 +60,22 @@ class SkippedSteps:
 
     def _callbacks(self) -> tuple[list[Any], list[Any]]:
         """Return those before and after gradkv's."""
-        flow = sys.modules["transformers"].DefaultFlowCallback
-        callbacks = [one for one in callbacks_of(self._run.trainer, object) if not isinstance(one, flow)]
+        callbacks = [one for one in callbacks_of(self._run.trainer, object) if one is self._own or self._includes(one)]
         place = next((place for place, one in enumerate(callbacks) if one is self._own), len(callbacks))
         return callbacks[:place], callbacks[place + 1 :]
+
+    def _includes(self, callback: Any) -> bool:
+        if isinstance(callback, sys.modules["transformers"].DefaultFlowCallback):
+            return False
+        event = next((event for event in _INNER_EVENTS if _handles(callback, event)), None)
+        if event is not None and type(callback) not in self._reported:
+            self._reported.add(type(callback))
+            log.warning(
+                "this machine is slower and skips steps. %s gets no events for those, because its %s needs a step "
+                "that is trained. If it has to see every value of global_step, set %s",
+                type(callback).__name__, event, setting("balance", False),
+            )  # fmt: skip
+        return event is None
 
     def _call(self, callbacks: list[Any], event: str) -> None:
         control = self._control or sys.modules["transformers"].TrainerControl()
@@ -64,3 +86,9 @@ class SkippedSteps:
         self._run.skip_to(state.global_step + 1)
         if self._data is not None:
             state.epoch = self._data.loader.epoch_at(state.global_step)
+
+
+def _handles(callback: Any, event: str) -> bool:
+    default = getattr(sys.modules["transformers"].TrainerCallback, event)
+    method = getattr(callback, event, default)
+    return getattr(method, "__func__", method) is not default
