@@ -82,6 +82,17 @@ class Patches(contextlib.ExitStack):
             self.callback(vars(owner).pop, name, None)
         setattr(owner, name, value)
 
+    def set_class(self, owner: Any, kind: type) -> None:
+        self.callback(setattr, owner, "__class__", type(owner))
+        owner.__class__ = kind
+
+    def override(self, owner: Any, **members: Any) -> None:
+        """Give `owner` a subclass with these properties or methods. Its copies and pickles have the plain class."""
+        plain = type(owner)
+        members["__module__"], members["__qualname__"] = plain.__module__, plain.__qualname__
+        members["__reduce_ex__"] = lambda this, _: (object.__new__, (plain,), this.__getstate__())
+        self.set_class(owner, type(plain.__name__, (plain,), members))
+
     def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Turn calls of a method into `wrapper(method, *args, **kwargs)`. Copies of `owner` keep the plain method."""
         original = getattr(owner, name)

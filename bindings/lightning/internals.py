@@ -23,6 +23,8 @@
 | the class `_DataLoaderIterDataFetcher` | recognized | nothing else says that `training_step` draws its batches |
 | `epoch_loop.max_steps` | set, if it stands for one machine's data | `max_steps` has no setter |
 | `accumulate_grad_batches`, `log_every_n_steps` | set, with `share_data` | they assume steps of one length |
+| `estimated_stepping_batches`, `num_training_batches` | overridden, with `share_data` | they have no setter |
+| the schedulers' `step` | overridden, with `share_data` | no hook encloses it in manual optimization |
 | `val_check_batch` | set | it is derived from the loader's length only once |
 | `callbacks` | replaced during a periodic checkpoint | a checkpoint cannot leave out one callback |
 
@@ -31,6 +33,7 @@ Without the members that only avoid a broadcast, training goes on after a warnin
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Callable, Collection
 from typing import Any
@@ -301,6 +304,31 @@ def set_accumulation(trainer: Any, batches: int) -> None:
 
 def set_max_steps(trainer: Any, steps: int) -> None:
     trainer.fit_loop.epoch_loop.max_steps = steps
+
+
+def set_estimates(patches: Patches, trainer: Any, steps: Callable[[], int], batches: Callable[[], int]) -> None:
+    """Have these functions give `estimated_stepping_batches` and `num_training_batches`."""
+    patches.override(
+        trainer,
+        estimated_stepping_batches=property(lambda _: steps()),
+        num_training_batches=property(lambda _: batches()),
+    )
+
+
+def keep_estimates_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
+    """Whenever this scheduler steps, the Trainer has the estimates, accumulation and `max_steps` that it has now."""
+    trainer_class, accumulation, max_steps = type(trainer), trainer.accumulate_grad_batches, trainer.max_steps
+    method = type(scheduler).step
+
+    @functools.wraps(method)
+    def step(*args: Any, **kwargs: Any) -> Any:
+        with Patches() as during:
+            during.set_class(trainer, trainer_class)
+            during.set(trainer, "accumulate_grad_batches", accumulation)
+            during.set(trainer.fit_loop.epoch_loop, "max_steps", max_steps)
+            return method(*args, **kwargs)
+
+    patches.override(scheduler, step=step)  # an attribute would become a part of its `state_dict`
 
 
 def set_step(trainer: Any, step: int, batch_steps: int, accumulation: int, is_in_batch: bool) -> None:

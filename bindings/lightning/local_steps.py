@@ -246,7 +246,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     def _after_batch(self, trainer: Any, batch_idx: int) -> None:
         self._cycle.unfinished = True  # buffers change without an optimizer step too
         trainer.should_stop |= self._cycle.local.should_stop
-        last_batch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
+        has_own_length = self.loader is None  # otherwise the number of batches is only an estimate
+        last_batch = trainer.is_last_batch or (has_own_length and batch_idx + 1 == trainer.num_training_batches)
         if 0 <= trainer.max_steps <= trainer.global_step or (last_batch and _is_last_epoch(trainer)):
             self._finish()
         self._finish_if_stopping(trainer)

@@ -45,6 +45,13 @@ class JobProgress:
         self._moves_max_steps = loader is not None and loader.ends_by_data and trainer.max_steps >= 0
         if self._moves_max_steps:
             patches.callback(internals.set_max_steps, trainer, trainer.max_steps)
+        self._patches = patches
+        self._has_jobs_estimates = False
+        if loader is not None and loader.ends_by_data:
+            # Their positions count one machine's steps, and a lambda may read the estimates whenever it is called.
+            for config in trainer.lr_scheduler_configs:
+                if is_schedule(config.scheduler):
+                    internals.keep_estimates_for(patches, trainer, config.scheduler)
 
     def keep_lightnings_count(self) -> None:
         """Begin the run at Lightning's own step and epoch."""
@@ -93,6 +100,21 @@ class JobProgress:
     def before_epoch(self) -> None:
         if self._is_in_charge:
             internals.validate_every(self._trainer, self._val_check_batch)
+        if self._loader is not None and self._trainer.max_epochs > 0 and not self._has_jobs_estimates:
+            self._show_jobs_estimates(self._loader)
+
+    def _show_jobs_estimates(self, loader: SharedLoader) -> None:
+        """Let the estimates count as `global_step` does. With `max_steps`, Lightning's follows `_follow_last_step`.
+
+        Not before the first epoch: a table that the script builds from them would be too short once a machine leaves.
+        """
+        trainer, self._has_jobs_estimates = self._trainer, True
+        internals.set_estimates(
+            self._patches,
+            trainer,
+            steps=lambda: loader.total_steps,
+            batches=lambda: math.ceil(loader.total_steps * trainer.accumulate_grad_batches / trainer.max_epochs),
+        )
 
     def after_finish(self) -> None:
         """The last round may have moved the step too: under `balance`, or in a worker that came too late for it."""

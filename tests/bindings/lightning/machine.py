@@ -31,6 +31,7 @@ class Net(pl.LightningModule):
             report["first_optimizer_step"] = int(optimizer.state.get(self.layer.weight, {}).get("step", 0))
         row = {"step": step, "epoch": self.current_epoch, "samples": numbers.tolist()}
         report["steps"].append(row | {"lr": optimizer.param_groups[0]["lr"]})
+        report["last_estimate"] = self.trainer.estimated_stepping_batches
         self.play_part(step)
         return self.loss(numbers)
 

@@ -88,6 +88,7 @@ def test_a_larger_machine_joins_and_the_job_ends_with_its_epochs(job):
     job.join(2, joins=True, **options)
     (first,), other = job.finish()
     assert first["estimate"] == other[0]["estimate"] == 180 > first["end"][1]
+    assert first["last_estimate"] == other[0]["last_estimate"] == other[1]["last_estimate"] == first["end"][1]
     assert first["end"] == other[0]["end"] and first["end"][0] == 6
     assert_follows(other[0], first)
     assert 0 < first["steps"][-1]["lr"] < 0.01 / 30
