@@ -21,12 +21,14 @@ class AutoScale(Piggyback):
         machines: N, as of the last round.
         outer_obstacle, inner_obstacle: why the outer or the inner optimizer cannot follow the rule, or None. Its parts
             only work together, so either turns it off.
+        has_reported_division: whether the job has last said that it divides. If not, it says so once it does.
     """
 
     def __init__(self, rank: int, slots: int, present: int, time: TimeSplit) -> None:
         super().__init__("machines", (slots, 1))
         self.outer_obstacle: str | None = None
         self.inner_obstacle: str | None = None
+        self.has_reported_division = False
         self._rank = rank
         self.machines = float(present)
         self._laps = LapTimer(time)
@@ -60,6 +62,9 @@ class AutoScale(Piggyback):
         `accumulation`: the batches of a step and the script's, in a job that follows the gradient diversity.
         """
         current = self.obstacle or self.scaling(sync_every if accumulation is None else 1)  # then only the bounds
+        divides = accumulation is not None and accumulation[0] < accumulation[1] and self.machines > 1
+        if divides and not self.has_reported_division:
+            self._reported = None
         if isinstance(current, Scaling) and isinstance(self._reported, Scaling):
             if not _differ_markedly(current, self._reported):
                 self._changed_rounds = 0
@@ -70,6 +75,7 @@ class AutoScale(Piggyback):
         elif current == self._reported:
             return None
         self._reported, self._changed_rounds = current, 0
+        self.has_reported_division = divides
         return _describe(current, accumulation)
 
 
@@ -86,7 +92,7 @@ def _describe(scaling: Scaling | str, accumulation: tuple[int, int] | None) -> s
     if scaling.machines == 1:
         return "auto_scale for 1 machine: the optimizer's settings apply unchanged"
     heading = f"auto_scale for {scaling.machines:.3g} machines, counted by speed"
-    if accumulation is not None and accumulation[1] > 1:
+    if accumulation is not None and accumulation[0] < accumulation[1]:
         return (
             f"{heading}: they divide the accumulation of {accumulation[1]} batches, and each takes an optimizer step "
             f"after {accumulation[0]}. That number, the learning rate and the momentum follow how much their updates "

@@ -9,6 +9,7 @@ from statistics import median
 
 from kvstore.errors import listed_ranks
 from kvstore.local_steps.auto_scale.division import batches_per_step, disagreement
+from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, STALENESS_DIVISOR, Load
@@ -52,6 +53,8 @@ class Advisor:
         self._reported_links: set[int] = set()
         self._disagreements: list[float] = []
         self._has_reported_redundancy = False
+        self._reported_limits: set[tuple[int, int]] = set()
+        self._rounds_as_one = 0
 
     def after_round(self, workers: int) -> str | None:
         """Return what is due after a round of fragment 0, in a job that has so many workers now."""
@@ -98,8 +101,51 @@ class Advisor:
         accumulation = None
         if schedule.adaptive is not None:
             whole = schedule.adaptive.accumulation
-            accumulation = batches_per_step(whole, schedule.parts_at(schedule.steps)), whole
+            # A division that ends with this round is no news.
+            parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.division.most > 1 else 1
+            accumulation = batches_per_step(whole, parts), whole
         return schedule.auto_scale.take_report(schedule.length, schedule.is_at_round, accumulation)
+
+    def division_obstacle(self) -> str | None:
+        """Return which workers keep the job from dividing its accumulation, if that is new. Call it after a round."""
+        accumulations, auto_scale = self._schedule.auto.accumulations, self._schedule.auto_scale
+        if auto_scale is None or not accumulations:
+            return None
+        fewest, most = min(accumulations.values()), max(accumulations.values())
+        if fewest == most or fewest >= max(round(auto_scale.machines), 2):
+            return self._too_slow_to_divide(auto_scale, list(accumulations)) if fewest > 1 else None
+        limits = {(rank, batches) for rank, batches in accumulations.items() if batches == fewest}
+        is_news = fewest == 1 and auto_scale.has_reported_division  # such a worker may come a second time
+        if limits <= self._reported_limits and not is_news:
+            return None
+        self._reported_limits |= limits
+        workers = f"worker {listed_ranks(sorted(rank for rank, _ in limits))}"
+        remedy = "Use a smaller batch per device and more gradient accumulation there"
+        if fewest > 1:
+            return (
+                f"the job divides its accumulation into at most {fewest} parts, because a step has only {fewest} "
+                f"batches on {workers}. {remedy}"
+            )
+        auto_scale.has_reported_division = False
+        return (
+            f"the job cannot divide its accumulation of {most} batches, so added machines gain less: on {workers}, a "
+            f"step has only one batch, or the division is off. {remedy}, with the other machines' settings"
+        )
+
+    def _too_slow_to_divide(self, auto_scale: AutoScale, ranks: list[int]) -> str | None:
+        """Once, and not at first: a worker that has just joined has few steps too."""
+        if self._rounds_as_one == STEADY_ROUNDS:
+            return None
+        counts_as_one = len(ranks) > 1 and round(auto_scale.machines) == 1
+        self._rounds_as_one = self._rounds_as_one + 1 if counts_as_one else 0
+        if self._rounds_as_one < STEADY_ROUNDS:
+            return None
+        auto_scale.has_reported_division = False
+        ranks.remove(max(ranks, key=lambda rank: int(auto_scale.result[rank, 0])))
+        return (
+            f"the job cannot divide its accumulation: the steps of worker {listed_ranks(ranks)} add only "
+            f"{100 * (auto_scale.machines - 1):.0f} % to those of the fastest machine, and the division needs 50 %"
+        )
 
     def standby(self, rank: int) -> str | None:
         """Return, once, that this worker does not train."""

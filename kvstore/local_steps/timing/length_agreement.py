@@ -72,6 +72,7 @@ class AutoLength(Piggyback):
         has_straggler: whether a worker had less than half of the highest speed then.
         balancer, auto_scale, diversity: piggybacks that have to precede this one, if the job has them.
         accumulation: the batches of this worker's step, if the job may divide them. Otherwise 1.
+        accumulations: that number of each worker in the last round, by rank.
     """
 
     def __init__(self, rule: LengthRule, rank: int, workers: int, time: TimeSplit) -> None:
@@ -87,6 +88,7 @@ class AutoLength(Piggyback):
         self.auto_scale: AutoScale | None = None
         self.diversity: Diversity | None = None
         self.accumulation = 1
+        self.accumulations: dict[int, int] = {}
         self._rank = rank
         self._laps = LapTimer(time)
         self._flight = Flight()
@@ -209,8 +211,9 @@ class AutoLength(Piggyback):
             return
         # They differ only if a worker has missed a table. No worker has passed the latest pivot.
         self.agreement = sent = max(row.agreement for row in rows.values())
-        if accumulations := [row.accumulation for row in rows.values() if row.accumulation]:
-            self._divide(min(accumulations), has_changed=any(row.has_new_parts for row in rows.values()))
+        self.accumulations = {rank: row.accumulation for rank, row in rows.items() if row.accumulation}
+        if self.accumulations:
+            self._divide(min(self.accumulations.values()), has_changed=any(row.has_new_parts for row in rows.values()))
         self.rule = replace(self.rule, parts=self.agreement.division.parts)
         costs = [row.costs.in_steps_of(self.rule.parts) for row in rows.values()]
         self.steps = self.agreement.after

@@ -28,6 +28,7 @@ class Reports:
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
         self.tell(advisor.after_round(len(kv.workers)))
+        self.tell(advisor.division_obstacle())
         self.tell(advisor.pinning_settings())
         if slow_link := advisor.slow_link(kv.rank, speaker=kv.workers[0]):
             log.warning("%s", slow_link)
