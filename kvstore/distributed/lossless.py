@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -13,8 +14,8 @@ from kvstore.compression.codec import Params
 from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.levels import MOST_LEVELS, are_valid, decode_levels, packed_bytes
 from kvstore.config import Config
-from kvstore.distributed.receiver import Receiver, refused
-from kvstore.errors import ParameterError
+from kvstore.distributed.receiver import PullAgainError, Receiver, refused
+from kvstore.errors import ParameterError, ProtocolError
 from kvstore.network.addresses import is_on_another_host
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.data import UpdateEntry
@@ -24,6 +25,8 @@ from kvstore.optimizer.rules import Rates
 from kvstore.optimizer.spec import State
 from kvstore.shared_types import Frame, Limits
 from kvstore.values.dtypes import DType, NDArray
+
+log = logging.getLogger("kvstore")
 
 LEAST_ELEMENTS = 256
 """For smaller keys, the table and the optimizer's settings take about as many bytes as the codes save."""
@@ -60,6 +63,9 @@ class LosslessReceiver(Receiver):
 
     It keeps a copy only of chunks that have an optimizer. An outdated copy stays until it is replaced, because the
     answer to another pull in flight may build on it.
+
+    A chunk whose answer fails a check is pulled again, and uncompressed from then on: the cause, such as a server that
+    rounds differently, is likely to stay.
     """
 
     credit = 4
@@ -69,15 +75,28 @@ class LosslessReceiver(Receiver):
         self._most_state_arrays = max(Limits.frame // (4 * chunk_elements) - 1, 1)
         self._held: dict[int, _Held] = {}
         self._pulls_until_state: dict[int, int] = {}
+        self._uncompressed: set[int] = set()
 
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
-        if not has_standard_arithmetic():
+        if entry.chunk in self._uncompressed or not has_standard_arithmetic():
             return structs.replace(entry, held=-1, lossless=-1)
         held = self._held.get(entry.chunk)
         state_arrays = 0 if self._pulls_until_state.get(entry.chunk) else self._most_state_arrays
         return structs.replace(entry, held=0 if held is None else held.version, lossless=state_arrays)
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
+        try:
+            self._fill(value, frame, target)
+        except ProtocolError as error:
+            if value.asked.lossless < 0:
+                raise
+            if not self._uncompressed:
+                log.warning("%s. Such chunks are pulled uncompressed from now on, which gives the same values", error)
+            self._uncompressed.add(value.asked.chunk)
+            self._held.pop(value.asked.chunk, None)
+            raise PullAgainError from error
+
+    def _fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
         self.late |= value.late
         chunk, form, out = value.asked.chunk, value.lossless, target.view(np.float32)
         if self._pulls_until_state.get(chunk):
@@ -131,7 +150,7 @@ class LosslessReceiver(Receiver):
             raise refused(value, f"its rates do not suit optimizer {rule.spec.name!r}: {error}") from None
         if checksum(new) != update.checksum:
             reason = f"this worker has repeated the update of {rule.spec.name!r} with another result than the server's"
-            raise refused(value, f"{reason}. Pull again, or set KVSTORE_LOSSLESS_PULLS=0 for uncompressed pulls")
+            raise refused(value, reason)
         self._held[chunk] = _Held(value.version, new, state)
         return new
 

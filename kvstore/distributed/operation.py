@@ -169,7 +169,7 @@ class Pull:
         """Write the value to its target.
 
         Raises:
-            ProtocolError, PayloadError: it does not fit; nothing was written.
+            ProtocolError, PayloadError, PullAgainError: it does not fit; nothing was written.
         """
         self.counters.pulled_bytes += frame_bytes(frame)
         self.receiver.fill(value, frame, self.target)

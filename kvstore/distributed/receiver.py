@@ -17,6 +17,10 @@ from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.dtypes import DType, NDArray
 
 
+class PullAgainError(Exception):
+    """A receiver cannot use an answer, and will ask for the chunk in another form. Callers never see this."""
+
+
 class Receiver:
     """Asks for the chunks of a key and reads the answers. This one takes raw values; `HeldCopy` takes any."""
 
@@ -45,7 +49,7 @@ class Receiver:
         return np.frombuffer(frame, np.uint8)
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
-        """Write the chunk that has arrived. Raises ProtocolError or PayloadError before anything is written."""
+        """Write the chunk that has arrived. Raises ProtocolError, PayloadError or PullAgainError before it writes."""
         self.late |= value.late
         data = self.take(value, frame)
         if data.size != target.size:

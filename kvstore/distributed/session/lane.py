@@ -275,13 +275,16 @@ class Lane:
         return next((pull for pull, sequence in pulls if sequence is not None and pull.entry == entry), None)
 
     def take_pulls(self, entry: ChunkEntry, now: float) -> list[Pull]:
-        """Return the pulls that asked for exactly this version of a chunk, which has arrived."""
+        """Return the pulls that asked for exactly this version of a chunk, which has arrived.
+
+        Pass each to `end_pull`, or to `queue_pull` again. Until it ends, it holds back the pushes of later rounds.
+        """
         order = self._order.get((entry.key, entry.chunk))
         answered = []
         for pull, sequence in list(order.pulls.items()) if order else ():
             if sequence is not None and pull.entry == entry:
                 self._pulls.answer(sequence, [pull], now)
-                self._end_pull(pull)
+                self._order[entry.key, entry.chunk].pulls[pull] = None
                 self._stretched = 1
                 answered.append(pull)
         return answered
@@ -308,11 +311,11 @@ class Lane:
         """Drop the requests and pulls of ended operations. Pushes are dropped only if the peer is lost."""
         self.requests = {sequence: part for sequence, part in self.requests.items() if not part.operation.done}
         for pull in self._pulls.drop(lambda pull: pull.operation.done):
-            self._end_pull(pull)
+            self.end_pull(pull)
         for push in self._pushes.drop(lambda push: self.lost is not None):
             push.operation.release(push)
 
-    def _end_pull(self, pull: Pull) -> None:
+    def end_pull(self, pull: Pull) -> None:
         """Let the pushes go on that waited only for this pull."""
         key, chunk = pull.entry.key, pull.entry.chunk
         order = self._order[key, chunk]

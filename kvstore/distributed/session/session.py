@@ -55,6 +55,7 @@ from functools import partial
 from kvstore.compression.kernels.threads import RunTasks, in_order
 from kvstore.config import Config
 from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, Request, part_address
+from kvstore.distributed.receiver import PullAgainError
 from kvstore.distributed.session.lane import Lane
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.network.messages import (
@@ -282,20 +283,29 @@ class Session:
                 pull.operation.extend(now)
                 pull.operation.note_value(frame_bytes(frame), now)
                 self._versions[chunk] = value.version
-                self.covered += pull.size
                 fills.append((pull, value, frame))
-        errors = [self._fill(*fills[0])] if len(fills) == 1 else self._fill_all(fills)
+        try:
+            errors = [self._fill(*fills[0])] if len(fills) == 1 else self._fill_all(fills)
+        except Exception:  # of a user's codec; the other workers still need this worker's later pushes
+            for pull, _, _ in fills:
+                lane.end_pull(pull)
+            raise
         for (pull, _, _), error in zip(fills, errors, strict=True):
+            if isinstance(error, PullAgainError):
+                lane.queue_pull(pull)
+                continue
+            lane.end_pull(pull)
+            self.covered += pull.size
             if error is not None:
                 self.fail(pull.operation, error)
             self._part_done(pull.operation, now)
 
-    def _fill_all(self, fills: Sequence[tuple[Pull, ValueEntry, Frame]]) -> list[KVStoreError | None]:
+    def _fill_all(self, fills: Sequence[tuple[Pull, ValueEntry, Frame]]) -> list[KVStoreError | PullAgainError | None]:
         distinct = len({(value.asked.key, value.asked.chunk) for _, value, _ in fills}) == len(fills)
         run = self._run if distinct and any(value.codec not in ("none", ROWS) for _, value, _ in fills) else in_order
         return run([partial(self._fill, *fill) for fill in fills])
 
-    def _fill(self, part: Pull, value: ValueEntry, frame: Frame) -> KVStoreError | None:
+    def _fill(self, part: Pull, value: ValueEntry, frame: Frame) -> KVStoreError | PullAgainError | None:
         if part.operation.done:
             return None  # its caller has got an error, and may use the memory for something else
         try:
@@ -306,6 +316,8 @@ class Session:
                     part.take(value, frame)
         except KVStoreError as error:
             return error.fresh()
+        except PullAgainError:
+            return PullAgainError()  # without the traceback, which holds the caller's arrays
         return None
 
     def _receive_answer(self, lane: Lane, sequence: int, answer: Answer, now: float) -> None:

@@ -11,14 +11,15 @@ from msgspec import structs
 from kvstore.config import Config
 from kvstore.distributed import lossless
 from kvstore.distributed.lossless import LosslessReceiver, wants_lossless_pulls
-from kvstore.distributed.receiver import Receiver
+from kvstore.distributed.receiver import PullAgainError, Receiver
 from kvstore.errors import ProtocolError
 from kvstore.network.addresses import host_fingerprint
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.data import LosslessEntry, UpdateEntry
 from kvstore.optimizer.replay import checksum
 
-ASKED = ChunkEntry("w", 0, 1, 1)
+UNCOMPRESSED = ChunkEntry("w", 0, 1, 1)
+ASKED = structs.replace(UNCOMPRESSED, held=1, lossless=1)
 FRAME = np.array([-1, 0, 1], np.float32).tobytes() + bytes([0 + 1 * 3 + 2 * 9 + 2 * 27])
 """The gradient -1, 0, 1, 1."""
 UPDATED = np.array([1.5, 1, 0.5, 0.5], np.float32)
@@ -45,6 +46,7 @@ def receiver() -> LosslessReceiver:
         (answer(), FRAME[:-1] + bytes([243]), "a code beyond its 3 levels"),
         (answer(levels=1), FRAME, "it has 1 levels, expected 3 to 255"),
         (answer(levels=2**40), FRAME, "levels, expected 3 to 255"),
+        (answer(lr=0.25, checksum=1), FRAME, "another result than the server's"),
         (answer(base=7), FRAME, "an update of version 7, but this worker has version 1"),
         (answer(rule="{"), FRAME, "invalid optimizer specification"),
         (answer(rule='{"name":"diloco","params":{}}'), FRAME, "'diloco' is not one of sgd, "),
@@ -54,23 +56,27 @@ def receiver() -> LosslessReceiver:
         (ValueEntry(ASKED, 2, lossless=LosslessEntry(state=("a",))), bytes(16), "it has 16 bytes, expected 32"),
     ],
 )
-def test_a_malformed_answer_changes_nothing(
-    receiver: LosslessReceiver, value: ValueEntry, frame: bytes, text: str
+def test_after_an_answer_that_fails_a_check_the_chunk_is_pulled_uncompressed(
+    receiver: LosslessReceiver, value: ValueEntry, frame: bytes, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     out = np.zeros(4, np.float32)
-    with pytest.raises(ProtocolError, match=f"key 'w', chunk 0, is invalid: .*{text}"):
+    with pytest.raises(PullAgainError):
         receiver.fill(value, frame, out.view(np.uint8))
     assert not out.any()
+    assert "key 'w', chunk 0, is invalid" in caplog.text and text in caplog.text
+    assert receiver.ask(ASKED) == UNCOMPRESSED
+    assert receiver.ask(structs.replace(ASKED, chunk=1)).lossless > 0
+
+
+def test_an_update_is_repeated(receiver: LosslessReceiver) -> None:
+    out = np.zeros(4, np.float32)
     receiver.fill(answer(), FRAME, out.view(np.uint8))
     assert out.tolist() == UPDATED.tolist()
 
 
-def test_another_result_than_the_servers_is_refused_and_the_copy_dropped(receiver: LosslessReceiver) -> None:
-    out = np.zeros(4, np.float32)
-    assert receiver.ask(ASKED).held == 1
-    with pytest.raises(ProtocolError, match=r"another result than the server's\. Pull again, or set KVSTORE_"):
-        receiver.fill(answer(lr=0.25, checksum=1), FRAME, out.view(np.uint8))
-    assert not out.any() and receiver.ask(ASKED).held == 0
+def test_a_malformed_uncompressed_answer_is_an_error(receiver: LosslessReceiver) -> None:
+    with pytest.raises(ProtocolError, match="arrived with 12 bytes, expected 16"):
+        receiver.fill(ValueEntry(UNCOMPRESSED, 2), bytes(12), np.empty(16, np.uint8))
 
 
 def test_a_worker_that_has_not_asked_refuses_codes() -> None:
@@ -82,7 +88,7 @@ def test_a_thread_that_flushes_subnormals_asks_for_uncompressed_values(
     receiver: LosslessReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lossless, "has_standard_arithmetic", lambda: False)
-    assert receiver.ask(ASKED) == ASKED
+    assert receiver.ask(ASKED) == UNCOMPRESSED
 
 
 @pytest.mark.slow

@@ -133,6 +133,28 @@ def test_values_that_are_not_finite_are_sent_uncompressed(make_cluster: MakeClus
     assert train(cluster, 3) == [RAW] * 3
 
 
+def test_an_update_with_another_result_is_pulled_again_before_the_next_push(
+    make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    def run(differs: bool) -> tuple[list[bytes], list[int]]:
+        cluster = start(make_cluster)
+        cluster.set_optimizer("sgd", momentum=0.9)
+        train(cluster, 2)
+        if differs:
+            cluster.workers[-1].keys["w"].receiver._held[1].state["momentum"][0] += 1
+        pulls = []
+        for worker in cluster.workers * 3:  # nothing waits, so a push that is let go too early changes a pulled value
+            worker.push("w", gradient(worker), **TWO_BIT)
+            pulls += [worker.pull("w"), worker.pull("w")]
+        cluster.wait([operation for operation, _ in pulls])
+        return [value.tobytes() for _, value in pulls], train(cluster, STATE_EVERY + 2)[-2:]
+
+    expected, sizes = run(differs=False)
+    assert sizes == [SHORT] * 2
+    assert run(differs=True) == (expected, [(2 * SHORT + RAW) // 3] * 2)
+    assert caplog.text.count("pulled uncompressed from now on") == 1
+
+
 def test_a_users_rule_is_not_repeated(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     class Noisy(Sgd):
         def apply(self, value: Any, grad: Any, state: Any, rates: Any) -> Any:
@@ -188,7 +210,7 @@ def test_a_lost_worker_and_its_replacement(make_cluster: MakeCluster) -> None:
 
 @pytest.mark.parametrize("seed", range(24))
 def test_random_jobs_on_a_rough_network_equal_those_with_uncompressed_pulls(
-    make_cluster: MakeCluster, seed: int
+    make_cluster: MakeCluster, seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     rng = np.random.default_rng(seed)
     settings = {"workers": int(rng.integers(1, 5)), "servers": int(rng.integers(1, 4)), "average": rng.random() < 0.5}
@@ -225,3 +247,4 @@ def test_random_jobs_on_a_rough_network_equal_those_with_uncompressed_pulls(
     (values, pulled), (expected, uncompressed) = run(True), run(False)
     assert values == expected
     assert pulled != uncompressed
+    assert "pulled uncompressed from now on" not in caplog.text

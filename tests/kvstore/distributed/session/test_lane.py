@@ -39,6 +39,12 @@ class Harness:
         self.lane.queue_pull(part)
         return part
 
+    def answer(self, entry: ChunkEntry) -> list[Pull]:
+        pulls = self.lane.take_pulls(entry, 0.0)
+        for pull in pulls:
+            self.lane.end_pull(pull)
+        return pulls
+
     def pump(self, now: float = 0.0) -> list[list[object]]:
         actions = self.lane.pump(now)
         check(self.lane)
@@ -116,11 +122,11 @@ def test_values_give_credit_back_and_answer_exactly_their_version() -> None:
     part = harness.pull("a", 2048)
     harness.pull("b", 10)
     assert harness.pump() == [["a"]]
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 2, 1), 0.0) == []
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 2), 0.0) == []
+    assert harness.answer(ChunkEntry("a", 0, 2, 1)) == []
+    assert harness.answer(ChunkEntry("a", 0, 1, 2)) == []
     assert harness.pump() == []
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0) == [part]
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0) == []
+    assert harness.answer(ChunkEntry("a", 0, 1, 1)) == [part]
+    assert harness.answer(ChunkEntry("a", 0, 1, 1)) == []
     assert harness.pump() == [["b"]]
 
 
@@ -128,7 +134,7 @@ def test_equal_pulls_are_answered_by_one_value() -> None:
     harness = Harness()
     parts = [harness.pull("a", 10), harness.pull("a", 10)]
     harness.pump()
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0) == parts
+    assert harness.answer(ChunkEntry("a", 0, 1, 1)) == parts
 
 
 def test_pulls_that_wait_for_others_do_not_hold_back_the_rest_for_ever() -> None:
@@ -140,10 +146,10 @@ def test_pulls_that_wait_for_others_do_not_hold_back_the_rest_for_ever() -> None
     assert harness.pump() == [["b"]]
     harness.lane.stretch()
     assert [*itertools.chain(*harness.pump())] == ["c", "d"]
-    harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0)
+    harness.answer(ChunkEntry("a", 0, 1, 1))
     assert harness.pump() == [], "an answer came: the limit holds again"
     for key in "bcd":
-        harness.lane.take_pulls(ChunkEntry(key, 0, 1, 1), 0.0)
+        harness.answer(ChunkEntry(key, 0, 1, 1))
     assert harness.pump() == [["e"]]
 
 
@@ -174,7 +180,7 @@ def test_repeats_carry_their_number_and_what_is_left() -> None:
     harness.pull("a", 10)
     harness.pull("b", 10)
     harness.pump(now=0.0)
-    harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0)
+    harness.answer(ChunkEntry("a", 0, 1, 1))
     (message,) = messages(harness.lane.repeat(10.0))
     assert message == PullMessage(sequence=1, rank=3, entries=[ChunkEntry("b", 0, 1, 1)], timeout=45.0)
 
