@@ -43,6 +43,7 @@ class Comparison:
             return ["the job has taken no step"]
         checks = (self.samples, self.settings, self.rates, self.equal_rates, self.callbacks, self.model, self.last_line)
         checks += (self.accumulation, self.saves, self.random_numbers, self.optimizer_state)
+        checks += (self.last_rate, self.progress, self.mean_loss, self.average)
         return [f"{check.__name__}: {text}" for check in checks for text in check()]
 
     def samples(self):
@@ -84,6 +85,40 @@ class Comparison:
                 yield f"machine {one.machine} has {one.rate:.4g} in step {one.step}, after {trained} steps' samples"
                 return
             trained += len(one.samples) / self.command.per_step
+
+    def last_rate(self):
+        """A script's own limit does not cut its schedule short. The job's last step stands for one of each machine."""
+        last, right = self.steps[-1].rate, self.alone[-2 * SLOTS].rate
+        if self.command.shape and last > right:
+            yield f"the schedule ends at {last:.4g}, and alone at {self.alone[-1].rate:.4g}"
+
+    def progress(self):
+        """What a Lightning module computes from the trainer's estimate reaches 1 with the end of the last step."""
+        if self.command.estimates:
+            last, highest = self.steps[-1], max(one.values["progress"] for one in self.steps)
+            if highest >= 1 or not math.isclose(last.values["progress"], last.step / (last.step + 1)):
+                yield f"it is {last.values['progress']:.3f} in the last step, {last.step}, and at most {highest:.3f}"
+
+    def mean_loss(self):
+        for one in self.job.history.records:
+            if "mean" in one.values and not math.isclose(one.values["mean"], one.values["true mean"], rel_tol=1e-4):
+                yield f"machine {one.machine} logs {one.values} in step {one.step}"
+
+    def average(self):
+        """The moving average survives each restart. All machines save the same one, which is not just the model."""
+        if (untrained := self.alone[0].values.get("average")) is None:
+            return
+        for first, *_ in self.processes:
+            if first.step and first.machine == self.job.launchers[first.run] and first.values["average"] == untrained:
+                yield f"machine {first.machine} begins it anew in step {first.step}"
+        averages = self.saved("average")
+        if len(distinct := set(averages.values())) > 1:
+            yield f"the machines end with {averages}"
+        if distinct & {untrained, *self.saved("model").values()}:
+            yield "it is a copy of the first or the last weights"
+
+    def saved(self, name):
+        return {number: notes(self.job.history, "model", number)[-1].values[name] for number in self.job.outputs}
 
     def accumulation(self):
         """Machines that begin together divide it at once. No step has more batches than the script's."""
@@ -137,6 +172,8 @@ class Comparison:
                 return
 
     def callbacks(self):
+        if self.command.shape:  # it acts by its own count
+            return
         for steps in self.processes:
             acted = {
                 note.step for note in notes(self.job.history, "acted", steps[0].machine) if note.pid == steps[0].pid
@@ -146,7 +183,7 @@ class Comparison:
                 yield f"machine {steps[0].machine} did not act at {missed}"
 
     def model(self):
-        models = {number: notes(self.job.history, "model", number)[-1].values["model"] for number in self.job.outputs}
+        models = self.saved("model")
         if len(set(models.values())) > 1:
             yield f"the machines end with {models}"
 
@@ -163,6 +200,7 @@ class Comparison:
             if command.epochs or int(repeats[1]) > joins * self.lag * command.per_step:
                 yield f"joiners do not explain the repeats in {line!r}"
         if alarms := re.findall(
-            r".*(?:differs between machines|well above its best).*", "".join(self.job.outputs.values())
+            r".*(?:differs between machines|well above its best|takes no optimizer step).*",
+            "".join(self.job.outputs.values()),
         ):
             yield f"a false alarm: {alarms[0]}"

@@ -15,6 +15,31 @@ STEPS_ALONE = 240
 SLOTS = 4
 SLOW_MACHINE = 1
 PINNED = {"sync_every": 6, "delay": 2}
+BATCHES = ("accumulate", "modulo", "ahead", "cycle")
+LENGTHS = ("prepared", "shared")
+RESUMES = ("skip_first_batches", "continue", "first_epoch")
+AVERAGES = (None, "object", "tensors")
+SHAPE_STREAM = 10062
+"""Seeds the shapes apart from the events. With this value, the draws that CI has for `training.py` get no shape."""
+
+
+class Shape(msgspec.Struct, frozen=True):
+    """How the script of `published.py` is written.
+
+    `batches`: a step ends where `accelerator.accumulate` or the batch's number says so, or takes its batches with
+    `next`, from an epoch's iterator or from an endless one. `length`: the loader whose length gives the last step.
+    `breaks`: it leaves the loop at that step. `needs_batches`: its logging fails after an empty pass.
+    `finds_latest`: each machine loads its own latest checkpoint at each start. `finishes`: it calls `finish`.
+    """
+
+    batches: str = "accumulate"
+    length: str = "shared"
+    breaks: bool = True
+    needs_batches: bool = False
+    resume: str = "first_epoch"
+    finds_latest: bool = False
+    average: str | None = None
+    finishes: bool = False
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -22,8 +47,9 @@ class Command(msgspec.Struct, frozen=True):
 
     `interval`: a callback, or the loop, acts at its multiples. `declares_interval`: a loop passes it to `add_interval`.
     `prefetch`: in batches; 0 for a loader without a process. `load`: the framework's checkpoint to resume from.
-    `divides`: a run of steps, or a plain loop, turns `divide_accumulation` on. `is_pinned`: the rounds are `PINNED`.
+    `divides`: the script turns `divide_accumulation` on. `is_pinned`: the rounds are `PINNED`.
     `slowness`, `exchange`: the modelled times of `SLOW_MACHINE`'s step and of an exchange, in the others' steps.
+    `estimates`: a Lightning module computes its schedules from `estimated_stepping_batches`.
     """
 
     loop: str
@@ -41,6 +67,8 @@ class Command(msgspec.Struct, frozen=True):
     divides: bool = False
     is_pinned: bool = False
     exchange: float = 0.6
+    estimates: bool = False
+    shape: Shape | None = None
 
     @property
     def samples(self):
@@ -49,7 +77,7 @@ class Command(msgspec.Struct, frozen=True):
 
     @property
     def may_divide(self):
-        is_on = self.divides or (self.epochs and self.loop != "bare")
+        is_on = self.divides or (self.epochs and self.loop in ("trainer", "lightning"))
         return bool(is_on) and self.accumulation > 1 and self.optimizer == "adamw"
 
     @property
@@ -58,6 +86,8 @@ class Command(msgspec.Struct, frozen=True):
 
     @property
     def size(self):
+        if self.shape and not self.epochs:  # such a script derives its epochs from its steps, so it gets several
+            return int(self.steps_alone * self.per_step / 2.4)
         return int(STEPS_ALONE * self.per_step / (self.epochs or (0.8 if self.divides else 1)))
 
     @property
@@ -125,7 +155,36 @@ def draw(seed):
         kinds = [TAKEOVERS[seed % 5] if kind == "resume" else kind for kind in kinds]
     elif seed % 5 > 2 and command.saves:
         kinds = [FROM_FRAMEWORK if kind == "resume" else kind for kind in kinds]
+    command = _as_published(random.Random(f"{SHAPE_STREAM} {seed}"), command)
     return Draw(command, start, machines, _events(chance, kinds, machines, share), share)
+
+
+def _as_published(chance, command):
+    """Two in five commands get a shape. Most of the remaining Lightning modules use the trainer's estimates."""
+    if chance.random() >= 0.4:
+        return msgspec.structs.replace(command, estimates=command.loop == "lightning" and chance.random() < 0.75)
+    batches, average = chance.choice(("accumulate", "accumulate", *BATCHES)), chance.choice((None, *AVERAGES))
+    resumes = {"ahead": ("skip_first_batches", "first_epoch"), "cycle": ("first_epoch",)}.get(batches, RESUMES)
+    shape = Shape(
+        batches,
+        length=chance.choice(("shared", *LENGTHS)),
+        breaks=chance.random() < 0.75 or not command.epochs,
+        needs_batches=chance.random() < 0.5 and batches in ("accumulate", "modulo"),
+        resume=chance.choice(resumes),
+        finds_latest=chance.random() < 0.5,
+        average=average,
+        finishes=chance.random() < 0.25 or bool(average),
+    )
+    return msgspec.structs.replace(
+        command,
+        loop="accelerate",
+        shape=shape,
+        schedule="warm-up" if command.schedule == "constant" else command.schedule,
+        accumulation=min(max(command.accumulation, 1 if batches == "accumulate" else 2), 4),
+        saves=command.saves or shape.finds_latest,
+        declares_interval=False,
+        divides=False,
+    )
 
 
 def _events(chance, kinds, machines, first_share):

@@ -19,7 +19,6 @@ from scripts.tools.spot.history import MACHINE, Gate, History
 from scripts.tools.spot.machines import environment, machines
 from tests.whole_job.draw import FROM_FRAMEWORK, SLOTS, SLOW_MACHINE, TAKEOVERS
 
-SCRIPT = str(Path(__file__).with_name("training.py"))
 LEAD = 6
 """The gate stands so many steps ahead of the job, so an event's moment does not depend on the computer's load."""
 CREEP = 0.1, 2.0
@@ -52,14 +51,19 @@ def notes(history, name, machine=0):
     return [record for record in history.records if name in record.values and record.machine == machine]
 
 
+def script(command):
+    return str(Path(__file__).with_name("published.py" if command.shape else "training.py"))
+
+
 def run_alone(command, folder, python):
     """Return the history. The script's files stay in the folder."""
     folder.mkdir(exist_ok=True)
     history = History(folder)
     Gate(0, msgspec.to_builtins(command), step=NO_LIMIT).write(folder)
     variables = os.environ | environment(folder) | {MACHINE: "0"}
+    program = [*python, script(command)]
     done = subprocess.run(
-        [*python, SCRIPT], cwd=folder, env=variables, capture_output=True, text=True, timeout=STUCK, check=False
+        program, cwd=folder, env=variables, capture_output=True, text=True, timeout=STUCK, check=False
     )
     assert done.returncode == 0, f"the command fails without gradkv too:\n{done.stderr}"
     history.update()
@@ -256,7 +260,7 @@ class _Driver:
 
     def boot(self, number, *arguments, timings=None):
         variables = ["env", f"KVSTORE_TIMINGS={json.dumps(timings)}"] if timings else []
-        self.machines[number].boot([*variables, *GRADKV, *arguments, "--", *self.python, SCRIPT])
+        self.machines[number].boot([*variables, *GRADKV, *arguments, "--", *self.python, script(self.command)])
         self.present.add(number)
 
     def tokens(self):

@@ -13,12 +13,12 @@ import pytest
 from scripts.tools.soak import parse_seeds
 from tests.scripts.test_network import needs_root
 from tests.whole_job.comparison import Comparison
-from tests.whole_job.draw import CHANGES, LOOPS, STARTS, TAKEOVERS, draw
+from tests.whole_job.draw import AVERAGES, BATCHES, CHANGES, LENGTHS, LOOPS, RESUMES, STARTS, TAKEOVERS, draw
 from tests.whole_job.runs import run_alone, run_job
 
 pytestmark = pytest.mark.slow
 
-IN_CI = "3 17 20 27 41 44 48 52 62 71 602 3038"
+IN_CI = "3 17 20 27 41 44 48 52 62 71 602 3038 29464 83676 92419 393576"
 
 
 @needs_root
@@ -47,3 +47,13 @@ def test_the_draws_of_ci_have_every_loop_start_event_and_change():
     assert {one.command.may_divide for one in draws} == {True, False}
     pinned = [{event.kind for event in one.events} for one in draws if one.command.is_pinned]
     assert pinned == [{"join", "preempt", "resume"}] * 2
+
+
+def test_the_draws_of_ci_have_every_part_of_a_shape():
+    draws = list(map(draw, parse_seeds(tuple(IN_CI.split()))))
+    assert {one.command.loop for one in draws if not one.command.shape} == set(LOOPS)
+    assert {one.command.may_divide for one in draws if one.command.estimates} == {True, False}
+    shapes = [one.command.shape for one in draws if one.command.shape]
+    choices = {"batches": BATCHES, "length": LENGTHS, "resume": RESUMES, "average": AVERAGES}
+    for name in shapes[0].__struct_fields__:
+        assert {getattr(shape, name) for shape in shapes} == set(choices.get(name, (True, False))), name

@@ -32,17 +32,28 @@ def log(kind, **fields):
     Record(kind, OWN_MACHINE, os.getpid(), GATE.run, **fields).append_to(LOG)
 
 
+def digest(tensors):
+    return hashlib.sha256(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors)).hexdigest()[:16]
+
+
 class Probe:
-    """The loop sets `local` to a function that returns its `LocalSteps`, and `steps_alone` if it loads a checkpoint."""
+    """The loop sets `local` to a function that returns its `LocalSteps`, and `steps_alone` if it loads a checkpoint.
+
+    `readings`: by name, functions that return more to log with each step.
+    """
 
     def __init__(self):
         self.local, self.steps_alone, self.samples = None, 0, []
+        self.losses, self.readings = [], {}
         register_optimizer_step_pre_hook(self.before_step)
         register_optimizer_step_post_hook(self.after_step)
 
     @property
     def steps(self):
         return self.local().steps if IN_JOB else self.steps_alone
+
+    def read(self):
+        return {name: read() for name, read in self.readings.items()}
 
     def before_step(self, *_):
         if Gate.read(LOG).step <= self.steps:
@@ -52,13 +63,16 @@ class Probe:
 
     def after_step(self, optimizer, *_):
         group = optimizer.param_groups[0]
-        values = {"settings": [*group.get("betas", [group.get("momentum")]), group["weight_decay"]]}
+        values = {"settings": [*group.get("betas", [group.get("momentum")]), group["weight_decay"]], **self.read()}
         if IN_JOB:
             values |= {"round": self.local().sync_every, "random": torch.rand(1, dtype=torch.float64).item()}
         updates = int(optimizer.state[group["params"][0]].get("step", 0))
         log("step", step=self.steps, rate=group["lr"], samples=self.samples, updates=updates, values=values)
         self.samples = []
         self.steps_alone += 1
+
+
+probe = Probe()
 
 
 class Model(torch.nn.Module):
@@ -68,10 +82,12 @@ class Model(torch.nn.Module):
         self.layer = torch.nn.Linear(8, 8, bias=False)
 
     def forward(self, index):
+        inputs = torch.sin(index[:, None] * torch.arange(1.0, 9.0))
+        loss = (self.layer(inputs) - inputs.roll(1, 1)).square().mean()
         if self.training:
             probe.samples += index.tolist()
-        inputs = torch.sin(index[:, None] * torch.arange(1.0, 9.0))
-        return {"loss": (self.layer(inputs) - inputs.roll(1, 1)).square().mean()}
+            probe.losses.append(loss.item())
+        return {"loss": loss}
 
 
 def act(step):
@@ -98,12 +114,14 @@ def make_optimizer(model):
     return kind(model.parameters(), **settings)
 
 
-def make_scheduler(optimizer):
+def make_scheduler(optimizer, steps=COMMAND.steps_alone):
     """The first two derive each rate from the previous one."""
     if COMMAND.schedule == "linear":
-        return lr_scheduler.LinearLR(optimizer, 1.0, 0.05, total_iters=COMMAND.steps_alone)
+        return lr_scheduler.LinearLR(optimizer, 1.0, 0.05, total_iters=steps)
     if COMMAND.schedule == "cosine":
-        return lr_scheduler.CosineAnnealingLR(optimizer, COMMAND.steps_alone)
+        return lr_scheduler.CosineAnnealingLR(optimizer, steps)
+    if COMMAND.schedule == "warm-up":
+        return lr_scheduler.LambdaLR(optimizer, lambda step: max(min(10 * step / steps, (1 - step / steps) / 0.9), 0))
     return lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
 
 
@@ -252,11 +270,15 @@ def with_lightning(model):
 
         def training_step(self, batch):
             act(self.global_step)
+            if COMMAND.estimates:
+                progress = self.global_step / self.trainer.estimated_stepping_batches
+                probe.readings["progress"] = lambda: progress
             return self.model(**batch)["loss"]
 
         def configure_optimizers(self):
             optimizer = make_optimizer(self)
-            return [optimizer], [{"scheduler": make_scheduler(optimizer), "interval": "step"}]
+            steps = self.trainer.estimated_stepping_batches if COMMAND.estimates else COMMAND.steps_alone
+            return [optimizer], [{"scheduler": make_scheduler(optimizer, steps), "interval": "step"}]
 
     class Saver(pl.callbacks.ModelCheckpoint):
         def _save_checkpoint(self, trainer, filepath):
@@ -285,8 +307,8 @@ def with_lightning(model):
 
 
 if __name__ == "__main__":
-    probe, trained = Probe(), Model()
+    trained = Model()
     {"trainer": with_trainer, "bare": with_bare, "accelerate": with_accelerate, "lightning": with_lightning}[
         COMMAND.loop
     ](trained)
-    log("finish", values={"model": hashlib.sha256(trained.layer.weight.detach().numpy().tobytes()).hexdigest()})
+    log("finish", values={"model": digest(trained.parameters())})
