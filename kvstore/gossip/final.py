@@ -84,7 +84,7 @@ class FinalModel:
             sequence=self._sequence, rank=self._model.rank, round=model.round,
             schema=model.schema.hash if model.schema else "", loss=call.loss if call else None,
             timeout=max(call.deadline - now, 0.0) * 0.9 if call else 0.0,  # so the coordinator times out first
-            attempt=self._attempt, result=self._current,
+            attempt=self._attempt, result=self._current, nearest=self._peers.nearest,
         )  # fmt: skip
         return [Send(SCHEDULER, finish)]
 

@@ -9,13 +9,15 @@ from dataclasses import dataclass
 from kvstore.config import Config
 from kvstore.gossip.deadlines import repeat_pause, stall_limit
 from kvstore.gossip.transfers import Outflow, Transfers
-from kvstore.network.messages import Message
-from kvstore.network.messages.gossip import Exchange, Load, Peer, Speed
-from kvstore.runtime.state_machine import Action, Connect, Send
+from kvstore.network.messages import Message, Probe
+from kvstore.network.messages.gossip import Exchange, Load, Peer, Speed, Unreachable
+from kvstore.runtime.state_machine import SCHEDULER, Action, Connect, Send
 from kvstore.shared_types import Frame
 
 MOST_CONNECTIONS = 128
 """This many connections stay open. A process may open some 1000 files, and a new connection costs a few round trips."""
+CHECK_EVERY = 5.0
+"""Seconds between two checks for workers that do not answer; less with a short `KVSTORE_TIMEOUT`."""
 
 
 class Peers:
@@ -24,6 +26,11 @@ class Peers:
     def __init__(self, config: Config) -> None:
         self.transfers = Transfers(config)
         self._names: dict[str, str] = {}  # by endpoint, the last one used at the end
+        self.nearest: int | None = None
+        """The rank that won the race for the first model."""
+        self._silent: dict[str, tuple[Peer, int]] = {}
+        """By connection: a worker that owes an answer, and how many checks have found that."""
+        self._check_every, self._checked_at = min(CHECK_EVERY, config.timeout / 12), -math.inf
 
     def send(self, peer: Peer, message: Message, frames: Sequence[Frame] = ()) -> list[Action]:
         """Send to a worker at the address where it listens, connecting first if need be."""
@@ -36,6 +43,26 @@ class Peers:
         outflow, sends = self.transfers.send(name, peer.rank, head, [payload], now)
         return outflow, actions + sends
 
+    def answered(self, sender: str) -> None:
+        self._silent.pop(sender, None)
+
+    def lost(self, ranks: Sequence[int]) -> None:
+        self._silent = {name: (peer, checks) for name, (peer, checks) in self._silent.items() if peer.rank not in ranks}
+
+    def tick(self, rank: int, now: float) -> list[Action]:
+        """Ask silent workers for any answer, since a `Fetch` may rightly wait for long. Report those that give none."""
+        if now < self._checked_at + self._check_every:
+            return []
+        self._checked_at = now
+        self._silent = {name: (peer, checks + 1) for name, (peer, checks) in self._silent.items()}
+        actions: list[Action] = []
+        for name, (peer, checks) in self._silent.items():
+            if checks > 1:
+                actions.append(Send(name, Probe()))
+            if checks > 2:
+                actions.append(Send(SCHEDULER, Unreachable(rank=rank, peer=peer, checks=checks)))
+        return actions
+
     def _connect(self, peer: Peer) -> tuple[str, list[Action]]:
         name, actions = self._names.pop(peer.endpoint, ""), list[Action]()
         if not name:
@@ -44,6 +71,8 @@ class Peers:
                 name = self._names.pop(next(iter(self._names)))
             actions.append(Connect(name, peer.endpoint))
         self._names[peer.endpoint] = name
+        if name not in self._silent or self._silent[name][0] != peer:
+            self._silent[name] = peer, 0
         return name, actions
 
 

@@ -2,7 +2,8 @@
 
 The coordinator names the worker to fetch it from, the source. At the start of a job, rank 0's values are passed on in
 this way. A joiner, a worker that arrives after rounds have begun, gets its source's current model. At the start, keys
-that a worker already has are recognised by their digests and not sent.
+that a worker already has are recognised by their digests and not sent. For a large model, the worker first looks for
+a nearer source (`race.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from kvstore.config import Config
 from kvstore.errors import ArrayError, KeyNotInitializedError, KVStoreError, NonFiniteError, ProtocolError
 from kvstore.gossip.model import Call, LocalModel, Values, is_finite, model_from
 from kvstore.gossip.peers import Peers, Repeats
+from kvstore.gossip.race import SMALLEST_MODEL, Race
 from kvstore.network.messages import Start
 from kvstore.network.messages.gossip import AskSource, Fetch, Model, ModelEntry
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
@@ -38,6 +40,7 @@ class Sources:
         self._damaged: set[int] = set()
         """The ranks whose models this joiner refused, because they held NaN or infinity."""
         self._digests: list[str] = []
+        self._race: Race | None = None
 
     def assign(self, task: Start, now: float) -> list[Action]:
         """Fetch from the source that the coordinator named. If its model was refused before, `init` fails."""
@@ -56,7 +59,17 @@ class Sources:
         return self._begin(now)
 
     def give_up(self) -> None:
-        self._init = None
+        self._init = self._race = None
+
+    def advance_race(self, now: float) -> list[Action]:
+        """Continue the race, if there is one. Its winner is the source for all further calls of `init` too."""
+        if self._race is None:
+            return []
+        actions = self._race.advance(now)
+        if (winner := self._race.winner) is None:
+            return actions
+        self._task, self._peers.nearest = structs.replace(self._task, source=winner, candidates=[]), winner.rank
+        return actions + self._begin(now)
 
     def transfer(self) -> Transfer | None:
         """Return how far the first model has come."""
@@ -114,6 +127,8 @@ class Sources:
             self._joined_with = None  # no more calls of init
         if self._init is None or self._task.source is None:
             return []
+        if self._race is not None:
+            return self._race.repeat(now) if self._repeats.due(now) else []
         progressed_at = self._peers.transfers.progressed_at(self._task.source.rank)
         return self._ask() if self._repeats.due(now, progressed_at) else []
 
@@ -123,6 +138,7 @@ class Sources:
         return self._task.round > 0
 
     def _begin(self, now: float) -> list[Action]:
+        self._race = None
         if self._init is None:
             return []
         if self._joined_with is not None:
@@ -131,8 +147,13 @@ class Sources:
             self._take(self._init.entries, self._init.values)
         else:
             self._sequence += 1
-            self._digests = [] if self._joins else [digest_of(self._init.values[key]) for key in self._init.entries]
             self._repeats = Repeats(now, self._config.retry)
+            if self._task.candidates:
+                size = sum(value.nbytes for value in (self._model.values | self._init.values).values())
+                if size >= SMALLEST_MODEL or self._joins:  # a joiner fetches all keys, also those of its later calls
+                    self._race = Race(self._peers, self._model.rank, self._task.candidates, max(size, SMALLEST_MODEL))
+                    return self.advance_race(now)
+            self._digests = [] if self._joins else [digest_of(self._init.values[key]) for key in self._init.entries]
             return self._ask()
         return []
 

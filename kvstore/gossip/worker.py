@@ -40,6 +40,7 @@ time: the user's thread hands it over with a handle, and the state machine ends 
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 from collections.abc import Callable, Sequence
 
@@ -49,12 +50,13 @@ from kvstore.config import Config
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.gossip.final import FinalModel
 from kvstore.gossip.model import Call, LocalModel, Schema
+from kvstore.gossip.outage import Outage
 from kvstore.gossip.peers import Peers
 from kvstore.gossip.rounds import Rounds
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.sources import Sources
 from kvstore.gossip.transfers import Arrival
-from kvstore.network.messages import Ack, Barrier, Failed, Message, Progress, Roster, Start
+from kvstore.network.messages import Ack, Barrier, Failed, Message, Probe, Progress, Roster, Start
 from kvstore.network.messages.gossip import (
     Agreed,
     Exchange,
@@ -67,12 +69,15 @@ from kvstore.network.messages.gossip import (
     Receipt,
     Round,
     Segment,
+    Unreachable,
 )
 from kvstore.runtime.member import Member, MemberState, MemberStateMachine
 from kvstore.runtime.peer_wait import Stall
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
 from kvstore.runtime.transfer import Transfer
 from kvstore.shared_types import Frame, Role
+
+log = logging.getLogger("kvstore")
 
 
 class GossipWorker(MemberStateMachine):
@@ -97,6 +102,7 @@ class GossipWorker(MemberStateMachine):
         self.sources = Sources(config, self.model, self.peers)
         self.rounds = Rounds(config, self.model, self.peers)
         self.final = FinalModel(config, self.model, self.peers)
+        self._outage = Outage()
         self._sequences = itertools.count(1)
         self._waiting: dict[tuple[int, int, bool], tuple[str, Fetch]] = {}
         """Requests that cannot be answered yet, with their senders, by (rank, sequence, is for the final model)."""
@@ -170,6 +176,7 @@ class GossipWorker(MemberStateMachine):
         if sender == SCHEDULER:
             actions = self._receive_coordinator(message, now)
         else:
+            self.peers.answered(sender)
             actions = self._receive_worker(sender, message, frames, now)
         return actions + self._answer_waiting(now)
 
@@ -180,7 +187,11 @@ class GossipWorker(MemberStateMachine):
             case Segment():
                 return self._deliver(sender, self.transfers.receive_segment(sender, message, frames, now), now)
             case Receipt():
-                return self.transfers.receive_receipt(sender, message, now)
+                return self.transfers.receive_receipt(sender, message, now) + self.sources.advance_race(now)
+            case Probe():
+                return [Send(sender, Ack(sequences=[]))]
+            case Ack():
+                return []
             case Exchanged():
                 return self.rounds.receive_exchanged(message)
             case Fetch():
@@ -226,6 +237,8 @@ class GossipWorker(MemberStateMachine):
         if now >= self._ready_again and not self.rounds.closed:  # once closed, `Finish` takes the place of `Ready`
             actions += self._send_ready(now)
         actions += self.transfers.tick(now) + self.sources.tick(now) + self.rounds.tick(now) + self.final.tick(now)
+        if self.member.state is MemberState.ACTIVE:
+            actions += self.peers.tick(self.rank, now)
         actions += self.member.report_progress(self.transfers.slow_progress_at, now)
         self._extend(self.transfers.slow_progress_at)
         user = self._user
@@ -237,7 +250,7 @@ class GossipWorker(MemberStateMachine):
         if self.member.error is not None:
             self.end(self.member.error)
         elif now >= user.deadline and self.rounds.exchange is None and not user.handle.done():
-            self.end(self._timed_out(user))
+            self.end(self._timed_out(user, now))
         return actions
 
     def _receive_coordinator(self, message: Message, now: float) -> list[Action]:
@@ -256,6 +269,12 @@ class GossipWorker(MemberStateMachine):
             case Progress():
                 self.member.peer_wait.receive(message, self.member.name, now)
                 self._extend(now)
+                return []
+            case Unreachable():
+                is_news = not self._outage.text(now)
+                self._outage.note(message, now)
+                if is_news:
+                    log.warning("%s", self._outage.text(now))
                 return []
             case Agreed():
                 return self.final.receive_agreed(message)
@@ -280,6 +299,7 @@ class GossipWorker(MemberStateMachine):
                 actions += self._started(event, now)
         if isinstance(message, Roster):  # react to all lost workers each time: our first reaction may be lost too
             lost = [gone.rank for gone in self.member.roster.gone(Role.WORKER)]
+            self.peers.lost(lost)
             actions += self.rounds.lost(lost) + self.sources.lost(lost)
         return actions
 
@@ -305,13 +325,14 @@ class GossipWorker(MemberStateMachine):
         self._ready_again = now + self.config.retry
         return [Send(SCHEDULER, Ready(rank=self.rank, schema=schema.hash, size=schema.exchanged_bytes))]
 
-    def _timed_out(self, user: Call) -> OperationTimeoutError:
-        reasons = [self.member.waiting_text, "the coordinator is waiting for other workers"]
+    def _timed_out(self, user: Call, now: float) -> OperationTimeoutError:
+        reasons = [self.member.waiting_text]
         if self.member.state is MemberState.ACTIVE:
             silence = self.member.silence_text
             silence = silence and f"{silence}; if it was restarted, it needs its journal to recover this job"
             reasons = [self.sources.waits, silence, *reasons]
-        reason = next(filter(None, reasons))
+        causes = next(filter(None, reasons), ""), self._outage.text(now)
+        reason = "; ".join(filter(None, causes)) or "the coordinator is waiting for other workers"
         waited = round(user.deadline - self._called_at, 1)
         text = f"{user.handle.what} did not complete within {waited:g} s (KVSTORE_TIMEOUT): {reason}"
         return OperationTimeoutError(text, rank=self.rank)

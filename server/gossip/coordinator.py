@@ -46,9 +46,10 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError, listed_ranks
+from kvstore.gossip.outage import Outage
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages import Ack, AllGather, Barrier, Beat, Exited, Message, Register, Start, Status
-from kvstore.network.messages.gossip import AskSource, Exchanging, Finish, Ready, Result, RoundEnd
+from kvstore.network.messages.gossip import AskSource, Exchanging, Finish, Ready, Result, RoundEnd, Unreachable
 from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.gossip.journal import Journal, Known
@@ -75,6 +76,7 @@ class Coordinator(Membership):
         super().__init__(structs.replace(config, num_servers=0), job, SlotTable(self.workers, servers={}))
         self.ranks = config.num_workers
         self.training = Training(self.config, "{}", self.workers)
+        self._outage = Outage()
         self._missed: dict[int, JoinError] = {}
         """For each rank that ended before the job was complete, the error that all others get."""
 
@@ -84,7 +86,7 @@ class Coordinator(Membership):
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
         match message:
-            case AskSource() | Ready() | Exchanging() | RoundEnd() | Finish():
+            case AskSource() | Unreachable() | Ready() | Exchanging() | RoundEnd() | Finish():
                 slot = self.member(sender, message, now)
                 if isinstance(slot, KVStoreError):
                     return [failed(sender, slot)]
@@ -212,7 +214,8 @@ class Coordinator(Membership):
         try:
             source = self.workers.source_for(self.workers[slot.rank], lost)
         except JoinError as error:
-            return [failed(slot.node, error), *self.remove([slot], Event.LEAVE, now)]
+            text = "; before that, ".join(filter(None, [error.text, self._outage.text(now)]))
+            return [failed(slot.node, JoinError(text, **error.facts)), *self.remove([slot], Event.LEAVE, now)]
         peer = None
         if source is not None:
             source.served += 1
@@ -224,6 +227,7 @@ class Coordinator(Membership):
             round=self.training.round,
             num_workers=len(self.workers.among()),
             source=peer,
+            candidates=self.workers.candidates(self.workers[slot.rank], source) if source and lost is None else [],
         )
         return [Send(slot.node, start)]
 
@@ -268,12 +272,14 @@ class Coordinator(Membership):
         return Participants({worker.rank for worker in workers})
 
     def _receive_training(
-        self, worker: Worker, message: AskSource | Ready | Exchanging | RoundEnd | Finish, now: float
+        self, worker: Worker, message: AskSource | Unreachable | Ready | Exchanging | RoundEnd | Finish, now: float
     ) -> list[Action]:
         training = self.training
         match message:
             case AskSource():
                 return self.send_start(worker, now, message.lost)
+            case Unreachable():
+                return self._confirm_outage(worker, message, now)
             case Ready():
                 training.gathering.leave(worker.rank)
                 worker.size = message.size
@@ -290,6 +296,18 @@ class Coordinator(Membership):
             case RoundEnd():
                 training.end_round(worker, message, now)
         return []
+
+    def _confirm_outage(self, worker: Worker, report: Unreachable, now: float) -> list[Action]:
+        """Tell all workers if the peer was alive at two reports in a row. At the first, it may have just woken up."""
+        peer, beat = self.workers.get(report.peer.rank), self.config.heartbeat
+        previous = worker.unanswered.pop(report.peer.rank, None)
+        if peer is None or not peer.is_live or now - peer.last_seen > 2 * beat:
+            return []
+        worker.unanswered[peer.rank] = report.checks
+        if previous != report.checks - 1 or now < self._outage.noted_at + beat:
+            return []
+        self._outage.note(report, now)
+        return [Send(slot.node, report) for slot in self.table.active()]
 
     def _ready(self, worker: Worker, schema: str, now: float) -> list[Action]:
         worker.phase = Phase.TRAINING

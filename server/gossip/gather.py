@@ -3,7 +3,7 @@
 All workers must get the same final model, bit for bit, whichever process or message is lost on the way.
 
 A worker whose user calls `final_model` sends `Finish`. The coordinator waits until no worker trains any more, or until
-half of a caller's time is over. Then it begins an *attempt*: it gives each waiting worker a place in a binary tree
+half of a caller's time is over. Then it begins an *attempt*: it places each waiting worker in a tree of fast links
 (`Gather`). The models are summed on the way up, and their mean is handed down. A worker that has received the mean
 sends `Finish` again, now with a hash of it (`Result`). When all waiting workers report the same result, the coordinator
 sends `Agreed`, and only then do their users see the model.
@@ -16,13 +16,18 @@ hands it down unchanged. Models are summed again only for workers that have trai
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
 
 from kvstore.errors import ConfigError, KVStoreError, PeerLostError
 from kvstore.network.messages import Failed
 from kvstore.network.messages.gossip import Agreed, Finish, Gather, Result
+from kvstore.server.gossip.graph import fast_tree
+from kvstore.server.gossip.speeds import HIGHEST
 from kvstore.server.gossip.workers import Worker
 from kvstore.shared_types import Failure, Role
 
@@ -35,6 +40,7 @@ class Gathering:
 
     Attributes:
         choice: how the final model is made; see `GossipSettings.final`.
+        speeds: returns the speeds between some ranks, as `SpeedBook.matrix` does.
         calls: the last `Finish` of each rank that waits for the final model.
         results: the final model that each rank has.
         final: the last final model that users got.
@@ -45,6 +51,7 @@ class Gathering:
 
     choice: str
     workers: Mapping[int, Worker]
+    speeds: Callable[[Sequence[int]], NDArray[np.float64]] = lambda ranks: np.full((len(ranks),) * 2, np.nan)
     calls: dict[int, Finish] = field(default_factory=dict)
     results: dict[int, Result] = field(default_factory=dict)
     final: Result | None = None
@@ -104,14 +111,15 @@ class Gathering:
         if not lacking:
             self.final = newest
             return [(rank, Agreed(sequence=self.calls.pop(rank).sequence, result=newest)) for rank in served]
-        holders = [rank for rank, result in self.results.items() if result == newest]
+        holders = sorted(rank for rank, result in self.results.items() if result == newest)
         if not holders:
             text = (
                 f"the final model of round {newest.round} is no longer available: all workers that received it have "
                 "left or continued training. This worker requested it too late, and a new one would differ"
             )
             return self._refuse(lacking, PeerLostError(text, role=str(Role.WORKER), rank=0, age=0.0))
-        return self._send([min(holders), *lacking], newest.round, result=newest)
+        nearest = holders[int(self._links([lacking[0], *holders])[0, 1:].argmax())]
+        return self._send([nearest, *lacking], newest.round, result=newest)
 
     def _has_come(self, rank: int) -> bool:
         """Return whether a worker of the tree has got what comes down it, or waits for that no longer."""
@@ -135,18 +143,30 @@ class Gathering:
         return self._send([chosen, *(rank for rank in waiting if rank != chosen)], round)
 
     def _send(self, ranks: Sequence[int], round: int, sums: bool = False, result: Result | None = None) -> list[Answer]:
-        """Tell each worker its place in a tree; the children of position i are at 2 i + 1 and 2 i + 2."""
+        """Tell each worker its place in a tree whose root is the first one."""
         self.attempt += 1
         self.reached.clear()
         peers = [self.workers[rank].peer for rank in ranks]
+        parents = fast_tree(self._links(ranks))
         self.tree = {
             rank: Gather(
                 attempt=self.attempt, round=round, sums=sums, result=result, undo=self.workers[rank].undo,
-                parent=peers[(place - 1) // 2] if place else None, children=peers[2 * place + 1 : 2 * place + 3],
+                parent=peers[parents[place]] if place else None,
+                children=[peers[child] for child, parent in parents.items() if parent == place],
             )
             for place, rank in enumerate(ranks)
         }  # fmt: skip
         return list(self.tree.items())
+
+    def _links(self, ranks: Sequence[int]) -> NDArray[np.float64]:
+        """Return the speeds between workers. An unmeasured link is slow, unless it was chosen for a first model."""
+        speeds = self.speeds(ranks)
+        assumed = np.ones_like(speeds)
+        for place, rank in enumerate(ranks):
+            nearest = self.calls[rank].nearest if rank in self.calls else None
+            if nearest is not None and nearest in ranks:
+                assumed[place, ranks.index(nearest)] = HIGHEST
+        return np.where(np.isnan(speeds), np.maximum(assumed, assumed.T), speeds)
 
     def _refuse(self, ranks: Sequence[int], error: KVStoreError) -> list[Answer]:
         failure = Failure.of(error)

@@ -58,6 +58,26 @@ def spanning_forest(weights: NDArray[np.float64]) -> list[tuple[int, int]]:
     return edges
 
 
+def fast_tree(speeds: NDArray[np.float64]) -> dict[int, int]:
+    """Return the parent of each vertex but the root, 0, in a tree that takes a slow link only where it has to.
+
+    This is Prim's algorithm, in which links count as equal if they are at least half as fast as the best. Equal links
+    give a binary tree, so that noise in the speeds makes neither a chain nor a star.
+    """
+    parents: dict[int, int] = {}
+    best, children = speeds[0], np.zeros(len(speeds), np.intp)
+    outside = np.arange(len(speeds)) > 0
+    while outside.any():
+        enough = best[outside].max() / 2
+        new = int((outside & (best >= enough)).argmax())
+        inside = np.array([0, *parents])
+        near = inside[speeds[new, inside] >= enough]
+        parents[new] = int(near[(children[near] // 2).argmin()])
+        children[parents[new]] += 1
+        outside[new], best = False, np.maximum(best, speeds[new])
+    return parents
+
+
 def blocks(vertices: NDArray[np.intp]) -> list[NDArray[np.intp]]:
     """Cut a list of vertices into blocks that are matched separately, because a matching takes cubic time.
 

@@ -6,7 +6,8 @@ side has averaged, its next `Round` or `Gather` makes it undo that, so the mean 
 that reports too late has to undo it too, because its peer has undone its half already.
 
 Each pair has its own deadline (`kvstore/gossip/deadlines.py`), and extends it while its values are in flight.
-A worker that misses the deadline is `SUSPECT`, and gets no peer until it has reported.
+A worker that misses the deadline is `SUSPECT`, and gets no peer until it has reported. A worker whose connection has
+closed is not awaited until the deadline, and its peer is told to give up the exchange.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class Training:
         self._bridges = Bridges(self.settings.t_thres)
         self._taken: deque[float] = deque(maxlen=REMEMBERED)
         """How many seconds the last rounds took."""
-        self.gathering = Gathering(self.settings.final, workers)
+        self.gathering = Gathering(self.settings.final, workers, lambda ranks: self.pairings.speeds(ranks, self.round))
         self._failed = self._asymmetric = 0
 
     def resume(self, journal: Journal, now: float) -> None:
@@ -152,14 +153,15 @@ class Training:
         return self._repeat_round(worker, now) + self._answer(self.gathering.repeat(worker.rank))
 
     def _repeat_round(self, worker: Worker, now: float) -> list[Send]:
-        """Send an unanswered `Round` again after two heartbeats, without a peer if that round is over."""
+        """Send an unanswered `Round` again after two heartbeats, without a peer if there is none to wait for."""
         if worker.open_round is None:
             # A worker that sat out the last round of the job still has to learn of it. `rounds` is 0 without a limit.
             missed = worker.phase is Phase.TRAINING and 0 < self.settings.rounds <= self.round > worker.round
             return [self._send_round(worker, now)] if missed else []
         if now - worker.sent_at < 2 * self._config.heartbeat:
             return []
-        if worker.rank in self.waiting:
+        peer = worker.open_round.peer
+        if worker.rank in self.waiting and not (peer and self._is_disconnected(peer.rank, now)):
             left = max(0.0, self._deadlines[worker.rank] - self._config.heartbeat - now)
             return [Send(worker.node, replace(worker.open_round, timeout=left))]
         return [Send(worker.node, replace(worker.open_round, timeout=self.timeout, peer=None, probe=None))]
@@ -168,7 +170,8 @@ class Training:
 
     def advance(self, now: float) -> list[Send]:
         """End the round if all have reported or its time is over; begin the next; begin to gather the final model."""
-        if self.in_progress and all(now >= self._deadline(rank) for rank in self.waiting):
+        given_up = (now >= self._deadline(rank) or self._is_disconnected(rank, now) for rank in self.waiting)
+        if self.in_progress and all(given_up):
             self._conclude(now)
         sends = [] if self.in_progress else self._begin(now)
         if not (self.gathering.calls or self.gathering.tree):
@@ -185,6 +188,11 @@ class Training:
     def _deadline(self, rank: int) -> float:
         pair = rank, self._peers.get(rank, rank)
         return max(self._deadlines[rank], *(self._extended.get(either, self._begun) for either in pair))
+
+    def _is_disconnected(self, rank: int, now: float) -> bool:
+        """Return whether a worker's connection has closed, and has not been opened again at once."""
+        process = self._workers[rank].process
+        return process is not None and process.is_dead(now, 2 * self._config.heartbeat)
 
     def _conclude(self, now: float) -> None:
         """End the round: suspect the silent workers, take in the reports, and have one-sided exchanges undone."""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from kvstore.errors import JoinError
 from kvstore.network.messages.gossip import Peer, Round
 from kvstore.server.scheduler.roster import Slot
 from kvstore.shared_types import Role
+
+MOST_CANDIDATES = 32
+"""A worker compares its source with at most this many others, since each costs a connection."""
 
 
 class Phase(StrEnum):
@@ -33,6 +36,7 @@ class Worker(Slot):
         loss: the last loss that it reported.
         skipped_turns: how many more barriers the job has seen than this worker has called. None: not known, since
             it has joined or returned, and has made no call yet.
+        unanswered: by rank, the `checks` of its last `Unreachable` about a worker that was sending heartbeats.
     """
 
     phase: Phase = Phase.PREPARING
@@ -45,6 +49,7 @@ class Worker(Slot):
     served: int = 0
     loss: float | None = None
     skipped_turns: int | None = 0
+    unanswered: dict[int, int] = field(default_factory=dict)
 
     @property
     def has_model(self) -> bool:
@@ -67,6 +72,14 @@ class Workers(dict[int, Worker]):
         """Return the workers that are in the job, sorted by rank; if phases are given, only those in one of them."""
         workers = [self[rank] for rank in sorted(self)]
         return [worker for worker in workers if worker.is_live and (not phases or worker.phase in phases)]
+
+    def candidates(self, worker: Worker, source: Worker) -> list[Peer]:
+        """Return `source`, and others that could serve a worker. They have lower ranks, so nobody waits in a circle."""
+        others = [
+            other for other in self.among()
+            if other.rank < worker.rank and other is not source and other.has_model >= source.has_model
+        ]  # fmt: skip
+        return [found.peer for found in (source, *others[-MOST_CANDIDATES:])]
 
     def source_for(self, worker: Worker, lost: int | None = None) -> Worker | None:
         """Return from whom a worker gets its model; None for rank 0 at the start, and for a worker that has one.

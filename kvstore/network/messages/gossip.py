@@ -28,6 +28,7 @@ close with `Leave`. What is lost on the way is made up for by repeats:
   last Ready or Finish.
 - Exchange, Model and Load have payloads, which `Segment` and `Receipt` carry. Only the message is repeated, and of the
   payload only what the receiver lacks; see `kvstore/gossip/transfers.py`.
+- A worker that has not answered for a while gets a Probe, which it answers with Ack. Else it is reported Unreachable.
 - A worker that trains no more refuses exchanges, with Exchanged and a failure, and answers a Round as idle.
 """
 
@@ -56,6 +57,14 @@ class AskSource(Tagged, frozen=True, kw_only=True, tag="ask_source"):
 
     rank: Rank
     lost: Rank
+
+
+class Unreachable(Tagged, frozen=True, kw_only=True, tag="unreachable"):
+    """Worker `rank` has had no answer from `peer` at `checks` checks in a row; see `kvstore/gossip/outage.py`."""
+
+    rank: Rank
+    peer: Peer
+    checks: Count
 
 
 class Ready(Tagged, frozen=True, kw_only=True, tag="ready"):
@@ -133,6 +142,7 @@ class Finish(PatientRequest, frozen=True, kw_only=True, tag="finish"):
 
     Repeated until `Agreed` or Failed comes, and also after the worker has registered again. `schema`: as in Ready.
     `round`: of its model. `attempt`: of the last Gather that it got. `result`: the final model that it has.
+    `nearest`: the source that it chose for its first model, if it chose one.
     """
 
     round: Count
@@ -140,6 +150,7 @@ class Finish(PatientRequest, frozen=True, kw_only=True, tag="finish"):
     loss: float | None = None
     attempt: Count = 0
     result: Result | None = None
+    nearest: Rank | None = None
 
 
 class Gather(Tagged, frozen=True, kw_only=True, tag="gather"):
@@ -279,6 +290,6 @@ class GossipStatus(Entry, frozen=True):
 
 
 GossipMessage: TypeAlias = (
-    AskSource | Ready | Round | Exchanging | RoundEnd | Finish | Gather | Agreed
+    AskSource | Unreachable | Ready | Round | Exchanging | RoundEnd | Finish | Gather | Agreed
     | Fetch | Model | Exchange | Exchanged | Load | Segment | Receipt
 )  # fmt: skip

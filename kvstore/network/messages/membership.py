@@ -101,7 +101,7 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
 
     A gossip worker also learns how many workers there are now, the `settings` of all (rank 0's), how many rounds have
     begun, and from which worker it gets the model. There is no `source` for rank 0 at the start, nor for a worker that
-    comes back with its model.
+    comes back with its model. It may choose a nearer one among the `candidates`, which begin with `source`.
     """
 
     job: str
@@ -111,6 +111,7 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
     settings: str = ""
     round: Count = 0
     source: Peer | None = None
+    candidates: list[Peer] = []
     min_workers: Count = 0
     incarnation: Count = 0
     roster: Roster = field(default_factory=Roster)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, parts, shuffled, spanning_forest
+from kvstore.server.gossip.graph import Purpose, blocks, fast_tree, heaviest_matching, parts, shuffled, spanning_forest
 
 
 def random_graph(rng: np.random.Generator, count: int) -> NDArray[np.bool_]:
@@ -83,3 +83,13 @@ def test_orders_are_the_recorded_ones() -> None:
     assert shuffled(1, 2, Purpose.PAIRS, 8).tolist() == [0, 2, 5, 4, 3, 7, 6, 1]
     assert shuffled(1, 2, Purpose.PROBES, 8).tolist() == [7, 6, 3, 2, 1, 5, 4, 0]
     assert shuffled(1, 2, Purpose.PAIRS, 0).size == 0
+
+
+def test_links_of_about_one_speed_give_a_binary_tree() -> None:
+    speeds = np.random.default_rng(0).uniform(1.0, 1.9, (20, 20))
+    assert fast_tree(np.minimum(speeds, speeds.T)) == {child: (child - 1) // 2 for child in range(1, 20)}
+
+
+def test_a_tree_goes_around_a_dead_link_and_leaves_nobody_out() -> None:
+    speeds = np.array([[0, 0, 5, 0], [0, 0, 1, 0], [5, 1, 0, 0], [0, 0, 0, 0]], np.float64)
+    assert fast_tree(speeds) == {2: 0, 1: 2, 3: 0}

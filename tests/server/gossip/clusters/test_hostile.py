@@ -21,6 +21,7 @@ from kvstore.network.messages.gossip import (
     Model,
     ModelEntry,
     Outcome,
+    Peer,
     Ready,
     Receipt,
     Result,
@@ -28,6 +29,7 @@ from kvstore.network.messages.gossip import (
     RoundEnd,
     Segment,
     Speed,
+    Unreachable,
 )
 from kvstore.shared_types import Role
 from tests.server.gossip.clusters.cluster import GossipCluster
@@ -54,9 +56,10 @@ def anything(draw: random.Random) -> Message:
         end, end, end, ready, ready, Beat(), Leave(sequence=sequence), Ack(sequences=[sequence]),
         Exchanging(rank=rank, round=round, timeout=abs(number)),
         AskStatus(sequence=sequence), AskSource(rank=rank, lost=draw.randrange(9)),
+        Unreachable(rank=rank, peer=Peer(draw.randrange(5), "tcp://h:1"), checks=sequence),
         Finish(
             sequence=sequence, rank=rank, round=round, schema=draw.choice("ab"), timeout=number, loss=number,
-            attempt=round, result=draw.choice([None, Result(round, sequence, draw.choice("ab"))]),
+            attempt=round, result=draw.choice([None, Result(round, sequence, draw.choice("ab"))]), nearest=sequence,
         ),
         Barrier(sequence=sequence, rank=rank, turn=1, timeout=number),
         Exited(role=draw.choice([Role.WORKER, Role.SERVER]), rank=rank, code=draw.randrange(2)),

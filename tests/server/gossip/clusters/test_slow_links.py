@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -178,7 +177,7 @@ def test_a_bridge_that_keeps_failing_is_reported_once(sites: list[int], caplog: 
         for far in range(half, len(sites)):
             job.simulator.cut(f"worker-{near}", f"worker-{far}")
     job.cluster.train(150)
-    (record,) = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    (record,) = [record for record in caplog.records if record.name == "kvstore.server"]
     names = ("worker 0", "worker 1") if half == 1 else ("workers 0, 1", "workers 2, 3")
     assert "the models of {} have not mixed with those of {} since".format(*names) in record.getMessage()
     assert "did not respond" in record.getMessage() and "can connect to each other" in record.getMessage()

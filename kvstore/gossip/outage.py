@@ -1,0 +1,32 @@
+"""Tells the user of two workers that both reach the coordinator, but not each other. Pure.
+
+A worker reports a peer that answers nothing (`Peers.tick`). Only the coordinator can tell that from a peer that is dead
+or hangs. It passes the report on to all workers, since their calls may wait for those two.
+"""
+
+from __future__ import annotations
+
+import math
+
+from kvstore.gossip.peers import CHECK_EVERY
+from kvstore.network.messages.gossip import Unreachable
+
+
+class Outage:
+    """The latest confirmed report. It is repeated while the outage lasts, and forgotten soon afterwards."""
+
+    def __init__(self) -> None:
+        self.noted_at = -math.inf
+        self._text = ""
+
+    def note(self, report: Unreachable, now: float) -> None:
+        self.noted_at = now
+        self._text = (
+            f"worker {report.rank} cannot connect to worker {report.peer.rank} at {report.peer.endpoint}, although "
+            "both reach the coordinator. Gossip workers must be able to connect to each other: check the routes and "
+            "firewalls between them, or set DMLC_NODE_HOST to an address that the other workers can reach"
+        )
+
+    def text(self, now: float) -> str:
+        """Return the cause and its remedy; '' if no outage is known."""
+        return self._text if now < self.noted_at + 3 * CHECK_EVERY else ""

@@ -1,0 +1,56 @@
+"""Finds a near source for a worker's first model, before the rounds have measured any link. Pure.
+
+The worker sends a series of small probes to each candidate, each after the receipt for the one before. The race ends
+when one series is complete. So a slow link carries hardly anything if there is a fast one.
+
+At the start of a job, the candidates are lower ranks. Only the lowest rank of a site finds none at its own site, so the
+model enters each site once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvstore.gossip.deadlines import SEGMENT
+from kvstore.gossip.peers import Peers
+from kvstore.gossip.transfers import Outflow
+from kvstore.network.messages.gossip import Load, Peer
+from kvstore.runtime.state_machine import Action
+
+SMALLEST_MODEL = 256 * 1024
+"""A model of fewer bytes is not worth the connections and round trips."""
+TRIPS = 8
+
+
+class Race:
+    """One race of worker `rank` for a model of `size` bytes. All probes together have at most an eighth of that."""
+
+    def __init__(self, peers: Peers, rank: int, candidates: Sequence[Peer], size: int) -> None:
+        self._peers, self._rank = peers, rank
+        self._payload = bytes(min(size // (8 * TRIPS * len(candidates)), SEGMENT))
+        self._trips = dict.fromkeys(candidates, 0)
+        self._open: dict[Peer, Outflow] = {}
+
+    @property
+    def winner(self) -> Peer | None:
+        """The first candidate that was at least half as fast as the fastest, since their order spreads the load."""
+        most = max(self._trips.values())
+        if most < TRIPS and len(self._trips) > 1:
+            return None
+        return next(peer for peer, trips in self._trips.items() if 2 * trips >= most)
+
+    def advance(self, now: float) -> list[Action]:
+        """Count the probes that have arrived, and send the next ones."""
+        actions: list[Action] = []
+        for peer in self._trips:
+            if peer in self._open and self._open[peer].seconds is not None:
+                del self._open[peer]
+                self._trips[peer] += 1
+            if peer not in self._open and self.winner is None:
+                self._open[peer], sends = self._peers.transfer(peer, Load(rank=self._rank), self._payload, now)
+                actions += sends
+        return actions
+
+    def repeat(self, now: float) -> list[Action]:
+        """Ask about the probes in flight, which may be lost."""
+        return [action for outflow in self._open.values() for action in self._peers.transfers.ask(outflow, now)]
