@@ -3,18 +3,30 @@
 A script that pushes and pulls key by key waits for a round trip each time. On a fast network, most of that time goes
 into waking the worker's thread and into its bookkeeping. So the caller first tries a connection of its own.
 
-That is only a shortcut, and handles no failures. Unless the value arrives within `PATIENCE`, the worker's thread sends
-the push and the pull as usual. Servers ignore a push that they have, and the late answer here is dropped.
+The caller holds the store's lock, so it must not wait for other workers. If the value has not arrived within
+`PATIENCE`, it withdraws the pull. Then exactly one of two answers comes, so nothing is sent twice:
+
+    Values  the round was complete, and only the link is slow
+    Ack     the server has the push, but waits for other workers; the worker's thread sends only the pull
+
+That is only a shortcut, and handles no failures. After an error, or without an answer within `LONGEST_WAIT`, the
+worker's thread sends the push and the pull as usual. Servers ignore a push that they have. Late answers are dropped.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+import time
+from collections import Counter
 from collections.abc import Mapping
+from enum import Enum, auto
+
+from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.distributed.operation import Pull, Push
+from kvstore.distributed.receiver import PullAgainError
 from kvstore.network import messages
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
@@ -22,9 +34,21 @@ from kvstore.network.zmq import ZmqTransport
 log = logging.getLogger("kvstore")
 
 PATIENCE = 0.02
-"""Seconds that a caller waits here."""
+"""Seconds that a caller waits here for other workers."""
+LONGEST_WAIT = 1.0
+"""Seconds that it then waits for the link and the server."""
+SKIPPED = 100
+"""After that wait has expired, so many exchanges with the server go the usual way. That bounds the share sent twice."""
 MOST_BYTES = 32 << 10
 """Larger chunks gain little, and would cost more when they have to be sent again."""
+
+
+class Done(Enum):
+    """How much of an exchange is done. The rest is left to the worker's thread."""
+
+    NOTHING = auto()
+    PUSH = auto()
+    BOTH = auto()
 
 
 class DirectLine:
@@ -39,18 +63,25 @@ class DirectLine:
         self._is_closed = False
         self._opened: set[str] = set()
         self._connected: set[str] = set()
+        self._to_skip: Counter[str] = Counter()
+        self._sequence = 0
         self._guard = threading.Lock()
 
-    def exchange(self, server: str, push: Push, pull: Pull) -> bool:
-        """Return whether the server has the push, and the pull's target has its value."""
+    def exchange(self, server: str, push: Push, pull: Pull) -> Done:
+        """Try to deliver the push, and to write the value to the pull's target."""
         with self._guard:
+            if self._to_skip[server]:
+                self._to_skip[server] -= 1
+                return Done.NOTHING
             try:
-                if server in self._connected and self._exchange(server, push, pull):
-                    return True
+                if server in self._connected and (done := self._exchange(server, push, pull)) is not Done.NOTHING:
+                    return done
                 self._check_connection(server)
+            except PullAgainError:
+                return Done.PUSH
             except Exception:  # the worker's thread meets the same trouble and reports it, or has no such trouble
                 log.debug("the direct exchange with %s has failed", server, exc_info=True)
-            return False
+            return Done.NOTHING
 
     def _check_connection(self, server: str) -> None:
         """Start to connect if need be. Nothing is sent without a connection, so that nothing piles up."""
@@ -65,19 +96,38 @@ class DirectLine:
         if transport.link(server).connected:
             self._connected.add(server)
 
-    def _exchange(self, server: str, push: Push, pull: Pull) -> bool:
+    def _exchange(self, server: str, push: Push, pull: Pull) -> Done:
         assert self._transport is not None
-        asked = pull.ask()
-        carried = messages.Pull(sequence=0, rank=self._rank, entries=[asked], timeout=PATIENCE)
-        message = messages.Push(sequence=0, rank=self._rank, entries=[push.entry], pull=carried)
+        self._sequence += 1
+        timeout = PATIENCE + LONGEST_WAIT
+        carried = messages.Pull(sequence=self._sequence, rank=self._rank, entries=[pull.ask()], timeout=timeout)
+        message = messages.Push(sequence=self._sequence, rank=self._rank, entries=[push.entry], pull=carried)
         self._transport.send(server, self._wire.encode(message, [push.frame]))
-        while frames := self._transport.receive_from(server, PATIENCE):  # more than once only after late answers
-            answer, values = self._wire.decode(frames)
-            entries = answer.entries if type(answer) is messages.Values else []
-            if len(entries) == len(values) == 1 and entries[0].asked == asked:
-                pull.take(entries[0], values[0])
-                return True
-        return False
+        if (done := self._await_answer(server, pull, PATIENCE)) is not None:
+            return done
+        self._transport.send(server, self._wire.encode(structs.replace(carried, withdraws=True)))
+        if (done := self._await_answer(server, pull, LONGEST_WAIT)) is not None:
+            return done
+        self._to_skip[server] = SKIPPED
+        return Done.NOTHING
+
+    def _await_answer(self, server: str, pull: Pull, seconds: float) -> Done | None:
+        """Return None if there is none in time. Heartbeats and answers to earlier exchanges are skipped."""
+        assert self._transport is not None
+        deadline = time.monotonic() + seconds
+        while seconds > 0:
+            if frames := self._transport.receive_from(server, seconds):
+                answer, values = self._wire.decode(frames)
+                match answer:
+                    case messages.Values(entries=[value]) if value.asked == pull.entry and len(values) == 1:
+                        pull.take(value, values[0])
+                        return Done.BOTH
+                    case messages.Ack() if self._sequence in answer.sequences:
+                        return Done.PUSH
+                    case messages.Failed() | messages.Again() if answer.sequence == self._sequence:
+                        return Done.NOTHING
+            seconds = deadline - time.monotonic()
+        return None
 
     def close(self) -> None:
         with self._guard:

@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.config import Config
-from kvstore.distributed.direct import MOST_BYTES, DirectLine
+from kvstore.distributed.direct import MOST_BYTES, DirectLine, Done
 from kvstore.distributed.operation import Operation, Part, Pull, Push
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
@@ -221,23 +221,23 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
     def exchange_directly(self, pull: Pull) -> bool:
         """If only the push of this small chunk lingers, try to complete both in this thread; see `direct`.
 
-        Returns whether that has worked. Otherwise the push lingers again, and the pull is still to be submitted.
+        Returns whether that has worked. Otherwise the pull is still to be submitted, and the push may linger again.
         No other thread may submit pushes or pulls meanwhile.
         """
         server = server_address(pull.server)
         if self._direct is None or pull.size > MOST_BYTES or server in self._far_servers:
             return False
-        task, is_done = None, False
+        task, done = None, Done.NOTHING
         try:
             if (task := self.take_back(partial(self._as_lone_push, pull))) is not None:
-                is_done = self._direct.exchange(server, cast(Push, task.parts[0]), pull)
+                done = self._direct.exchange(server, cast(Push, task.parts[0]), pull)
         finally:
-            if task is not None and is_done:
+            if task is not None and done is not Done.NOTHING:
                 task.operation.release(*task.parts)
                 task.operation.part_done()
             elif task is not None:
                 self.submit_single(task.operation, task.parts)
-        return is_done
+        return done is Done.BOTH
 
     def _as_lone_push(self, pull: Pull, task: Task) -> _Lingering | None:
         """Return the task if it is only the push before this pull, and nothing else is in flight."""

@@ -53,6 +53,8 @@ class PushPull:
                 self._retry_after(entry)
         if message.pull is None:
             self._acknowledge(sender, message)
+        elif any(self._ahead(entry) > NEAR for entry in message.entries):  # only the usual way holds a worker back
+            self._out.add(Send(sender, messages.Again(sequence=message.sequence)))
 
     def _push_chunk(self, sender: str, message: messages.Push, entry: PushEntry, frame: Frame) -> None:
         try:
@@ -104,6 +106,11 @@ class PushPull:
         return updates.rounds_until(chunk, entry.round)
 
     def pull(self, sender: str, message: messages.Pull, frames: Sequence[Frame], now: float) -> None:
+        if message.withdraws:
+            for entry in message.entries:
+                if self._waiting.withdraw((entry.key, entry.chunk), sender, message.sequence, entry):
+                    self._out.done(sender, message.sequence)
+            return
         pusher: int | None = message.rank
         if self._quorum.roster.worker(message.rank).incarnation:
             pusher = None  # the round may have its predecessor's push

@@ -75,6 +75,10 @@ class Waiting:
         waiters.pop(same, None)
         waiters[same] = waiter
 
+    def withdraw(self, subject: object, sender: str, sequence: int, entry: ChunkEntry) -> bool:
+        """Forget a request. Returns whether it was waiting."""
+        return self._by_subject.get(subject, {}).pop((sender, sequence, entry), None) is not None
+
     def retry(self, subject: object) -> None:
         """Let the requests that wait for a subject try again, in order of arrival."""
         if not (waiters := self._by_subject.pop(subject, None)):

@@ -155,10 +155,14 @@ class DeclaredEntry(Entry, frozen=True):
     earlier: int | None = None
 
 
-class Pull(PatientRequest, frozen=True, kw_only=True, tag="pull"):
-    """Asks for chunks; answered by one or more `Values`, or Failed. `timeout`: seconds the server may wait."""
+class Pull(PatientRequest, frozen=True, kw_only=True, omit_defaults=True, tag="pull"):
+    """Asks for chunks; answered by one or more `Values`, or Failed. `timeout`: seconds the server may wait.
+
+    With `withdraws`, it takes back the same pull. The answer is Ack if that still waited, and otherwise there is none.
+    """
 
     entries: list[ChunkEntry]
+    withdraws: bool = False
 
 
 class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):

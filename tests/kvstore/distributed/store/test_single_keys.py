@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 
 import numpy as np
 import pytest
 
 from kvstore.distributed import direct
-from kvstore.distributed.direct import DirectLine
+from kvstore.distributed.direct import DirectLine, Done
 from kvstore.distributed.exchange import Rounds
 from kvstore.errors import ArrayError, KeyNotInitializedError, NonFiniteError, OperationTimeoutError
+from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime import thread
+from kvstore.server.shard import push_pull
+from kvstore.server.shard.waiting import Outbox
 
 pytestmark = pytest.mark.slow
 
@@ -22,13 +26,14 @@ COUNTS = ("pushes", "pulls", "raw_bytes", "sent_bytes", "pulled_bytes")
 
 @pytest.fixture
 def outcomes(monkeypatch):
-    """What the direct exchanges returned. Calls linger and wait so long that a busy machine changes nothing."""
+    """Which direct exchanges completed. Calls linger and wait so long that a busy machine changes nothing."""
     monkeypatch.setattr(thread, "LINGER", 0.1)
     monkeypatch.setattr(direct, "PATIENCE", 10.0)
+    monkeypatch.setattr(direct, "LONGEST_WAIT", 10.0)
     found, exchange = [], DirectLine.exchange
 
     def recorded(self, *arguments):
-        found.append(done := exchange(self, *arguments))
+        found.append((done := exchange(self, *arguments)) is Done.BOTH)
         return done
 
     monkeypatch.setattr(DirectLine, "exchange", recorded)
@@ -115,9 +120,53 @@ def until_direct_attempt(store, value, out):
     return store.pull("w", out=out)
 
 
-def test_a_late_worker_is_awaited_as_usual_and_no_push_counts_twice(make_job, outcomes, monkeypatch):
+def count_chunks(monkeypatch):
+    """Count the chunks that servers receive and send from now on."""
+    counts = Counter()
+
+    def count(owner, name):
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: counts.update([name]) or method(*arguments))
+
+    count(push_pull.PushPull, "push")
+    count(Outbox, "value")
+    return counts
+
+
+def attempt_directly(store, outcomes, attempts):
+    """Make rounds until so many have tried the direct exchange, and return the number of rounds."""
+    for number in range(1, 1000):
+        assert (until_direct_attempt(store, ONES * number, ONES.copy()) == number).all()
+        if len(outcomes) == attempts:
+            return number
+    pytest.fail("too few exchanges were direct")
+
+
+def test_nothing_is_sent_twice_if_answers_are_slow(make_job, outcomes, monkeypatch):
+    job = make_job(1, 1)
+    connect_directly(job, outcomes)
+    counts, receive = count_chunks(monkeypatch), ZmqTransport.receive_from
+    monkeypatch.setattr(direct, "PATIENCE", 0.001)
+    monkeypatch.setattr(ZmqTransport, "receive_from", lambda *call: receive(*call) if call[-1] > 0.01 else [])
+    rounds = attempt_directly(job.stores[0], outcomes, 5)
+    assert counts == {"push": rounds, "value": rounds} and all(outcomes)
+
+
+def test_after_an_unanswered_exchange_the_next_ones_go_the_usual_way(make_job, outcomes, monkeypatch):
+    job = make_job(1, 1)
+    connect_directly(job, outcomes)
+    with monkeypatch.context() as patch:
+        for name, value in {"PATIENCE": 0, "LONGEST_WAIT": 0, "SKIPPED": 3}.items():
+            patch.setattr(direct, name, value)
+        attempt_directly(job.stores[0], outcomes, 1)
+    attempt_directly(job.stores[0], outcomes, 6)
+    assert outcomes == [False] * 4 + [True] * 2
+
+
+def test_a_late_worker_is_awaited_as_usual_and_nothing_is_sent_twice(make_job, outcomes, monkeypatch):
     job = make_job(2, 1)
     connect_directly(job, outcomes)
+    counts = count_chunks(monkeypatch)
     monkeypatch.setattr(direct, "PATIENCE", 0.001)
     handed_back, submit = threading.Event(), job.stores[0]._calls.wait
 
@@ -138,6 +187,7 @@ def test_a_late_worker_is_awaited_as_usual_and_no_push_counts_twice(make_job, ou
 
     assert job.parallel(work) == [[3, 6, 9, 12, 15]] * 2
     assert False in outcomes
+    assert counts == {"push": 10, "value": 10}
 
 
 @pytest.mark.real_clock
