@@ -47,6 +47,8 @@ def payload_number(payload: Payload, name: str, ctx: Context) -> float:
 def payload_integer(payload: Payload, name: str, low: int, high: int, ctx: Context, multiple: int = 1) -> int:
     """An integer low..high, a multiple of `multiple`, from the payload's meta; PayloadError if there is none."""
     value = payload.meta.get(name)
+    if isinstance(value, bool) and high == 1:  # a third-party codec's flag
+        value = int(value)
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high or value % multiple:
         allowed = f"a multiple of {multiple} from {low} to {high}"
         raise payload_error(ctx, f"the payload's {name} is {value!r}, expected {allowed}")

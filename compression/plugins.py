@@ -1,7 +1,7 @@
 """Makes the payloads of third-party codecs behave identically within one process and between processes.
 
 A payload is sent as bytes and a table of numbers and strings. `checked` brings it into that form as soon as it is
-encoded, whether or not it leaves the process, and `wrap_decoder` gives the codec back the array that it made. Built-in
+encoded, whether or not it leaves the process, and `wrap_decoder` gives the codec back what it made. Built-in
 codecs skip both, because the conformance tests hold them to that form.
 """
 
@@ -19,6 +19,8 @@ from msgspec import structs
 
 from kvstore.compression.codec import Array, Codec, CompressionType, Context, Params, Payload
 from kvstore.compression.payloads import payload_error
+from kvstore.compression.plugin_bytes import ByteArray
+from kvstore.compression.plugin_meta import from_text, to_text
 from kvstore.errors import ConfigError
 
 log = logging.getLogger("kvstore")
@@ -26,6 +28,8 @@ log = logging.getLogger("kvstore")
 _ARRAY = "gradkv.array"
 """The entry of `meta` with the dtype and shape of data that is not a flat uint8 array, such as 'float16 [2, 3]'."""
 _ARRAY_FORM = re.compile(r"([<>]?\w{1,20}) (\[[0-9, ]{0,200}\])")
+_AS_TEXT = "gradkv.text:"
+"""Precedes the name of an entry of `meta` whose value is a result of `to_text`."""
 _LEAST_INTEGER, _LARGEST_INTEGER = -(2**63), 2**64 - 1  # of msgpack
 _too_large: set[Params] = set()
 
@@ -45,14 +49,16 @@ def checked(codec: Codec, payload: Payload, ctx: Context) -> Payload:
         return payload
     if not (isinstance(payload, Payload) and isinstance(payload.meta, Mapping)):
         raise _fault(codec, ctx, "payload", payload, "a Payload of an array and a dict")
-    meta = {}
+    meta: dict[str, int | float | str] = {}
     for name, value in payload.meta.items():
         if not isinstance(name, str):
             raise _fault(codec, ctx, "name in meta", name, "a str")
-        if (plain := _plain(value)) is None:
-            allowed = "one str, float or integer of at most 64 bits. Put anything else into the payload's data"
-            raise _fault(codec, ctx, f"meta[{name!r}]", value, allowed)
-        meta[str.__str__(name)] = plain
+        try:
+            prefix, sent = _as_sent(value)
+        except TypeError:
+            allowed = "a number, str, bytes, None or NumPy array, or a list, tuple or dict of those"
+            raise _fault(codec, ctx, f"meta[{name!r}]", value, allowed) from None
+        meta[prefix + str.__str__(name)] = sent
     if (data := _as_array(payload.data)) is None:
         raise _fault(codec, ctx, "data", payload.data, "an array of numbers, or bytes")
     if (data.dtype != np.uint8 or data.ndim != 1) and data.dtype.names is None:
@@ -61,15 +67,17 @@ def checked(codec: Codec, payload: Payload, ctx: Context) -> Payload:
     return Payload(data.ravel().view(np.uint8), meta)
 
 
-def _plain(value: Any) -> int | float | str | None:
-    """Return the Python number or string that equals `value`, or None if a message can carry none."""
-    if getattr(value, "ndim", None) == 0:  # a scalar of NumPy, CuPy or PyTorch
+def _as_sent(value: Any) -> tuple[str, int | float | str]:
+    """Return the prefix of an entry's name, and its value in a message. Raises TypeError if it has no such form."""
+    if getattr(value, "ndim", None) == 0 and hasattr(value, "item"):  # a scalar of NumPy, CuPy or PyTorch
         value = value.item()
     if isinstance(value, str):
-        return str.__str__(value)
+        return "", str.__str__(value)
     if isinstance(value, float):
-        return float(value)
-    return int(value) if isinstance(value, int) and _LEAST_INTEGER <= value <= _LARGEST_INTEGER else None
+        return "", float(value)
+    if isinstance(value, int) and not isinstance(value, bool) and _LEAST_INTEGER <= value <= _LARGEST_INTEGER:
+        return "", int(value)
+    return _AS_TEXT, to_text(value)
 
 
 def _as_array(data: Any) -> Array | None:
@@ -110,11 +118,10 @@ def wrap_decoder(codec: Codec) -> Codec:
 
 
 def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload, ctx: Context) -> Any:
-    data, meta = payload.data, payload.meta
+    data, meta = payload.data, dict(_as_made(name, value, ctx) for name, value in payload.meta.items())
     if not hasattr(data, "dtype"):
         data = np.frombuffer(data, np.uint8)
     if _ARRAY in meta:
-        meta = dict(meta)
         form = meta.pop(_ARRAY)
         try:
             if (found := _ARRAY_FORM.fullmatch(str(form))) is None:
@@ -122,4 +129,16 @@ def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload
             data = data.view(found[1]).reshape(json.loads(found[2]))
         except (TypeError, ValueError):
             raise payload_error(ctx, f"the payload's {data.nbytes} bytes are no array of {form!r:.60}") from None
+    elif type(data) is np.ndarray and data.dtype == np.uint8:
+        data = data.view(ByteArray)
     return method(Payload(data, meta), structs.replace(ctx, seed=seed))
+
+
+def _as_made(name: str, value: Any, ctx: Context) -> tuple[str, Any]:
+    if not name.startswith(_AS_TEXT):
+        return name, value
+    name = name.removeprefix(_AS_TEXT)
+    try:
+        return name, from_text(value)
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        raise payload_error(ctx, f"the payload's {name} cannot be read from {value!r:.60}") from None

@@ -8,7 +8,8 @@ import pytest
 import kvstore
 from kvstore.compression import plugins, registry
 from kvstore.compression.codec import Codec, Context, Params, Payload
-from kvstore.compression.codecs.qsgd import Qsgd
+from kvstore.compression.codecs.qsgd import Qsgd, QsgdParams
+from kvstore.compression.payloads import payload_integer
 from kvstore.compression.policy import CompressionPolicy, _run_once, policy_from_json, policy_to_json
 from kvstore.errors import ConfigError, PayloadError
 from kvstore.server.shard.aggregate import Aggregate, Encoded
@@ -162,8 +163,9 @@ def making(make, read=lambda payload: 1):
 
 def test_numpy_scalars_arrive_as_python_numbers(register, store):
     def read(payload):
-        assert [*map(type, payload.meta.values())] == [float, float, int, int, int, str, float]
+        assert [*map(type, payload.meta.values())] == [float, float, int, bool, bool, str, float]
         assert payload.meta["c"] == 2**64 - 1
+        assert payload_integer(payload, "d", 0, 1, Context("w", 1)) == 1
         return payload.meta["a"]
 
     values = np.float32(0.1), np.float64(2), np.uint64(2**64 - 1), np.True_, False, np.str_("x"), np.array(0.5)
@@ -189,10 +191,8 @@ def test_a_decoder_gets_the_array_that_the_encoder_made(register, store, make, r
 @pytest.mark.parametrize(
     ("payload", "text"),
     [
-        (Payload(b"1", {"shape": (2, 3)}), r"meta\['shape'\] for key .*got tuple \(2, 3\)"),
-        (Payload(b"1", {"scales": np.ones(2)}), r"meta\['scales'\] for key .*got ndarray"),
-        (Payload(b"1", {"scale": None}), r"meta\['scale'\] for key .*got NoneType"),
-        (Payload(b"1", {"stream": 2**64}), r"meta\['stream'\] for key .*at most 64 bits"),
+        (Payload(b"1", {"rounding": round}), r"meta\['rounding'\] for key .*got builtin_function"),
+        (Payload(b"1", {"scales": [np.ones(2, object)]}), r"meta\['scales'\] for key .*got list"),
         (Payload(b"1", {1: 1}), "name in meta for key"),
         (Payload({"codes": 1}), "data for key .*got dict"),
         (b"1", "payload for key .*got bytes"),
@@ -204,8 +204,57 @@ def test_what_cannot_be_sent_is_refused(register, store, payload, text):
         pushed(store, "grid")
 
 
+def test_meta_arrives_as_it_was_made(register, store):
+    meta = {
+        "none": None, "flag": True, "bytes": b"\0\xff", "plain": '["list"]', "large": 2**64, "dtype": np.dtype("f2"),
+        "nested": ["bytes", (2, 3), {1: [0.1, -np.inf]}], "array": np.arange(6, dtype=np.float32).reshape(2, 3).T,
+    }  # fmt: skip
+    register(making(lambda x: Payload(b"1", meta), lambda payload: 7 * (repr(payload.meta) == repr(meta))))
+    assert pushed(store, "grid") == {7.0}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [7, "{", "{}", '["set"]', '["dict",1]', '["dtype","|O"]', '["array",["dtype","<f4"],[9],"00"]', "[" * 5000],
+    ids=lambda text: str(text)[:20],
+)
+def test_unreadable_meta_is_a_payload_error(register, text):
+    register()
+    with pytest.raises(PayloadError, match="the payload's scale cannot be read"):
+        registry.codec_named("grid").open(Payload(bytes(8), {"gradkv.text:scale": text}), Context("w", 8))
+
+
+def test_data_can_be_read_as_bytes_and_as_an_array(register, store):
+    made = np.array([1, 44, 200, 255], np.uint8)
+
+    def as_bytes(data):
+        high, low = data[1:3]
+        return [high << 8 | low, data[2] + data[3], data[0] - 127, -data[1], 1 << data[1], sum(data), bytes(data[:2])]
+
+    def as_array(data):
+        scalars = data[2].view(np.int8), data[2].item(), data.max(), data.view(np.int8)[2], data[1] * np.float32(2)
+        return repr([*scalars, data << 1, data - data[1], data[1] - data, data[1] / 8, data[1] * 0.5])
+
+    def read(payload):
+        assert as_bytes(payload.data) == as_bytes(made.tobytes())
+        assert as_array(payload.data) == as_array(made)
+        return payload.data[0] << 8 | payload.data[1]
+
+    register(making(lambda x: Payload(made), read))
+    assert pushed(store, "grid") == {300.0}
+
+
+def test_a_subclass_of_a_built_in_codec_decodes_as_its_base(register):
+    class MineParams(QsgdParams, frozen=True, tag="grid"):
+        pass
+
+    register(type("Mine", (Qsgd,), {"params_type": MineParams}))
+    with kvstore.create("device") as mine, kvstore.create("device") as base:
+        assert pushed(mine, "grid") == pushed(base, "qsgd")
+
+
 def test_a_fault_that_depends_on_the_gradient_names_the_key(register, store):
-    register(making(lambda x: Payload(b"1", {"scale": None if x.size == 100 else 1.0})))
+    register(making(lambda x: Payload(b"1", {"scale": object() if x.size == 100 else 1.0})))
     with pytest.raises(ConfigError, match=r"'grid' made an invalid meta\['scale'\] for key 'w'"):
         pushed(store, "grid")
 

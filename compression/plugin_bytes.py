@@ -1,0 +1,41 @@
+"""The bytes that a third-party codec opens, which it may read as a uint8 array or as a bytes-like object.
+
+The two differ in one thing that raises no error: NumPy computes with single bytes modulo 256, so `data[0] << 8` is 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+
+class Byte(np.uint8):
+    """A uint8 that computes with Python's integers, and with other bytes, as an `int` does."""
+
+
+def _as_for_int(name: str) -> Callable[..., Any]:
+    def method(*operands: Any) -> Any:
+        if all(type(operand) in (Byte, int, bool) for operand in operands):
+            return getattr(int, name)(*map(int, operands))
+        return getattr(np.uint8, name)(*operands)
+
+    return method
+
+
+_BINARY = ("add", "sub", "mul", "floordiv", "mod", "divmod", "pow", "lshift", "rshift", "and", "or", "xor")
+for _name in ("neg", *_BINARY, *(f"r{name}" for name in _BINARY)):
+    setattr(Byte, f"__{_name}__", _as_for_int(f"__{_name}__"))
+
+
+class ByteArray(np.ndarray[Any, Any]):
+    """An array whose uint8 elements are `Byte`s. Computing with the whole array gives ordinary arrays."""
+
+    def __getitem__(self, index: Any) -> Any:
+        item: Any = super().__getitem__(index)
+        return Byte(item) if type(item) is np.uint8 else item
+
+    def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool = False, /) -> Any:
+        plain = np.asarray(array)
+        return plain if plain.ndim else plain[()]
