@@ -168,6 +168,12 @@ def choose_endpoint(advertised: str, config: Config) -> str:
     return join_tcp(resolve(host, config.role), port)
 
 
+def host_name(advertised: str) -> str:
+    """Return the name that has to be resolved to reach an endpoint by tcp; '' if there is none."""
+    host = _offers(advertised).get("tcp", "").removeprefix("tcp://").rpartition(":")[0]
+    return "" if _is(host, "version") else host
+
+
 def own_gateway(advertised: str) -> str:
     """Return the endpoint of a server's own gateway; '' if it offers none."""
     gateway = _offers(advertised).get("gateway", "")

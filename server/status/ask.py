@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import AddressError, JoinError, KVStoreError, OperationTimeoutError
-from kvstore.network.addresses import GATEWAY, choose_endpoint, scheduler_endpoint, split_tcp
+from kvstore.network.addresses import GATEWAY, choose_endpoint, host_name, join_tcp, scheduler_endpoint, split_tcp
 from kvstore.network.messages import AskStatus, Failed, ProcessStatus, Status
 from kvstore.network.wire import Wire
 from kvstore.server.launch.processes.output import name
@@ -49,6 +49,21 @@ class Finding:
     ok: bool
     text: str
     hint: str = ""
+
+
+@dataclass
+class _Check:
+    """The check of one process, which runs in a thread. `resolving` is the host name that it is waiting for."""
+
+    deadline: float
+    resolving: str = ""
+
+    def explain(self, result: T | KVStoreError) -> T | KVStoreError:
+        """Name the cause if `within` has cut the check off during name resolution."""
+        if isinstance(result, OperationTimeoutError) and (host := self.resolving):
+            hint = "DNS is slow or does not respond; raise --timeout, or use an IP address instead of the name"
+            return KVStoreError(f"the name {host!r} was not resolved in time", hint=hint)
+        return result
 
 
 def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, config: Config | None = None) -> Status:
@@ -100,18 +115,22 @@ def ask_job(config: Config, timeout: float = 5.0, *, keys: bool = False) -> JobS
 
 def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
     """Reach the scheduler and every process that should be in its job; one finding each, within `timeout` seconds."""
+    import kvstore.network.zmq  # noqa: F401  # on a busy machine, this import would use up the time for the answers
+
     end = time.monotonic() + timeout
     deadline = end - timeout / 10  # a check that times out by itself can say why; one that is cut off cannot
     where = f"{ENVIRONMENT['root_uri']} {config.root_uri!r}, {ENVIRONMENT['root_port']} {config.root_port}"
-    (job,) = within(timeout, [lambda: _reach(lambda: scheduler_endpoint(config), deadline, config)])
+    first = _Check(deadline)
+    job: Status | KVStoreError = first.explain(within(timeout, [partial(_reach, None, first, config)])[0])
     if isinstance(job, KVStoreError):
         return [_finding(Role.SCHEDULER, 0, KVStoreError(f"{job} ({where})", **job.facts))]
     if job.role is not Role.SCHEDULER:
         text = f"{config.root_uri}:{config.root_port} is {name(job.role, job.rank)} of job {job.job!r}"
         return [Finding(Role.SCHEDULER, 0, False, text, f"set {where} to the scheduler's address")]
-    calls = [partial(_check_process, process, job, deadline, config) for process in job.processes]
-    results = zip(job.processes, within(end - time.monotonic(), calls), strict=True)
-    findings = [_finding(process.role, process.rank, result) for process, result in results]
+    checks = [(process, _Check(deadline)) for process in job.processes]
+    calls = [partial(_check_process, process, job, check, config) for process, check in checks]
+    results = zip(checks, within(end - time.monotonic(), calls), strict=True)
+    findings = [_finding(process.role, process.rank, check.explain(result)) for (process, check), result in results]
     findings = sorted([*findings, *_missing(job, config)], key=lambda finding: (finding.role, finding.rank))
     return [Finding(Role.SCHEDULER, 0, True, f"reachable; job {job.job!r}"), *findings]
 
@@ -121,7 +140,7 @@ def within(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStore
 
     Name resolution cannot be given a deadline; a thread that hangs in it is left behind and ends with the process.
     """
-    hint = "DNS or the network does not respond; try an IP address instead of a name"
+    hint = "the time ran out before a cause was found; raise --timeout"
     results: list[T | KVStoreError] = [OperationTimeoutError("no answer in time (--timeout)", hint=hint)] * len(calls)
 
     def run(position: int, call: Callable[[], T]) -> None:
@@ -145,11 +164,11 @@ def _finding(role: Role, rank: int, result: str | KVStoreError) -> Finding:
     return Finding(role, rank, isinstance(result, str), str(result), str(hint))
 
 
-def _reach(find: Callable[[], str], deadline: float, config: Config) -> Status:
+def _reach(advertised: str | None, check: _Check, config: Config) -> Status:
     """Ask a process for its status. Raises KVStoreError with a `hint`."""
-    endpoint = _connect(find, deadline, config)
+    endpoint = _connect(advertised, check, config)
     try:
-        return ask_status(endpoint, max(deadline - time.monotonic(), 0.1), config=config)
+        return ask_status(endpoint, max(check.deadline - time.monotonic(), 0.1), config=config)
     except OperationTimeoutError:
         text = f"{endpoint} accepts connections but does not respond"
         hint = "is another program listening there, or is the process stopped or overloaded?"
@@ -160,19 +179,21 @@ def _reach(find: Callable[[], str], deadline: float, config: Config) -> Status:
     raise KVStoreError(text, hint=hint)
 
 
-def _connect(find: Callable[[], str], deadline: float, config: Config) -> str:
+def _connect(advertised: str | None, check: _Check, config: Config) -> str:
     """Resolve an address, and open and close a plain connection, because ZeroMQ itself never says why one fails.
 
-    Returns the endpoint. Raises KVStoreError with a `hint`.
+    None stands for the scheduler. Returns the endpoint. Raises KVStoreError with a `hint`.
     """
+    check.resolving = host_name(join_tcp(config.root_uri, str(config.root_port)) if advertised is None else advertised)
     try:
-        endpoint = choose_endpoint(find(), config)
+        endpoint = choose_endpoint(scheduler_endpoint(config) if advertised is None else advertised, config)
     except AddressError as error:
         hint = "use an IP address, or add the name to DNS or /etc/hosts"
         raise KVStoreError(str(error).removeprefix(f"{config.role}: "), hint=hint) from error
+    check.resolving = ""
     if endpoint.startswith(GATEWAY):  # a tunnel does say why
         return endpoint
-    left = max(deadline - time.monotonic(), 0.1) * 0.8  # some time must remain for the answer
+    left = max(check.deadline - time.monotonic(), 0.1) * 0.8  # some time must remain for the answer
     try:
         if endpoint.startswith("ipc://"):
             with socket.socket(socket.AF_UNIX) as unix:
@@ -192,7 +213,7 @@ def _connect(find: Callable[[], str], deadline: float, config: Config) -> str:
     raise KVStoreError(text, hint=hint)
 
 
-def _check_process(process: ProcessStatus, job: Status, deadline: float, config: Config) -> str:
+def _check_process(process: ProcessStatus, job: Status, check: _Check, config: Config) -> str:
     """Say how a process of the job does. Raises KVStoreError with a `hint` if not well."""
     if process.state == "vacant":
         return "vacant: a worker may join"
@@ -206,7 +227,7 @@ def _check_process(process: ProcessStatus, job: Status, deadline: float, config:
         raise KVStoreError(f"lost: {where}", hint=f"see its log; {others}")
     if process.role is Role.SERVER and process.state not in GONE:
         try:
-            answer = _reach(lambda: process.endpoint, deadline, config)
+            answer = _reach(process.endpoint, check, config)
         except KVStoreError as error:
             raise KVStoreError(f"{error} ({where})", **error.facts) from error
         if (answer.role, answer.job) != (process.role, job.job) and answer.job:
@@ -214,7 +235,7 @@ def _check_process(process: ProcessStatus, job: Status, deadline: float, config:
             raise KVStoreError(text, hint="a leftover process holds this server's port; stop it")
         return f"{process.state}, reachable: {where}"
     if process.endpoint and process.state not in GONE:  # a gossip worker, which others have to reach
-        _connect(lambda: process.endpoint, deadline, config)
+        _connect(process.endpoint, check, config)
     return f"{process.state}: {where}"
 
 

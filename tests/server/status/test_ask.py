@@ -229,7 +229,7 @@ def test_check_notices_silence(mute: str) -> None:
 
 
 def test_check_keeps_a_tenth_of_its_timeout_to_give_the_reason(mute: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A question that took all the time would be cut off, and the finding would blame the name service."""
+    """A question that took all the time would be cut off, and the finding would name no cause."""
     job = scheduler_status([member(Role.SERVER, 0, mute)], workers=0)(AskStatus(sequence=1))
     ask = mock.Mock(side_effect=[job, OperationTimeoutError("silence")])
     monkeypatch.setattr("kvstore.server.status.ask.ask_status", ask)
@@ -237,12 +237,34 @@ def test_check_keeps_a_tenth_of_its_timeout_to_give_the_reason(mute: str, monkey
     assert [800 < call.args[1] <= 900 for call in ask.call_args_list] == [True, True]
 
 
-def test_check_is_bounded_though_name_resolution_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    released = threading.Event()
-    monkeypatch.setattr("kvstore.server.status.ask.scheduler_endpoint", lambda _: str(released.wait()))
-    failure = only_failure(check_job(config("tcp://127.0.0.1:1"), 0.2))
-    assert "no answer in time" in failure.text
+@pytest.mark.parametrize(
+    ("host", "hangs", "text"),
+    [
+        ("localhost", "scheduler_endpoint", "the name 'localhost' was not resolved in time"),
+        ("localhost", "ask_status", "no answer in time"),
+        ("127.0.0.1", "scheduler_endpoint", "no answer in time"),
+        ("127.0.0.1", "ask_status", "no answer in time"),
+    ],
+)
+def test_a_check_that_is_cut_off_blames_dns_only_while_it_resolves_a_name(host, hangs, text, mute, monkeypatch):
+    reached, released = threading.Event(), threading.Event()
+
+    def hang(*args, **kwargs):
+        reached.set()
+        released.wait()
+        raise KVStoreError("released")
+
+    def cut_off(seconds, calls):
+        results = within(0, calls)
+        assert seconds == 30 and reached.wait(30)
+        return results
+
+    monkeypatch.setattr(f"kvstore.server.status.ask.{hangs}", hang)
+    monkeypatch.setattr("kvstore.server.status.ask.within", cut_off)
+    failure = only_failure(check_job(config(mute.replace("127.0.0.1", host)), 30))
     released.set()
+    assert text in failure.text and "raise --timeout" in failure.hint
+    assert ("DNS" in failure.hint) == ("resolved" in text)
 
 
 @pytest.mark.slow
