@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import re
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Any, Literal
@@ -27,6 +28,9 @@ _ROUNDING = 2**-7
 """Twice the relative error of bfloat16, the coarsest format whose weights are compared."""
 _DECODING = 0.02
 """How much the mean of an image or a recording may depend on the library that has decoded it."""
+_PRECOMPUTED = re.compile(r"sample\['(ref|reference)_(chosen_|rejected_|KL_)?logps'\]")
+"""The columns that TRL's `precompute_ref_log_probs` adds, with each machine's own model. No tolerance would do for
+them, since that model may have any precision or quantization. The columns that they come from are compared."""
 _DIFFERENCES_SHOWN = 4
 _CHARACTERS_KEPT = 120
 
@@ -103,11 +107,7 @@ def differences(own: Part, other: Part) -> list[str]:
     for name, values in own.weights.items():
         if not _are_same_weights(values, other.weights.get(name, [])):
             found.append(f"other values in {name!r}")
-    for name, samples in own.samples.items():
-        are_same = list(map(_is_same_sample, samples, other.samples.get(name, [])))
-        if not all(are_same):
-            found.append(f"another {name} in {are_same.count(False)} of {len(are_same)} compared samples")
-    return found
+    return found + [text for name, text in _different_samples(own, other).items() if not _PRECOMPUTED.fullmatch(name)]
 
 
 def has_grown(data: Part, earlier: Part) -> bool:
@@ -146,12 +146,33 @@ def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> G
     if parts.is_late:
         for job in parts.values():
             refuse_or_warn(subject, report(subject, f"{member} {group.rank}", own, "the job", job), own.accepts)
+            _warn_of_precomputed(f"{member} {group.rank}", own, "the job", job)
         return parts
     is_accepted = any(part.accepts for part in parts.values())
     for rank, part in parts.items():
         text = report(subject, f"{member} {rank}", part, f"{member} {parts.root}", parts[parts.root])
         refuse_or_warn(subject, text, is_accepted)
+    if parts:
+        _warn_of_precomputed(f"{member} {group.rank}", own, f"{member} {parts.root}", parts[parts.root])
     return parts
+
+
+def _warn_of_precomputed(who: str, own: Part, whose: str, other: Part) -> None:
+    if names := [name for name in _different_samples(own, other) if _PRECOMPUTED.fullmatch(name)]:
+        log.warning(
+            "the reference log-probabilities of %s differ from those of %s (%s). That is expected if the machines "
+            "differ in precision or quantization. Otherwise, check that they load the same reference model",
+            who, whose, ", ".join(names),
+        )  # fmt: skip
+
+
+def _different_samples(own: Part, other: Part) -> dict[str, str]:
+    found = {}
+    for name, samples in own.samples.items():
+        are_same = list(map(_is_same_sample, samples, other.samples.get(name, [])))
+        if not all(are_same):
+            found[name] = f"another {name} in {are_same.count(False)} of {len(are_same)} compared samples"
+    return found
 
 
 def _different_settings(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:

@@ -27,13 +27,13 @@ REFUSED = pytest.mark.parametrize(
 
 
 class Run:
-    def __init__(self, store, base=1.0, first=0, size=400, rate=0.1, batch=2, steps=12):
+    def __init__(self, store, base=1.0, first=0, size=400, rate=0.1, batch=2, steps=12, rows=None):
         self.net = torch.nn.Linear(1, 1)
         self.net.weight.requires_grad_(False).fill_(base)
         self.optimizer = torch.optim.SGD([self.net.bias], rate)
         self.local = LocalSteps(self.net, 4, store, None, optimizer=self.optimizer, sync_frozen=False)
         self.local.register_state(self.optimizer)
-        loader = torch.utils.data.DataLoader(range(first, first + size), batch)
+        loader = torch.utils.data.DataLoader(rows or range(first, first + size), batch)
         self.loader = self.local.share_data(loader, steps=steps)
 
     def train(self, moves_base=False):
@@ -130,3 +130,20 @@ def test_a_checkpoint_that_the_script_loads_gives_a_warning(make_job, tmp_path, 
     Run(make_job().stores[0]).local.save_checkpoint(tmp_path)
     Run(make_job().stores[0], first=1).local.load_checkpoint(tmp_path)
     assert "the data of this run differs from that of its checkpoint" in caplog.text
+
+
+def scored(column, score, first=0):
+    return [{"prompt_ids": [number], column: score} for number in range(first, first + 100)]
+
+
+@pytest.mark.parametrize("column", ["ref_chosen_logps", "ref_rejected_logps", "ref_logps", "reference_KL_logps"])
+def test_precomputed_log_probabilities_may_differ(make_job, caplog, column):
+    make_job(2).parallel(lambda store: Run(store, rows=scored(column, -1.0 - store.rank)))
+    assert caplog.text.count(f"log-probabilities of worker 1 differ from those of worker 0 (sample['{column}'])") == 1
+
+
+@pytest.mark.parametrize(("column", "shift", "named"), [("ref_chosen_logps", 1, "prompt_ids"), ("reward", 0, "reward")])
+def test_other_columns_may_not_differ(make_job, caplog, column, shift, named):
+    errors = make_job(2).errors(lambda store: Run(store, rows=scored(column, -1.0 - store.rank, shift * store.rank)))
+    assert [re.findall(r"another sample\['(\w+)'\]", str(error)) for error in errors] == [[named]] * 2
+    assert "log-probabilities" not in caplog.text
