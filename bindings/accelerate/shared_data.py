@@ -39,7 +39,7 @@ class JobLoader:
         self._before_pass = before_pass
         self._cycle = cycle
         self._passes = passes_of(shared)
-        self._has_finished = self._has_backward = False
+        self._has_finished = self._has_taken_last_step = self._has_backward = False
         self._rates: list[float] = []
         self._of_script: int = accelerator.gradient_accumulation_steps
         self._step: int | None = None
@@ -60,7 +60,7 @@ class JobLoader:
     def __iter__(self) -> Generator[Any, None, str]:
         accelerator = self._accelerator
         self._before_pass()
-        self._step = None
+        self._step, is_surplus = None, self._has_taken_last_step
         try:
             for batch in self._shared:
                 self._cycle.begin_step()
@@ -73,7 +73,8 @@ class JobLoader:
         finally:
             if self._shared.divides_accumulation:
                 internals.set_accumulation(accelerator, self._of_script, begins_step=False)
-        self.finish_at_last_step()
+        if not is_surplus:  # a joiner makes more passes than the other machines
+            self.finish_at_last_step()
         return END_OF_PASS
 
     def before_backward(self, loss: Any) -> None:
@@ -82,17 +83,18 @@ class JobLoader:
             self._passes.before_first_backward()
 
     def after_step(self, optimizer: Any) -> None:
-        """Finish now if the script may leave its last pass with `break`, and so never reach the end of `__iter__`."""
+        """Finish in the job's last step, since a script that leaves its pass there never gets to the pass's end."""
         cycle, shared, steps = self._cycle, self._shared, self._cycle.local.steps
         if len(self._rates) <= _RATE_CHANGES:
             self._check_schedule(optimizer.param_groups[0])
-        if steps < shared.total_steps or self._has_finished or all(steps < limit for limit in self._passes.limits):
+        if steps < shared.total_steps or self._has_finished:
             return
-        counts_all_steps = shared.steps_taken == steps
-        cycle.finish(note=counts_all_steps)
+        self._has_taken_last_step = True
         # The script may yet update buffers in this step, so the end of the pass finishes again. That needs all
-        # machines to get there or none, which is certain only if their scripts have counted the same steps.
-        self._has_finished = not (counts_all_steps and all(cycle.notes.values()))
+        # machines to get there or none. It is certain if they have counted the same steps, or none is at a limit.
+        cycle.finish(note=[shared.steps_taken == steps, steps < min(self._passes.limits)])
+        notes = [note or [False, False] for note in cycle.notes.values()]  # a machine that stopped early has none
+        self._has_finished = not (all(same for same, _ in notes) or all(below for _, below in notes))
 
     def _check_schedule(self, group: dict[str, Any]) -> None:
         """Only a warning: a schedule that does not depend on the run's length is right as it is."""

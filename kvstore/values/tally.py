@@ -49,7 +49,7 @@ class Tally(Entry, frozen=True):
             cause = "A worker was lost while all others were on standby. To make up for it, run the job for more steps"
         if self.is_at_limit:
             cause = (
-                "The loop has ended at the step that len(loader) implied, but the job needed more steps. Replace that "
-                "test by `if loader.is_done: break`, and run the job again"
+                "The loop has ended where len(loader) implied, but the job needed more steps. Count the epochs from 0, "
+                "replace the step limit by `if loader.is_done: break`, and run the job again"
             )
         return f"the job has fallen short: {self}. {cause}, with its checkpoint directory"

@@ -18,7 +18,7 @@ from tests.whole_job.runs import run_alone, run_job
 
 pytestmark = pytest.mark.slow
 
-IN_CI = "3 17 20 27 41 44 48 52 62 71 602 3038 29464 83676 92419 393576"
+IN_CI = "3 17 20 27 41 44 48 52 62 71 254 602 3038 29464 83676 92419 393576"
 
 
 @needs_root

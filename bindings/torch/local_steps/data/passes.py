@@ -44,6 +44,7 @@ class Passes:
         self._announced: int | None = None
         """The steps of a pass, according to a length that the script has read before training."""
         self._until_epoch = math.inf
+        self._last_epoch_of_script: int | None = None
         self._in_step = self._in_pass = self._empty_passes = 0
         self._first_sizes: list[int] = []
         self._has_warned = False
@@ -97,9 +98,12 @@ class Passes:
 
     def _end_of_pass(self) -> float:
         epoch, epochs = math.floor(self._loader.epoch), self._settings.epochs
-        if self._follows_checkpoint and self._announced:
-            # Scripts derive their first epoch in this way. If it is ahead of the job's, they make one pass too few.
-            epoch = max(epoch, self._link.steps // self._announced)
+        if self._follows_checkpoint and epochs is not None:
+            # Scripts derive their first epoch in this way. If it is ahead of the job's, they make too few passes.
+            epoch = max(epoch, self._link.steps // self._samples.steps_per_epoch_alone)
+            # A shorter length must not move the pass's end, since other processes may not have read it.
+            if self._announced and (lead := self._link.steps // self._announced - epoch) > 0:
+                self._last_epoch_of_script = math.ceil(epochs) - lead
         return math.inf if epochs is None or epoch + 1 >= epochs else epoch + 1
 
     def _repeat_until_step(self, batches: Iterator[Any]) -> Iterator[Any]:
@@ -137,6 +141,8 @@ class Passes:
         if self._loader.steps_taken < _CHECKED_STEPS:
             self._check_size(self._in_step)
         self._in_pass, self._in_step = self._in_pass + self._loader.accumulation_steps, 0
+        if self._until_epoch == self._last_epoch_of_script:
+            self.limits.add(self._link.status.next_step)
         self._warn_of_longer_job()
 
     def _check_size(self, size: int) -> None:
@@ -162,7 +168,7 @@ class Passes:
         if (limit := self._steps_in_passes_of(self._announced)) < self._loader.total_steps:
             self._has_warned = True
             log.warning(
-                "len(loader) implied %d steps, but the job now needs %d. If the loop ends at a step that it has "
-                "derived from that length, replace that test by `if loader.is_done: break`",
+                "len(loader) implied %d steps, but the job now needs %d. If the loop derives its last step or its "
+                "first epoch from that length, count the epochs from 0, and end with `if loader.is_done: break`",
                 limit, self._loader.total_steps,
             )  # fmt: skip

@@ -29,6 +29,13 @@ def test_a_loop_that_never_exhausts_its_last_pass_has_finished(start, end):
     assert participation.has_finished and participation.tally.trained == 10
 
 
+def test_an_empty_pass_after_a_break_waits_for_no_other_machine(start, monkeypatch):
+    script, loader = start()
+    script.train(islice(loader, 10))
+    monkeypatch.setattr(script.local.local, "finish", lambda **_: pytest.fail("finish is a collective"))
+    assert script.train(loader) == []
+
+
 def test_skip_first_batches_leaves_the_position_to_the_job(start, tmp_path):
     script, loader = start()
     before = script.train(islice(loader, 6))

@@ -111,9 +111,16 @@ def test_a_script_that_resumes_beyond_its_limit_falls_short(make_job):
         assert not loop.seen and loop.store.participation.tally.falls_short
 
 
-def test_a_script_whose_first_epoch_is_ahead_of_the_job_sees_the_rest_of_the_data(make_job):
-    one, other = make_job(2).parallel(lambda store: Loop(store).continuing(14).train(has_limit=False))
-    assert len(one.lengths) == 1 and (one.seen + other.seen).total() == EPOCHS * SIZE - 14 * 4
+def test_a_script_whose_first_epoch_is_ahead_by_repeated_steps_sees_the_rest_of_the_data(make_job):
+    loop = Loop(make_job(min_workers=1).stores[0])
+    loop.count = ALONE // ACCUMULATION
+    loop.local.restart(loop.count, epoch=0.75)
+    assert loop.train(has_limit=False).seen.total() == 1.25 * SIZE
+
+
+def test_a_script_whose_first_epoch_is_ahead_by_a_shorter_length_falls_short(make_job):
+    for loop in make_job(2).parallel(lambda store: Loop(store).continuing(14).train(has_limit=False)):
+        assert loop.loader.epoch == 1 and loop.store.participation.tally.falls_short
 
 
 @pytest.mark.parametrize("saved_at", [7, 18])
