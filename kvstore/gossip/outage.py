@@ -21,8 +21,9 @@ class Outage:
 
     def note(self, report: Unreachable, now: float) -> None:
         self.noted_at = now
+        address = report.peer.endpoint.partition("|")[0]  # what follows is for workers on the same host
         self._text = (
-            f"worker {report.rank} cannot connect to worker {report.peer.rank} at {report.peer.endpoint}, although "
+            f"worker {report.rank} cannot connect to worker {report.peer.rank} at {address}, although "
             "both reach the coordinator. Gossip workers must be able to connect to each other: check the routes and "
             "firewalls between them, or set DMLC_NODE_HOST to an address that the other workers can reach"
         )
