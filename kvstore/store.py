@@ -65,6 +65,7 @@ class KVStore(BaseStore):
     """A key-value store for data-parallel training: workers push gradients and pull values."""
 
     _on_change: Callable[[tuple[int, ...]], object] | None = None
+    _rescale_grad: float | None = None
     _extrapolated: frozenset[Key] = frozenset()
     _checkpoints: Checkpoints | None = None
     _participation = Participation()
@@ -108,6 +109,18 @@ class KVStore(BaseStore):
     def server_optimizer(self) -> OptimizerSpec | None:
         """Return the optimizer that the servers have, which may be a checkpoint's. None if there are no servers."""
         return None
+
+    def schedule_position(self) -> int:
+        """Return the largest update count of the optimizer's keys, which its schedule follows; 0 without a schedule."""
+        return 0
+
+    def rescale_gradients(self, rescale_grad: float) -> None:
+        """Replace the optimizer's `rescale_grad` for this worker's pushes, until the next `set_optimizer`.
+
+        The factor applies after decompression. It changes no optimizer state, and is not saved. If the ranks of a round
+        have different factors, their harmonic mean applies.
+        """
+        self._rescale_grad = rescale_grad
 
     def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
         """Return rank 0's dtypes, by key, of the floating-point arrays that have another precision on this rank.

@@ -266,6 +266,7 @@ def check_states(
         )  # fmt: skip
     for key in {**checkpoint.steps, **states}:
         summed = key in keys and not is_float(keys[key][1])  # optimizers skip integer and bool keys
+        summed |= key not in keys and is_scratch(checkpoint, key)  # a job of one worker has no flags
         if not states.get(key) and (summed or optimizer.resumes_without_state or not checkpoint.steps.get(key)):
             continue
         if key not in keys:

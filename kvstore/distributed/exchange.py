@@ -60,6 +60,8 @@ class Rounds:
     """
 
     def __init__(self, calls: Calls, trace: Trace | None) -> None:
+        self.aborts = 0
+        """Grows whenever this worker learns of an aborted round."""
         self._calls = calls
         self._trace = trace
         self._begun: _BegunPush | None = None
@@ -188,6 +190,7 @@ class Rounds:
                 for key, number in rounds.items():
                     key.aborts_raised_until = max(key.aborts_raised_until, number)
                     key.has_aborted_residual = True
+                self.aborts += 1
 
         def count_wait(seconds: float) -> None:  # only those in which the caller waits, not all that the call takes
             for key in rounds:
@@ -232,6 +235,7 @@ class Rounds:
             return None
         for key, number in begun.rounds.items():
             key.round = key.aborts_raised_until = number
+        self.aborts += 1
         keys = list(begun.rounds)
         parts = refusals(keys, begun.priority, begun.error or _failed(keys))
         handle = self._calls.start("the rest of a push that failed", parts)

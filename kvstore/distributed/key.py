@@ -24,6 +24,7 @@ from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters, stats_of
 from kvstore.values.dtypes import DType
 from kvstore.values.magnitude import LeftOut
+from kvstore.values.update_terms import UpdateTerms
 
 
 @dataclass(eq=False)
@@ -64,6 +65,8 @@ class DistKey:
     lossless_pulls: bool = False
     contribution: Contribution | None = None
     """What its latest push was a part of."""
+    terms: UpdateTerms | None = None
+    """Those of the push that is being made."""
     left_out: LeftOut | None = None
     counters: Counters = field(default_factory=Counters)
     sent_as: Counter[str] = field(default_factory=Counter)

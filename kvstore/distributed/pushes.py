@@ -102,7 +102,7 @@ class EmptyPush(KeyPush):
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         key = self.key
         self._hand_over_residual()
-        entries = [PushEntry(key.key, chunk, self.round, "none", workers=0) for chunk in key.chunks]
+        entries = [PushEntry(key.key, chunk, self.round, "none", workers=0, terms=key.terms) for chunk in key.chunks]
         yield [Push(key.server(entry.chunk), entry, b"", priority) for entry in entries], 0
         if destination is not None:
             yield pull_parts([destination], priority), 0
@@ -156,6 +156,7 @@ def push_of(
         magnitude=_magnitude_of(key),
         norms=chunk_norms if chunk.whole else chunk_norms[chunk.index : chunk.index + 1],
         work=work,
+        terms=key.terms,
     )
     stands_for = len(key.chunks) if chunk.whole else 1
     return Push(key.server(chunk.index), entry, memoryview(chunk.payload.data), priority, stands_for)

@@ -43,6 +43,7 @@ class JobSettings:
         self.group = group
         self.compression: CompressionPolicy | None = None
         self.needs_whole = False
+        self.has_schedule = False
         self._needs_whole_tables = False
         self.with_own_optimizer: set[Key] = set()
         self._calls = calls
@@ -74,6 +75,7 @@ class JobSettings:
 
     def _follow(self, spec: OptimizerSpec | None) -> None:
         self._has_optimizer = spec is not None
+        self.has_schedule = spec is not None and spec.schedule is not None
         self.needs_whole = spec is not None and find_optimizer(spec.name).whole
         self._needs_whole_tables = spec is not None and not is_elementwise(find_optimizer(spec.name))
 
@@ -114,12 +116,14 @@ class JobSettings:
 
     def check_optimizer(self, what: str) -> None:
         """Raise ConfigError unless the servers have an optimizer, whoever installed it."""
-        if not self._has_optimizer and self.optimizer() is None:
+        if self._has_optimizer:
+            return
+        if (spec := self.optimizer()) is None:
             raise ConfigError(
                 f"{what} on an asynchronous store requires an optimizer on the servers: call set_optimizer first",
                 rank=self._rank,
             )
-        self._has_optimizer = True
+        self._has_optimizer, self.has_schedule = True, spec.schedule is not None
 
     def learn_optimizer(self) -> None:
         """Take up what the servers have, after somebody else installed it."""

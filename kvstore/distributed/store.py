@@ -39,6 +39,7 @@ from kvstore.distributed.single import Single, single
 from kvstore.distributed.startup.assign import Assigner
 from kvstore.distributed.startup.broadcast import Comparer, Comparison
 from kvstore.distributed.startup.catch_up import DistParticipation
+from kvstore.distributed.update_counts import UpdateCounts
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
 from kvstore.group.fingerprints import FirstPushes
@@ -73,6 +74,7 @@ from kvstore.values.keys import (
 from kvstore.values.machine_sum import MachineSum
 from kvstore.values.rows import check_compression, describe_value
 from kvstore.values.seeded import SeededTable
+from kvstore.values.update_terms import UpdateTerms
 
 
 class DistStore(KVStore):
@@ -101,6 +103,7 @@ class DistStore(KVStore):
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
+        self._counts = UpdateCounts(self._calls, self._rounds, self._keys, config.num_workers, config.timeout)
         self._deliveries = Deliveries()
         self._first_pushes = FirstPushes(self._member.send_fingerprints)
         self._group = StoreGroup(self._calls, config, self.rank, self._opened, self._member.min_workers > 0)
@@ -268,6 +271,8 @@ class DistStore(KVStore):
             self._calls.flush()
             values = self._keys.with_values(pairs)
             set_values(self._calls, [(target, array) for target, (array,) in values], reset_optimizer)
+            if reset_optimizer:
+                self._counts.forget(target.key for target, _ in values)
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
         return lending(lambda: self._push(key, value, priority))
@@ -383,6 +388,10 @@ class DistStore(KVStore):
             self._settings.check_optimizer(what)
         self._calls.check_room()
         self._checkpoints.before_push(keys)
+        behind = self._counts.before_push(keys) if self._settings.has_schedule else ()
+        usual = None if self._rescale_grad is None else UpdateTerms(0, self._rescale_grad)
+        for key in keys:
+            key.terms = UpdateTerms(self._counts.largest, self._rescale_grad) if key in behind else usual
 
     # --- updates and compression ----------------------------------------------------------------------------------
 
@@ -391,8 +400,11 @@ class DistStore(KVStore):
         with self._opened():
             tables = self._tables(keys, "set_optimizer")
             self._calls.flush()
+            self._counts.forget(self._keys)
             for table in tables:
                 self._settings.set_optimizer(spec, table)
+                if table is None:
+                    self._rescale_grad = None
                 if self._resumption is not None:
                     self._resumption.set_optimizer(spec, table)
 
@@ -408,6 +420,16 @@ class DistStore(KVStore):
     def server_optimizer(self) -> OptimizerSpec | None:
         with self._opened():
             return self._settings.optimizer()
+
+    def schedule_position(self) -> int:
+        if not self._settings.has_schedule:
+            return 0
+        if not self._closed:
+            with self._opened():
+                if not self._sync:  # the other workers' pushes count too
+                    self._counts.forget(self._keys)
+                self._counts.refresh()
+        return self._counts.largest
 
     def set_learning_rate(
         self,
@@ -499,6 +521,7 @@ class DistStore(KVStore):
 
     def load(self, path: str | PathLike[str]) -> None:
         with self._opened():
+            self._counts.forget(self._keys)
             checkpoint = self._checkpoints.load(path, values=True)
             self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
         self._checkpoints.registry.finish_load(checkpoint, os.fspath(path), self.rank)
@@ -509,6 +532,7 @@ class DistStore(KVStore):
 
     def load_optimizer_states(self, path: str | PathLike[str]) -> None:
         with self._opened():
+            self._counts.forget(self._keys)
             self._checkpoints.load(path, values=False)
 
     def keep(self, name: str, copy: Callable[[], Array], replicated: bool) -> Array:
@@ -567,6 +591,12 @@ class DistStore(KVStore):
         stored = self._keys[key]
         return policy.params_for(key, stored.elements, stored.dtype)
 
+    def expect_pushes(self, names: Iterable[Key]) -> None:
+        """Give the next pushes of these keys one scheduled learning rate, although they come in several calls."""
+        if self._settings.has_schedule:
+            with self._opened():
+                self._counts.before_push([self._keys[name] for name in names])
+
     def fingerprint_gradients(self, gradients: Mapping[Key, Any]) -> None:
         """Show the check for identical batches this worker's own NumPy arrays, before it pushes a `MachineSum`."""
         self._check_open()
@@ -590,6 +620,7 @@ class DistStore(KVStore):
         else:
             self._assigner.assign(values | dict.fromkeys(comparison.shared), comparison.supplied())
         self._keys.update((key.key, key) for key in values)
+        self._counts.forget(key.key for key in values)
         if self._resumption is not None:
             self._resumption.restore({key: values[key] for key in new})
 

@@ -58,6 +58,7 @@ INSTEAD = {
     "push": TRAIN, "pull": TRAIN, "push_async": TRAIN, "pull_async": TRAIN, "row_sparse_pull": TRAIN,
     "row_sparse_pull_async": TRAIN,
     "set_optimizer": TRAIN, "set_updater": TRAIN, "restore_optimizer_settings": TRAIN, "server_optimizer": TRAIN,
+    "schedule_position": TRAIN, "rescale_gradients": TRAIN,
     "borrow_pulled_copy": TRAIN, "take_pulled_differences": TRAIN,
     "mark_averaged": TRAIN, "sync_initial_values": TRAIN, "differing_dtypes": TRAIN,
     "set_value": "every worker has its own model: modify it locally, and pushpull propagates the change",

@@ -11,7 +11,7 @@ import contextlib
 import functools
 import os
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from os import PathLike
 from typing import Any, TypeVar, cast
@@ -24,7 +24,7 @@ from kvstore.compression.policy import CompressionPolicy
 from kvstore.errors import CheckpointError, ConfigError, KVStoreError, NotSupportedError
 from kvstore.local.key import LocalKey
 from kvstore.local.rows import LocalRowKey
-from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, with_learning_rate
+from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, with_learning_rate, with_terms
 from kvstore.optimizer.table import no_own_optimizer
 from kvstore.shared_types import Key
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
@@ -46,6 +46,7 @@ from kvstore.values.keys import (
 from kvstore.values.rows import check_compression, describe_value
 from kvstore.values.seeded import SeededTable
 from kvstore.values.state import VALUE
+from kvstore.values.update_terms import UpdateTerms
 
 LOCAL, DEVICE = "local", "device"
 C = TypeVar("C", bound=Callable[..., Any])
@@ -77,6 +78,8 @@ class LocalStore(KVStore):
         """The optimizers of single row-sparse keys."""
         self._updater: Updater | None = None
         """It is used only where there is no optimizer."""
+        self._position = 0
+        """See `schedule_position`."""
         self._turn = threading.RLock()  # an updater may call the store
 
     def __repr__(self) -> str:
@@ -154,6 +157,7 @@ class LocalStore(KVStore):
         keys = {name: self._new_key(name, array) for name, array in pairs}
         check_outs(outs, {name: local.template for name, local in keys.items()})
         self._keys.update(keys)
+        self._recount()
         results = [
             None if isinstance(array, SeededTable) and not targets else keys[name].read(targets)
             for (name, targets), (_, array) in zip(outs, pairs, strict=True)
@@ -167,18 +171,24 @@ class LocalStore(KVStore):
             local.set_value(host_view(array, local.key, local.template.dtype))
             if reset_optimizer:
                 local.restore_optimizer({}, 0)
+        if reset_optimizer:
+            self._recount()
 
     @_in_turn
     def set_optimizer(self, optimizer: Any, *, keys: Keys | None = None, **params: Any) -> None:
         rule = create_optimizer(make_spec(optimizer, **params))
         if keys is None:
-            self._optimizer = rule
+            self._optimizer, self._rescale_grad = rule, None
             affected = [local for local in self._keys.values() if self._own_optimizer(local) is None]
         else:
             affected = self._keys.row_sparse(keys, "set_optimizer with keys")
             self._own_optimizers |= {local.key: rule for local in affected}
         for local in affected:
             local.restore_optimizer({}, 0)
+        self._recount()
+
+    def schedule_position(self) -> int:
+        return self._position
 
     @_in_turn
     def set_learning_rate(
@@ -204,6 +214,7 @@ class LocalStore(KVStore):
         if updater is not None and not callable(updater):
             raise wrong_parameter("set_updater", "updater", updater, "a function (key, gradient, value), or None")
         self._optimizer, self._updater = None, updater
+        self._recount()
 
     @_in_turn
     def set_gradient_compression(
@@ -250,6 +261,7 @@ class LocalStore(KVStore):
         self._keys.update(keys)
         self._optimizer = optimizer
         self._own_optimizers |= own_optimizers(str(source), checkpoint)
+        self._recount()
         registry.finish_load(checkpoint, str(source), self.rank)
 
     @_in_turn
@@ -270,6 +282,16 @@ class LocalStore(KVStore):
             local.restore_optimizer(checkpoint.arrays.get(key, {}), checkpoint.steps.get(key, 0))
         self._optimizer = optimizer
         self._own_optimizers |= own_optimizers(str(source), checkpoint)
+        self._recount()
+
+    def _scheduled(self, keys: Iterable[LocalKey]) -> list[LocalKey]:
+        """Return those that follow the schedule of the store's optimizer."""
+        if self._optimizer is None or self._optimizer.spec.schedule is None:
+            return []
+        return [local for local in keys if is_float(local.template.dtype) and self._own_optimizer(local) is None]
+
+    def _recount(self) -> None:
+        self._position = max((local.step for local in self._scheduled(self._keys.values())), default=0)
 
     def _own_optimizer(self, local: LocalKey) -> Optimizer[Any] | None:
         return self._own_optimizers.get(local.key) if local.template.row_sparse else None
@@ -333,6 +355,8 @@ class LocalStore(KVStore):
         fits = [local.fit(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in pairs]
         if self._policy is not None:
             self._policy.watch.look(prepared[0] for _, prepared in fits if prepared)  # warns of ill-suited settings
+        for local in self._scheduled(local for local, _ in pairs):  # the keys of one call get one rate
+            self._position = max(self._position, local.step + 1)
         for (local, arrays), fit in zip(pairs, fits, strict=True):
             try:
                 total = local.reduce(*fit)
@@ -344,6 +368,9 @@ class LocalStore(KVStore):
                 raise KVStoreError(f"{text}: continue with the next step", key=local.key, round=number) from error
             rule = self._own_optimizer(local) or self._optimizer
             if rule is not None and is_float(local.template.dtype):
+                num_update = self._position if local.step + 1 < self._position else 0
+                if rule is self._optimizer and (num_update or self._rescale_grad is not None):
+                    rule = with_terms(rule, UpdateTerms(num_update, self._rescale_grad))
                 local.update(rule, total)
             elif rule is None and self._updater is not None:
                 local.update_by(self._updater, total)

@@ -1,4 +1,4 @@
-"""Learning-rate schedules, as functions of the number of a key's update on the servers (1, 2, ...).
+"""Learning-rate schedules, as functions of the largest update count of an optimizer's keys (1, 2, ...).
 
 Formulas, names and defaults are those of MXNet 1.9.1's `lr_scheduler`. Schedules are stateless, so every server
 computes the same rate, also after a restart.

@@ -16,10 +16,12 @@ Start the servers with `--import MODULE`. A rule updates one chunk at a time, un
 
 from __future__ import annotations
 
+import copy
 import importlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar
 
 import msgspec
@@ -33,6 +35,7 @@ from kvstore.optimizer.schedules import Rate, Schedule, make_schedule
 from kvstore.optimizer.torch_names import ONLY_IN_TORCH, translate
 from kvstore.shared_types import Key
 from kvstore.validation import canonical, convert_parameters, convert_value, did_you_mean, wrong_parameter
+from kvstore.values.update_terms import UpdateTerms
 from kvstore.values.work import ChunkPushes
 
 Array: TypeAlias = NDArray[Any]
@@ -92,6 +95,7 @@ class Optimizer(ABC, Generic[P]):
     """Whether the rule receives the mean over the workers that contributed to a round, even if the store sums."""
     pull_feedback: ClassVar[bool] = True
     """Whether the compression error of pulls is sent later. False for pseudo-gradients, which correct it."""
+    _num_update = 0  # see `UpdateTerms`
 
     def __init__(self, params: P, spec: OptimizerSpec) -> None:
         self.params = params
@@ -148,12 +152,36 @@ class Optimizer(ABC, Generic[P]):
         return new, state
 
     def learning_rate(self, key: Key, step: int) -> float:
-        """Return the rate for `key` at its `step`-th update: base or schedule, times the key's multiplier."""
+        """Return the rate for `key` at its `step`-th update: base or schedule, times the key's multiplier.
+
+        The schedule follows the largest update count of all keys, which may be above `step`.
+        """
         base, schedule = self.params.learning_rate, self.spec.schedule
-        return (schedule.rate(base, step) if schedule else base) * multiplier(self.spec.lr_mult, key)
+        return (schedule.rate(base, max(step, self._num_update)) if schedule else base) * multiplier(
+            self.spec.lr_mult, key
+        )
 
     def weight_decay(self, key: Key) -> float:
         return self.params.wd * multiplier(self.spec.wd_mult, key)
+
+
+@lru_cache(maxsize=8)
+def with_terms(rule: Optimizer[Any], terms: UpdateTerms) -> Optimizer[Any]:
+    """Return the rule for the updates that have these terms."""
+    scale = terms.rescale_grad
+    if scale is not None and scale != rule.params.rescale_grad:
+        rule = _rescaled(rule, scale)
+    if terms.num_update:
+        rule = copy.copy(rule)
+        rule._num_update = terms.num_update
+    return rule
+
+
+@lru_cache(maxsize=8)
+def _rescaled(rule: Optimizer[Any], scale: float) -> Optimizer[Any]:
+    """It is no copy, since a custom rule may derive numbers from its parameters when it is made."""
+    spec = msgspec.structs.replace(rule.spec, params={**rule.spec.params, "rescale_grad": scale})
+    return type(rule)(msgspec.structs.replace(rule.params, rescale_grad=scale), spec)
 
 
 def multiplier(factors: Mapping[str, float], key: Key) -> float:

@@ -26,6 +26,7 @@ from kvstore.errors import KVStoreError
 from kvstore.server.shard.lossless import CodedSum
 from kvstore.server.shard.quorum import Attendance
 from kvstore.values.dtypes import accumulator
+from kvstore.values.update_terms import UpdateTerms
 from kvstore.values.work import Work
 
 Array: TypeAlias = npt.NDArray[Any]
@@ -61,6 +62,7 @@ class Aggregate(Attendance):
             round without any: the codec was changed.
         norms: by rank, that of its pseudo-gradient in this chunk, before compression.
         work: by rank, the steps that its pseudo-gradient holds.
+        terms: by rank, those of its push.
         total: what the round came to, once it is complete: a sum, or why it is aborted.
         coded: that sum for lossless pulls, if it has few levels.
     """
@@ -73,6 +75,7 @@ class Aggregate(Attendance):
         self.coded: CodedSum | None = None
         self.norms: dict[int, float] = {}
         self.work: dict[int, Work] = {}
+        self.terms: dict[int, UpdateTerms] = {}
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array

@@ -227,10 +227,20 @@ class Shard:
 
     def _read_state(self, sender: str, message: messages.ReadState) -> OnTimeout | None:
         updates, chunk = self._keys.find(message.key, message.chunk)
-        if self.quorum.has_absent_workers():
+        if self.quorum.has_absent_workers() and not message.counts_only:
             updates.apply_complete_rounds(excuse_absent=True)  # so that all chunks are saved at the same round
         if updates.rounds_until(chunk, message.round) > 0:
+            if message.counts_only and (error := updates.why_never(chunk)) is not None:
+                raise error.fresh()
             text = updates.waiting_text(chunk, message.rank, message.round)
             return lambda: OperationTimeoutError(text, key=message.key)
-        self._out.add(chunk.read_state(sender, message, self.own_optimizer(message.key)))
+        own_optimizer = self.own_optimizer(message.key)
+        if message.counts_only:
+            state = messages.State(
+                sequence=message.sequence, key=message.key, chunk=message.chunk, step=chunk.step, names=[], dtypes=[],
+                round=chunk.done[updates.owner(message.rank)], optimizer=own_optimizer,
+            )  # fmt: skip
+            self._out.add(Send(sender, state))
+        else:
+            self._out.add(chunk.read_state(sender, message, own_optimizer))
         return None

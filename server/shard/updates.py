@@ -33,13 +33,14 @@ import numpy as np
 
 from kvstore.errors import ConfigError, KVStoreError, PeerLostError, ProtocolError, ServerError
 from kvstore.network.messages import PushEntry
-from kvstore.optimizer.spec import Optimizer
+from kvstore.optimizer.spec import Optimizer, with_terms
 from kvstore.runtime.trace import SUM, Timer
 from kvstore.server.shard.aggregate import Aggregate, Array, NewArray
 from kvstore.server.shard.installed_optimizer import Optimizers
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.shared_types import Frame
+from kvstore.values.update_terms import joint_terms
 
 MAX_ROUNDS_AHEAD = 256
 """A push that is further ahead of the slowest worker is not kept: the server asks for it again later."""
@@ -96,6 +97,9 @@ class Updates(ABC):
         self._admit(rounds.values(), rank, entry)
         with _UNTIMED if self._timer is None else self._timer(SUM, entry.key, entry.round):
             chunk.add_push(self.stored, rounds, rank, entry, frame)
+            if entry.terms is not None:
+                for open_round in rounds.values():
+                    open_round.terms[rank] = entry.terms
             for part in chunks:
                 self._advance(part, owner)
 
@@ -183,7 +187,10 @@ class Updates(ABC):
     def _optimize(
         self, chunks: list[StoredChunk], rule: Optimizer[Any], total: Array, owner: int
     ) -> KVStoreError | None:
+        terms = chunks[0].open[owner, chunks[0].done[owner] + 1].terms
         try:
+            if terms and rule is self._optimizers.default:
+                rule = with_terms(rule, joint_terms([*terms.values()]))
             chunks[0].optimize(self.stored, chunks, rule, total, owner)
         except Exception as error:  # user-defined optimizers run here: report whatever they raise to the workers
             text = f"the optimizer failed on key {self.stored.key!r}: {type(error).__name__}: {error}"

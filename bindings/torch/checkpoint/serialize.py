@@ -6,7 +6,7 @@ its inner tensors, and an instance of a class in `torch.serialization.get_safe_g
 subclasses of these types come back as their base class.
 
 In the JSON, a dict whose only key is a tag stands for another type. State gets the lowest version that has its tags.
-An optimizer's metadata may also name its kind, which readers need not know.
+An optimizer's metadata may also name its kind and its parameters, which readers need not know.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import copy
 import json
 import logging
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load
 
 import torch
@@ -72,7 +72,7 @@ class StateDictWrapper:
         self.state_dict = lambda: state
 
 
-def serialize(value: Any, memory: ReusedMemory | None = None) -> NDArray:
+def serialize(value: Any, memory: ReusedMemory | None = None, names: Sequence[str] = ()) -> NDArray:
     """Return the bytes of a file with `value.state_dict()`, or with `value` itself if it has no such method.
 
     Training waits for this, so pass the same `memory` each time for an object that is serialized often.
@@ -87,6 +87,8 @@ def serialize(value: Any, memory: ReusedMemory | None = None) -> NDArray:
     metadata = {"format": encoder.format, "plain": json.dumps(plain)}
     if optimizer := optimizer_in(represented(stateful)):
         metadata["optimizer"] = kind_of(optimizer)
+    if names:
+        metadata["parameters"] = json.dumps(names)
     return safetensors_bytes(encoder.tensors, metadata, memory or ReusedMemory())
 
 
@@ -185,11 +187,20 @@ def _stands_for(saved_name: Any, plain: Mapping[str, Any]) -> Any:
     return saved_name
 
 
-def save_states(value: Any, path: str | PathLike[str]) -> None:
+def save_states(value: Any, path: str | PathLike[str], names: Sequence[str] = ()) -> None:
     """Atomically write `serialize(value)`. Several ranks may write the same file. Raises CheckpointError."""
-    data = serialize(value)
+    data = serialize(value, names=names)
     with replaced(Path(path)) as file:
         file.write(data.data)
+
+
+def saved_names(path: str | PathLike[str]) -> list[str]:
+    """Return the `names` that `save_states` was given. An unreadable file has none, and `load_states` says why."""
+    try:
+        with safe_open(path, "numpy") as file:
+            return [str(name) for name in json.loads(file.metadata()["parameters"])]
+    except (OSError, SafetensorError, ValueError, KeyError, TypeError):
+        return []
 
 
 def load_states(stateful: Any, path: str | PathLike[str]) -> None:

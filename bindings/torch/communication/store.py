@@ -267,6 +267,8 @@ class BindingKeys:
 
         if self._hierarchy is None:
             return through_host(outs, start)
+        assert isinstance(self.store, DistStore), "no other store has a hierarchy"
+        self.store.expect_pushes(values)
         if self._uses_nccl:
             return self._hierarchy.all_reduce_on_gpus(values, outs, priority)
         return self._hierarchy.all_reduce_on_host(values, outs, priority)

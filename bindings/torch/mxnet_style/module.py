@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager, suppress
 from itertools import chain, repeat
+from os import PathLike
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -13,6 +14,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import torch
+from kvstore.base import keyword_alias
 from kvstore.bindings.torch.communication.store import Compression, Store
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.mxnet_style.buffers import merge_buffers
@@ -64,7 +66,14 @@ class Module:
     def kvstore(self) -> KVStore:
         return self.trainer.kvstore
 
-    def fit(self, loader: Iterable[Any], epochs: int = 1, validation: Iterable[Any] | None = None) -> None:
+    def fit(
+        self,
+        loader: Iterable[Any],
+        epochs: int = 1,
+        validation: Iterable[Any] | None = None,
+        *,
+        begin_epoch: int | None = None,
+    ) -> None:
         """Train the network. Every rank calls it with its own shard of the data; rank 0 shows progress and its loss.
 
         Each step equals that of a single process on all workers' batches combined, even if their sizes differ. A worker
@@ -78,12 +87,17 @@ class Module:
             epochs: the number of passes over `loader`. `set_epoch` of a DistributedSampler is called for each.
             validation: a loader that rank 0 scores after each epoch. That must take less than
                 `KVSTORE_PEER_TIMEOUT`, because the other ranks wait at their next step.
+            begin_epoch: how many of the `epochs` a resumed training has done already. They are skipped.
 
         Raises:
-            ParameterError: `epochs` is not an integer >= 1, or a batch contains objects other than tensors.
+            ParameterError: `epochs` or `begin_epoch` is invalid, or a batch contains objects other than tensors.
         """
         if not isinstance(epochs, int) or epochs < 1:
             raise refused("epochs", repr(epochs), "an integer >= 1")
+        if begin_epoch is not None:
+            if not isinstance(begin_epoch, int) or not 0 <= begin_epoch <= epochs:
+                raise refused("begin_epoch", repr(begin_epoch), f"an integer from 0 to epochs ({epochs})")
+            self._epochs = begin_epoch
         if self.trainer.optimizer is not None:
             self.kvstore.mark_averaged(_SAMPLES)  # if workers are lost, servers scale this sum up like the gradients
             self.kvstore.broadcast(_SAMPLES, np.zeros((), np.int64))
@@ -93,7 +107,7 @@ class Module:
         hidden = console.quiet or not console.is_terminal
         with Progress(*columns, console=console, transient=True, disable=hidden) as progress:
             bar = progress.add_task("")
-            for epoch in range(1, epochs + 1):
+            for epoch in range((begin_epoch or 0) + 1, epochs + 1):
                 sampler: Any = getattr(loader, "sampler", None)
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(self._epochs)
@@ -107,6 +121,28 @@ class Module:
                     text += f"  score {self.score(validation):.4f}"
                 with suppress(OSError):  # a full disk does not end the training
                     console.print(f"{text}  {time.monotonic() - start:.1f} s")
+
+    @keyword_alias("fname", "path")
+    def save_optimizer_states(self, path: str | PathLike[str]) -> None:
+        """Save the optimizer's state and update counts. If it runs on servers, every rank must call it."""
+        if self.trainer.optimizer is None:
+            self.kvstore.save_optimizer_states(path)
+        else:
+            self.trainer.save_states(path)
+
+    @keyword_alias("fname", "path")
+    def load_optimizer_states(self, path: str | PathLike[str]) -> None:
+        """Load a file of `save_optimizer_states`, on every rank. As in MXNet, the optimizer keeps its settings.
+
+        Raises:
+            CheckpointError: as in `Trainer.load_states`.
+        """
+        optimizer = self.trainer.optimizer
+        groups = [] if optimizer is None else optimizer.param_groups
+        settings = [{name: value for name, value in group.items() if name != "params"} for group in groups]
+        self.trainer.load_states(path)
+        for group, own in zip([] if optimizer is None else optimizer.param_groups, settings, strict=True):
+            group.update(own)
 
     def score(self, loader: Iterable[Any], metric: Callable[[Tensor, Tensor], Any] | None = None) -> float:
         """Return the mean of `metric(outputs, targets)` over all samples of `loader`, on this worker only.

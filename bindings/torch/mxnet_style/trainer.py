@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from os import PathLike
 from typing import Annotated, Any, TypeAlias, cast
 
-from msgspec import Meta
+from msgspec import Meta, convert
 
 import torch
 from kvstore.base import keyword_alias
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
-from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states
+from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states, saved_names
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.communication.store import (
     BindingKeys,
@@ -31,11 +32,14 @@ from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParam
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
 from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.errors import ConfigError, UnknownNameError
+from kvstore.group.mismatch import differences
 from kvstore.optimizer.schedules import Rate
-from kvstore.optimizer.spec import make_spec, own_names
+from kvstore.optimizer.spec import OptimizerSpec, make_spec, spec_to_json
 from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
+
+log = logging.getLogger("kvstore")
 
 Optimizer: TypeAlias = str | torch.optim.Optimizer | type[torch.optim.Optimizer]
 
@@ -101,9 +105,7 @@ class Trainer:
         self._sparse = SparseGradients(params, named.items(), sparse_parameters)
         self._optimizer_params: dict[str, Any] = dict(optimizer_params or {})
         self._optimizer = self._checked(optimizer)
-        if isinstance(optimizer, str):
-            self._optimizer_params = own_names(optimizer, self._optimizer_params)
-        if update_on_kvstore not in (None, isinstance(self._optimizer, str)):
+        if update_on_kvstore not in (None, isinstance(self._optimizer, OptimizerSpec)):
             allowed = "True with the name of a store optimizer, False with a torch.optim optimizer"
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
         store = open_store(kvstore, for_sums=self.optimizer is not None)
@@ -112,13 +114,14 @@ class Trainer:
             detect_edits=detect_edits,
         )  # fmt: skip
         self._keys = BindingKeys(store, compression_params, hierarchical=hierarchical)
-        self._divisor = float(store.num_workers)  # what the store's optimizer divides sums by
-        self._begun = False  # whether the store's optimizer has state, after which `_divisor` stays fixed
-        if isinstance(self._optimizer, str):
+        self._divisor: float | None = None  # of the last step with the store's optimizer
+        if isinstance(self._optimizer, OptimizerSpec):
             self._keys.claim_optimizer()
-            self._install(self._divisor)
+            self._scale = float(self._optimizer.params["rescale_grad"])  # as in MXNet, no file replaces it
+            store.set_optimizer(self._optimizer, rescale_grad=self._scale * self._factor(store.num_workers))
         self._define(self._parameters.tensors)
-        self._updates = store.joined_at  # how many updates the store's optimizer has made, for its schedule
+        if self.optimizer is None and store.joined_at:  # the rate may have changed since the training began
+            self._optimizer = store.server_optimizer() or self._optimizer
         broadcast_tensors(store, self._parameters.frozen)
         self._registered_state = RegisteredState(self._keys, self._parameters, replicated=self.optimizer is not None)
         self._registered_state.add_frozen(self._parameters.frozen)
@@ -152,7 +155,7 @@ class Trainer:
     @property
     def optimizer(self) -> torch.optim.Optimizer | None:
         """The torch optimizer, for example to pass to a scheduler; None if the optimizer runs in the store."""
-        return None if isinstance(self._optimizer, str) else self._optimizer
+        return None if isinstance(self._optimizer, OptimizerSpec) else self._optimizer
 
     @keyword_alias("compression_params", "params")
     def set_gradient_compression(self, params: Compression | None) -> None:
@@ -166,26 +169,23 @@ class Trainer:
             batch_size: the positive number by which the sums are divided. None means the number of workers.
         """
         divisor = self._checked_size(batch_size)
-        if not isinstance(self._optimizer, str):
+        if not isinstance(self._optimizer, OptimizerSpec):
             self.allreduce_grads()
             self.update(divisor)
             return
-        if not self._begun and divisor != self._divisor:
-            self._install(divisor)
-        self._begun = True
+        if divisor != self._divisor:  # scaling the gradients here would change what a fixed threshold lets through
+            self.kvstore.rescale_gradients(self._scale * self._factor(divisor))
+            self._divisor = divisor
         self._registered_state.release_checkpoints()
         self._follow_model()
         scale_gradients(self._parameters.tensors.values(), self.kvstore.num_workers / divisor)
         # A parameter that was frozen is left out, or momentum and weight decay would keep moving it.
         trained = [name for name, t in self._parameters.tensors.items() if t.requires_grad or t.grad is not None]
         gradients = {name: self._parameters.gradient(name) for name in trained}
-        if divisor != self._divisor:  # compensate, since the store's optimizer keeps dividing by `_divisor`
-            gradients = {name: gradient * (self._divisor / divisor) for name, gradient in gradients.items()}
         assert isinstance(self._weights, StoredWeights)
         self._weights.exchange(gradients)
         for table in tables_among(self._parameters.tensors.values()):
             table.step()
-        self._updates += self.kvstore.num_workers if self.kvstore.type.endswith("_async") else 1
 
     def allreduce_grads(self) -> None:
         """Replace each gradient by the sum over all workers. Call `update` next, for example after clipping.
@@ -234,14 +234,10 @@ class Trainer:
 
     @property
     def learning_rate(self) -> float:
-        """The learning rate of the first parameter group, or of the store optimizer's last update.
-
-        On an asynchronous store this is an estimate, which assumes that all workers push equally often.
-        """
-        if isinstance(self._optimizer, str):
-            spec = make_spec(self._optimizer, **self._optimizer_params)
-            base = float(spec.params["learning_rate"])
-            return base if spec.schedule is None else spec.schedule.rate(base, self._updates)
+        """The learning rate of the first parameter group, or of the store optimizer's last update."""
+        if isinstance(self._optimizer, OptimizerSpec):
+            base, schedule = float(self._optimizer.params["learning_rate"]), self._optimizer.schedule
+            return base if schedule is None else schedule.rate(base, self.kvstore.schedule_position())
         return float(self._optimizer.param_groups[0]["lr"])
 
     @keyword_alias("lr", "learning_rate")
@@ -251,11 +247,10 @@ class Trainer:
         Raises:
             ParameterError: it is negative or not finite.
         """
-        if isinstance(self._optimizer, str):
-            changed = self._optimizer_params | {"learning_rate": learning_rate}
-            make_spec(self._optimizer, **changed)  # raises if the rate is invalid
+        if isinstance(self._optimizer, OptimizerSpec):
+            changed = make_spec(self._optimizer, learning_rate=learning_rate)  # raises if the rate is invalid
             self.kvstore.set_learning_rate(learning_rate)
-            self._optimizer_params = changed
+            self._optimizer = changed
             return
         rate = convert_value(learning_rate, Rate, "learning_rate", "Trainer")
         for group in self._optimizer.param_groups:
@@ -263,47 +258,85 @@ class Trainer:
 
     @keyword_alias("fname", "path")
     def save_states(self, path: str | PathLike[str]) -> None:
-        """Save the optimizer's state, without pickle. If the optimizer runs on servers, every rank must call it."""
-        if isinstance(self._optimizer, str):
-            self.kvstore.save_optimizer_states(path)
+        """Save the optimizer's state and settings, without pickle. If it runs on servers, every rank must call it."""
+        if isinstance(self._optimizer, OptimizerSpec):
+            self.kvstore.save_optimizer_states(path, dump_optimizer=True)
         else:
-            save_states(self._optimizer, path)
+            first_group = self._optimizer.param_groups[0]["params"]
+            save_states(self._optimizer, path, [self._parameters.names.get(id(tensor), "") for tensor in first_group])
 
     @keyword_alias("fname", "path")
     def load_states(self, path: str | PathLike[str]) -> None:
         """Load a file written by `save_states`. Every rank must call it.
 
+        As in MXNet, the saved optimizer replaces this one, with its learning rate, schedule and update counts.
+        Parameters get their state even if they are frozen now.
+
         Raises:
-            CheckpointError: the file is corrupt, or belongs to another optimizer or model. Nothing has changed.
+            CheckpointError: the file is corrupt, or belongs to another model or torch optimizer. Nothing has changed.
         """
-        if isinstance(self._optimizer, str):
-            self.kvstore.load_optimizer_states(path)
-            self._begun = True
-            self._updates = max(read_header(path).steps.values(), default=0)
+        if isinstance(self._optimizer, OptimizerSpec):
+            self._load_into_store(path)
+        elif self._owns_optimizer:
+            self._load_by_names(self._optimizer, path)
         else:
             load_states(self._optimizer, path)
+
+    def _load_into_store(self, path: str | PathLike[str]) -> None:
+        store, headers = self.kvstore, list[Checkpoint]()
+        if not store.replaces:  # the store refuses its load
+            context = f"{path} was not loaded, and nothing was changed"
+            store.group.run_on_all_ranks(lambda: headers.append(read_header(path)), "load_states", context)
+            self._include([str(key).removeprefix(self._keys.prefix) for key, n in headers[0].steps.items() if n])
+        store.load_optimizer_states(path)
+        self._adopt_settings(headers[0])
+
+    def _load_by_names(self, optimizer: torch.optim.Optimizer, path: str | PathLike[str]) -> None:
+        """PyTorch matches state by position, but the first group has its parameters in the order of unfreezing."""
+        names, group = saved_names(path), optimizer.param_groups[0]
+        self._include(names)
+        before = group["params"]
+        by_name = {self._parameters.names.get(id(tensor)): tensor for tensor in before}
+        if not names or not by_name.keys() >= set(names):
+            load_states(optimizer, path)
+            return
+        group["params"] = [by_name[name] for name in names]
+        try:
+            load_states(optimizer, path)
+        finally:
+            optimizer.param_groups[0]["params"] = before
+
+    def _include(self, trained: list[str]) -> None:
+        """Prepare for the saved state of these parameters, which may be frozen, or be new since the last step."""
+        self._parameters.count_as_trained(trained)
+        self._follow_model()
 
     def _loaded(self, checkpoint: Checkpoint) -> None:
         """Continue with the weights and the optimizer that the store has loaded."""
         assert isinstance(self._weights, StoredWeights)
         self._weights.pull()
+        self._adopt_settings(checkpoint)
+
+    def _adopt_settings(self, checkpoint: Checkpoint) -> None:
         if checkpoint.optimizer is None:
             return
-        self._begun, self._updates = True, max(checkpoint.steps.values(), default=0)
-        if scale := checkpoint.optimizer["params"].get("rescale_grad", 1.0):  # `_install` put the divisor into it
-            self._divisor = float(self._optimizer_params.get("rescale_grad", 1.0)) * self._factor(scale)
+        assert isinstance(self._optimizer, OptimizerSpec)
+        saved = convert(checkpoint.optimizer, OptimizerSpec)
+        texts = [spec_to_json(make_spec(spec, rescale_grad=None)) for spec in (saved, self._optimizer)]
+        if texts[0] != texts[1] and self.kvstore.rank == 0:
+            log.warning("continuing with the saved optimizer, which has %s; the script's has %s", *differences(texts))
+        self._optimizer = saved
 
-    def _checked(self, optimizer: Any) -> str | torch.optim.Optimizer:
+    def _checked(self, optimizer: Any) -> OptimizerSpec | torch.optim.Optimizer:
         if isinstance(optimizer, str):
             try:
-                make_spec(optimizer, **self._optimizer_params)
+                return make_spec(optimizer, **self._optimizer_params)
             except UnknownNameError as error:
                 text = (
                     f"optimizer: got {optimizer!r}, expected a torch.optim class or the name of a store optimizer; "
                     f"{error}"
                 )
                 raise UnknownNameError(text, **error.facts) from error
-            return optimizer
         if isinstance(optimizer, type) and issubclass(optimizer, torch.optim.Optimizer):
             try:
                 return cast(Any, optimizer)(list(self._parameters.tensors.values()), **self._optimizer_params)
@@ -343,15 +376,10 @@ class Trainer:
             if self._owns_optimizer:
                 _update_parameters(self._torch_optimizer("step"), self._parameters, change)
 
-    def _install(self, divisor: float) -> None:
-        """Let the store's optimizer update from now on."""
-        scale = float(self._optimizer_params.get("rescale_grad", 1.0)) * self._factor(divisor)
-        self.kvstore.set_optimizer(self._optimizer, **(self._optimizer_params | {"rescale_grad": scale}))
-        self._divisor = divisor
-
     def _torch_optimizer(self, call: str) -> torch.optim.Optimizer:
-        if isinstance(self._optimizer, str):
-            raise ConfigError(f"{call}: the {self._optimizer!r} optimizer runs in the store; call step(batch_size)")
+        if isinstance(self._optimizer, OptimizerSpec):
+            name = self._optimizer.name
+            raise ConfigError(f"{call}: the {name!r} optimizer runs in the store; call step(batch_size)")
         return self._optimizer
 
 

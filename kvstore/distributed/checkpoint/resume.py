@@ -65,7 +65,7 @@ class Resumption:
         self._waiting: dict[Key, DistKey] = {}
         """Keys that have their values, but wait for an optimizer."""
         self._restored: list[tuple[DistKey, Arrays]] = []
-        """Optimizer state, kept until the first push: torch's `Trainer` resets it once it knows the batch size."""
+        """Optimizer state, kept until the first push: a script may set the optimizer again before that."""
         self._tables: dict[Key, _Table] = {}
         """Row-sparse keys that had their own optimizer, until the first push."""
         self._has_pushed = False

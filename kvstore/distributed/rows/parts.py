@@ -50,7 +50,7 @@ class RowPush(KeyPush):
                 if isinstance(destination, TouchedRows):
                     destination.pushed[chunk].append(frame)
                 meta: dict[str, Any] = {"piece": piece, "pieces": len(pieces)} if len(pieces) > 1 else {}
-                entry = PushEntry(key.key, chunk, self.round, ROWS, meta)
+                entry = PushEntry(key.key, chunk, self.round, ROWS, meta, terms=key.terms)
                 yield [Push(key.server(chunk), entry, frame, priority)], len(frame)
         if destination is not None:
             yield pull_parts([destination], priority), 0

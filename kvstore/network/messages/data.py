@@ -20,6 +20,7 @@ from kvstore.shared_types import (
     WorkerRequest,
 )
 from kvstore.values.magnitude import Magnitude
+from kvstore.values.update_terms import UpdateTerms
 from kvstore.values.work import Work
 
 
@@ -30,7 +31,8 @@ class PushEntry(Entry, frozen=True):
     `workers`: how many workers' gradients it sums (`kvstore/values/machine_sum`). With 0 there is no payload.
     `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` need not abort the round.
     `norms`: of a pseudo-gradient before compression, for each chunk that the push stands for.
-    `work`: the steps that it holds."""
+    `work`: the steps that it holds.
+    `terms`: for the store's optimizer."""
 
     key: Key
     chunk: Count
@@ -43,6 +45,7 @@ class PushEntry(Entry, frozen=True):
     magnitude: Magnitude | None = None
     norms: tuple[float, ...] = ()
     work: Work | None = None
+    terms: UpdateTerms | None = None
 
 
 class ChunkEntry(Entry, frozen=True):
@@ -246,7 +249,8 @@ class ReadState(WorkerRequest, frozen=True, kw_only=True, tag="read_state"):
     """Asks for everything a server holds of one chunk; answered by State. `values`: value and master too.
 
     The server first completes rounds that lack only pushes of workers that are out, and waits up to `timeout` seconds
-    for `round`.
+    for `round`. With `counts_only` it completes none, and sends no arrays. The answer's `round` is then, for an
+    asynchronous key, the number of this worker's pushes.
     """
 
     key: Key
@@ -254,6 +258,7 @@ class ReadState(WorkerRequest, frozen=True, kw_only=True, tag="read_state"):
     values: bool = True
     round: Count = 0
     timeout: Seconds = 0.0
+    counts_only: bool = False
 
 
 class WriteState(WorkerRequest, frozen=True, kw_only=True, tag="write_state"):

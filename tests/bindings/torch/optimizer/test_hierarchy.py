@@ -327,3 +327,18 @@ def on_two_machines_until_rank_1_is_killed():
 def test_real_processes_find_their_machines_and_name_a_killed_worker(run_job, preloaded):
     job = run_job(on_two_machines_until_rank_1_is_killed, 3, 1, python=preloaded)
     assert [job.results[0], job.results[2]] == [[[-2, -2], sent, 1] for sent in (0, 2 * (4 << 20))], job.output
+
+
+def test_layers_that_are_unfrozen_late_get_the_scheduled_rate_of_their_step(on_machines):
+    def train(store):
+        weights = torch.nn.ParameterList(torch.zeros(shape) for shape in SHAPES).requires_grad_(False)
+        weights[3].requires_grad_(True)
+        trainer = Trainer(weights, "sgd", {"lr": 1, "schedule": {"name": "factor", "step": 1, "factor": 0.5}}, store)
+        for _ in range(3):
+            weights.zero_grad()
+            sum(weight.sum() for weight in weights).backward()
+            trainer.step()
+            weights.requires_grad_(True)
+        return sorted(weight.unique().item() for weight in weights)
+
+    assert on_machines("aabb", train) == [[-1.75, *[-0.75] * 4]] * 4
