@@ -66,11 +66,14 @@ class Extension:
         """Resume with the other machines if this one has not called `load_state`, because it found no checkpoint."""
         cycle = self._local_training()
         if cycle is not None and not self._has_chosen_checkpoint and self._may_load(None):
-            cycle.restore(None, steps=0, strict=False)
-            for optimizer in internals.prepared(self._accelerator).optimizers:
-                optimizer.zero_grad()  # the gradients belong to the initial weights
+            self._restore_from_first_machine(cycle)
 
-    def _may_load(self, checkpoint: str | None) -> bool:
+    def _restore_from_first_machine(self, cycle: LocalTraining) -> None:
+        cycle.restore(None, steps=0, strict=False)
+        for optimizer in internals.prepared(self._accelerator).optimizers:
+            optimizer.zero_grad()  # the gradients belong to the initial weights
+
+    def _may_load(self, checkpoint: str | None, is_missing: bool = False) -> bool:
         """The job decides where training begins. A later `load_state` is the script's own business."""
         cycle = self._local_training()
         if cycle is None or self._has_chosen_checkpoint:
@@ -78,7 +81,11 @@ class Extension:
         self._has_chosen_checkpoint = True
         if checkpoint is not None and cycle.loader is not None:
             passes_of(cycle.loader).may_skip = True
-        return cycle.resumes_from_framework(checkpoint, script_counts=True)
+        resumes = cycle.resumes_from_framework(checkpoint, script_counts=True)
+        if resumes and is_missing and cycle.local.replica > 0 and not cycle.local.group_spans_replicas:
+            self._restore_from_first_machine(cycle)  # all machines run one command, but each has its own disk
+            return False
+        return resumes
 
     def _local_training(self) -> LocalTraining | None:
         return next((cycle for cycle in self.cycles.values() if isinstance(cycle, LocalTraining)), None)

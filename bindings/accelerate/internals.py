@@ -162,7 +162,7 @@ def add_generator(batch_sampler: Any) -> None:
 
 def add_hooks(
     accelerator: Any,
-    may_load: Callable[[str], bool],
+    may_load: Callable[[str, bool], bool],
     after_load: Callable[[Path], None],
     metrics: Callable[[], dict[str, float]],
     before_free: Callable[[], None],
@@ -171,7 +171,8 @@ def add_hooks(
     directories: list[Path] = []  # `load_state` may choose the directory itself
 
     def load_state(method: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if not may_load(str(input_dir or "the latest checkpoint")):
+        is_missing = input_dir is not None and not Path(input_dir).expanduser().is_dir()
+        if not may_load(str(input_dir or "the latest checkpoint"), is_missing):
             return None
         result = method(input_dir, *args, **kwargs)
         after_load(directories.pop())

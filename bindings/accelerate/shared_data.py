@@ -60,6 +60,8 @@ class JobLoader:
     def __iter__(self) -> Generator[Any, None, str]:
         accelerator = self._accelerator
         self._before_pass()
+        if not self._shared.steps_taken:  # `load_state` restores a count of batches that may not fit this accumulation
+            internals.set_accumulation(accelerator, accelerator.gradient_accumulation_steps, begins_step=True)
         self._step, is_surplus = None, self._has_taken_last_step
         try:
             for batch in self._shared:

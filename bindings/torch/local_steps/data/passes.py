@@ -104,6 +104,9 @@ class Passes:
             # A shorter length must not move the pass's end, since other processes may not have read it.
             if self._announced and (lead := self._link.steps // self._announced - epoch) > 0:
                 self._last_epoch_of_script = math.ceil(epochs) - lead
+            # After a checkpoint of an epoch, they allow only the other epochs' steps, although samples may be left.
+            steps = self._announced or self._samples.steps_per_epoch_alone
+            self.limits.add(self._link.steps + math.ceil((epochs - epoch) * steps))
         return math.inf if epochs is None or epoch + 1 >= epochs else epoch + 1
 
     def _repeat_until_step(self, batches: Iterator[Any]) -> Iterator[Any]:

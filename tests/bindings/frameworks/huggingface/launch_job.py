@@ -65,6 +65,14 @@ def check_accelerate_resumes_where_the_first_machine_does():
     assert_same_on_both(weights(resumed.model))
 
 
+def check_accelerate_needs_the_checkpoint_of_its_command_only_on_the_first_machine():
+    AccelerateScript(save_at=6, folder=f"state{kv.rank}").train()
+    resumed = AccelerateScript()
+    resumed.accelerator.load_state("missing" if kv.rank else "state0")
+    assert min(resumed.train().rates) == 6
+    assert_same_on_both(weights(resumed.model))
+
+
 def check_workers_may_save_at_different_steps():
     with warnings_logged() as warnings:
         assert torch.equal(trained(**{"save_steps": 3} if kv.rank == 0 else {}), trained())

@@ -75,6 +75,22 @@ def test_a_checkpoint_of_the_script_that_is_later_than_the_periodic_one_is_used(
     assert resumed.model.bias == script.model.bias
 
 
+def test_the_count_of_batches_in_a_checkpoint_of_a_divided_step_does_not_shorten_the_first_step(in_job, tmp_path):  # noqa: F811
+    script = in_job()
+    accelerator = script.accelerator
+    accelerator.gradient_accumulation_steps, accelerator.step = 4, 2
+    loader = script.local.share_data(torch.utils.data.DataLoader(range(8)), epochs=1)
+    accelerator.save_state(tmp_path)
+    accelerator.load_state(tmp_path)
+    steps = []
+    for _ in loader:
+        with accelerator.accumulate(script.model):
+            script.step()
+        steps.append(script.local.steps)
+    accelerator.gradient_accumulation_steps = 1  # all accelerators share it
+    assert steps == [0, 0, 0, 1, 1, 1, 1, 2]
+
+
 def test_a_loop_may_accumulate_without_the_accelerator(start):
     script, loader = start(epochs=1, accumulation_steps=2)
     for index, _ in enumerate(loader):

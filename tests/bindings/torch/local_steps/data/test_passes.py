@@ -123,6 +123,19 @@ def test_a_script_whose_first_epoch_is_ahead_by_a_shorter_length_falls_short(mak
         assert loop.loader.epoch == 1 and loop.store.participation.tally.falls_short
 
 
+def test_a_resume_from_an_epoch_whose_last_samples_were_lost_falls_short(make_job, tmp_path):
+    def save(store):
+        loop = Loop(store).train(until=8 if store.rank else 12)
+        store._leave(failed=True) if store.rank else loop.local.save_checkpoint(tmp_path, strict=False)
+
+    make_job(2, min_workers=1).parallel(save)
+    loop = Loop(make_job(min_workers=1).stores[0])
+    loop.local.load_checkpoint(tmp_path, strict=False)
+    assert loop.loader.epoch == 1
+    loop.count = ALONE // ACCUMULATION
+    assert loop.train().store.participation.tally.falls_short
+
+
 @pytest.mark.parametrize("saved_at", [7, 18])
 def test_skipping_batches_after_a_resume_loses_no_data(make_job, tmp_path, saved_at):
     def save(store):
