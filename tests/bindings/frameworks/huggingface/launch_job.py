@@ -73,6 +73,14 @@ def check_accelerate_needs_the_checkpoint_of_its_command_only_on_the_first_machi
     assert_same_on_both(weights(resumed.model))
 
 
+def check_accelerate_warns_of_an_unprepared_schedule_and_suggests_the_division():
+    for is_prepared in (False, True):
+        with warnings_logged() as warnings:
+            AccelerateScript(prepare_schedule=is_prepared).train()
+        assert sum("does not set this learning-rate schedule" in text for text in warnings) == (not is_prepared)
+        assert kv.rank or sum("divide_accumulation=True), these 2 machines" in text for text in warnings) == 1
+
+
 def check_workers_may_save_at_different_steps():
     with warnings_logged() as warnings:
         assert torch.equal(trained(**{"save_steps": 3} if kv.rank == 0 else {}), trained())

@@ -171,7 +171,7 @@ def check_what_the_trainer_cannot_share_is_refused():
 class AccelerateScript:
     """Its schedule is made as accelerate expects: for the steps of the unprepared loader."""
 
-    def __init__(self, prepare_loader=True, save_at=None, folder="state", **length):
+    def __init__(self, prepare_loader=True, save_at=None, folder="state", prepare_schedule=True, **length):
         self.accelerator = accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
         self.inner, self.rates, self.save_at, self.folder = Model(), {}, save_at, folder
         length = length or {"epochs": 2}
@@ -180,7 +180,8 @@ class AccelerateScript:
         total = length.get("steps", 0) * accelerator.num_processes or len(loader)
         schedule = LambdaLR(optimizer, lambda step: 1 - step / total)
         optimizer.register_step_post_hook(self.record_rate)
-        self.model, self.optimizer, self.schedule = accelerator.prepare(self.inner, optimizer, schedule)
+        self.model, self.optimizer = accelerator.prepare(self.inner, optimizer)
+        self.schedule = accelerator.prepare(schedule) if prepare_schedule else schedule
         if prepare_loader:
             loader = accelerator.prepare(loader)
         self.local = use_local_steps(accelerator, self.model, self.optimizer, sync_every=5)
