@@ -1,7 +1,6 @@
 """Lightning in a job of threads that divides its accumulation, against a plain Trainer."""
 
 import dataclasses
-from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from itertools import groupby
 
@@ -11,6 +10,7 @@ import torch
 
 from kvstore.config import ENVIRONMENT
 from tests.bindings.lightning.test_one_worker import pl  # noqa: F401
+from tests.bindings.lightning.threads import in_threads
 
 pytestmark = [
     pytest.mark.slow,
@@ -78,8 +78,7 @@ def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path
     steps_alone, alone = fit(pl, tmp_path, None, end)
     stores = make_job(3, timings={"step": 1, "exchange": 0.6}).stores
     monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")
-    with ThreadPoolExecutor(3) as pool:
-        (steps, events), *_ = pool.map(machine, stores)
+    (steps, events), *_ = in_threads(machine, stores)
     assert [size for size, _ in groupby(steps)] == [2, 4, 6]
     assert 0 <= 3 * sum(steps) - sum(steps_alone) < 3 * 6
     if "max_epochs" in end:  # the job also validates at the end of an epoch

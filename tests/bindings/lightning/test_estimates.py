@@ -3,7 +3,6 @@
 import copy
 import dataclasses
 import pickle
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +14,7 @@ from kvstore.config import ENVIRONMENT
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from tests.bindings.lightning.test_accumulation import DATA, pytestmark  # noqa: F401
 from tests.bindings.lightning.test_one_worker import pl  # noqa: F401
+from tests.bindings.lightning.threads import in_threads
 
 EPOCHS, ACCUMULATION, STEPS_ALONE = 3, 4, 90
 
@@ -63,9 +63,9 @@ def fit(pl, make_job, tmp_path, monkeypatch):  # noqa: F811
 
     def run(machines, divides, **options):
         stores = make_job(machines, min_workers=1).stores
-        with monkeypatch.context() as patch, ThreadPoolExecutor(machines) as pool:
+        with monkeypatch.context() as patch:
             patch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")
-            first, *_ = pool.map(lambda store: machine(store, divides, **options), stores)
+            first, *_ = in_threads(lambda store: machine(store, divides, **options), stores)
         return first
 
     yield run
