@@ -2,8 +2,7 @@
 
 | file | job |
 |---|---|
-| `partition`, `assignment` | divide the model into fragments |
-| `bits` | when the default codec takes more bits |
+| `partition` | divides the model into fragments |
 | `fragment`, `round` | the life cycle of a round, and what is kept while it is in flight |
 | `facts` | the small table in which a binding tells the other workers what it has done |
 | `pseudo_gradient` | the change of the weights that a round sends |

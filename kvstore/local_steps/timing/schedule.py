@@ -81,8 +81,7 @@ class Schedule:
     def scaling(self) -> Scaling:
         if self.auto_scale is None:
             return Scaling()
-        version = self.auto.agreement.rule_version
-        return self.auto_scale.scaling(self.length, self._diversity, self.parts_at(self.steps), version)
+        return self.auto_scale.scaling(self.length, self._diversity, self.parts_at(self.steps))
 
     @property
     def _diversity(self) -> float | None:
@@ -114,8 +113,8 @@ class Schedule:
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
         if not is_scaled and self.balancer is None:
             return None
-        last, version = self.steps - 1, self.auto.agreement.rule_version
-        return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last), version)
+        last = self.steps - 1
+        return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last))
 
     @property
     def length_adapts(self) -> bool:
