@@ -13,9 +13,11 @@ from types import MappingProxyType
 from typing import Any
 
 import numpy as np
+from msgspec import structs
 
 from kvstore.compression.buckets import check_pulls, is_encoded_whole
 from kvstore.compression.codec import Codec, Context, Params, chunk_length, parameter_error
+from kvstore.compression.codecs.balanced import BalancedParams
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.codecs.twobit import threshold_for
 from kvstore.compression.encoder import KeyEncoder
@@ -140,6 +142,11 @@ class CompressionPolicy:
             return params
         # A small key travels raw but keeps the momentum, since the optimizer on the servers has none then.
         return RAW if not params.momentum else NoneParams(momentum=params.momentum, on_nonfinite=params.on_nonfinite)
+
+
+def with_bits(params: Params, bits: int | None) -> Params:
+    """Return the parameters of `AUTO` with so many bits. Those of other codecs are unchanged."""
+    return structs.replace(params, bits=bits) if bits and isinstance(params, BalancedParams) else params
 
 
 def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:

@@ -247,12 +247,16 @@ def _packet_loss(text: str) -> float:
     help="Compute time of one training step, such as 500ms.",
 )  # fmt: skip
 @click.option(
+    "--accumulation", type=click.IntRange(1, 2**20), default=1, metavar="N",
+    help="Batches of gradient accumulation in that step. Local steps divide them, which makes rounds more frequent.",
+)  # fmt: skip
+@click.option(
     "--codec", "chosen", metavar="TYPE[,NAME=VALUE...]", multiple=True, default=["auto"],
     help="Codec to measure and compare; repeatable. Except with auto, pulls are uncompressed unless you add pull=auto.",
 )  # fmt: skip
 def plan(
     bandwidth: str, latency: float, loss: float, workers: int, params: float, step_time: float, chosen: tuple[str, ...],
-    gpus_per_machine: int, **rates: str | None,
+    gpus_per_machine: int, accumulation: int, **rates: str | None,
 ) -> int:  # fmt: skip
     """Recommend a training method for your network.
 
@@ -281,6 +285,7 @@ def plan(
         download,
         gpus_per_machine,
         given.get("first_bandwidth"),
+        accumulation,
     )
     codecs = {text: planning.measure_codec(text, workers) for text in chosen}
     if job.first_bandwidth is None:  # the table assumes a server on every machine

@@ -43,6 +43,7 @@ from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.model.parameters import Exclusion
 from kvstore.bindings.torch.model.sharding import independent_replicas
 from kvstore.errors import ConfigError, ParameterError
+from kvstore.local_steps.rounds.bits import DefaultCodec, is_default_codec
 from kvstore.local_steps.settings import STANDARD_NAMES, Interface, Settings, names_of
 from kvstore.wording import is_unchanged_command, setting
 
@@ -85,7 +86,10 @@ class LocalTraining(LifeCycle):
             if name in arguments:
                 text = f"{name} is not a setting here, because the binding takes it from the framework: remove it"
                 raise ParameterError(text, parameter=name)
-        arguments = {name: dict(one) if isinstance(one, Mapping) else one for name, one in arguments.items()}
+        arguments = {
+            name: (DefaultCodec(one) if is_default_codec(one) else dict(one)) if isinstance(one, Mapping) else one
+            for name, one in arguments.items()
+        }
         if isinstance(arguments.get("exclude"), Iterator):  # such as `head.parameters()`; it is read more than once
             arguments["exclude"] = list(arguments["exclude"])
         self.settings = Settings.parse(arguments, interface)

@@ -15,7 +15,7 @@ from kvstore.compression.codecs.sparse import DgcParams
 from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.encoder import Prepared
 from kvstore.compression.kernels.choose import encodes_on_device
-from kvstore.compression.policy import RAW, CompressionPolicy
+from kvstore.compression.policy import RAW, CompressionPolicy, with_bits
 from kvstore.compression.registry import make_codec
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.pushes import DensePush, EmptyPush, KeyPush, WithheldPush
@@ -69,6 +69,8 @@ def _dense_pushes(
         if policy is not None:
             params = policy.params_for(key.key, key.elements, key.dtype)
         value = arrays[0]
+        if isinstance(value, PseudoGradient | DevicePseudoGradient):
+            params = with_bits(params, value.bits)
         if isinstance(value, DevicePseudoGradient):
             gradients.append(_Gradient(key, [value.array], params))
         elif not isinstance(value, MachineSum):
@@ -90,7 +92,9 @@ def _dense_pushes(
     for gradient, prepared in zip(gradients, encoded, strict=True):
         value = dense[gradient.key][0]
         if isinstance(value, PseudoGradient | DevicePseudoGradient):
-            pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers, value.chunk_norms, value.work)
+            pushes[gradient.key] = DensePush(
+                gradient.key, prepared, gradient.workers, value.chunk_norms, value.work, value.bits
+            )
         else:
             pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers)
     return pushes

@@ -64,12 +64,14 @@ class DensePush(KeyPush):
         workers: int = 1,
         chunk_norms: Sequence[float] = (),
         work: Work | None = None,
+        bits: int | None = None,
     ) -> None:
         super().__init__(key, prepared.parts, prepared.flat)
         self._prepared = prepared
         self._workers = workers
         self._chunk_norms = tuple(chunk_norms)
         self._work = work
+        self._bits = bits
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         key, prepared = self.key, self._prepared
@@ -80,7 +82,7 @@ class DensePush(KeyPush):
             key.counters.encode_seconds += time.perf_counter() - started
             if trace is not None:
                 trace.add(ENCODE, key.key, self.round, started)
-            push = push_of(key, self.round, chunk, priority, self._workers, self._chunk_norms, self._work)
+            push = push_of(key, self.round, chunk, priority, self._workers, self._chunk_norms, self._work, self._bits)
             parts: list[Part] = [push]
             if destination is not None:  # a chunk's result can arrive while later chunks are still being encoded
                 for index in range(chunk.index, chunk.index + push.stands_for):
@@ -139,6 +141,7 @@ def push_of(
     workers: int = 1,
     chunk_norms: tuple[float, ...] = (),
     work: Work | None = None,
+    pull_bits: int | None = None,
 ) -> Push:
     """Count an encoded chunk of a dense key as sent, and return its part."""
     size = chunk.nbytes
@@ -157,6 +160,7 @@ def push_of(
         norms=chunk_norms if chunk.whole else chunk_norms[chunk.index : chunk.index + 1],
         work=work,
         terms=key.terms,
+        pull_bits=pull_bits,
     )
     stands_for = len(key.chunks) if chunk.whole else 1
     return Push(key.server(chunk.index), entry, memoryview(chunk.payload.data), priority, stands_for)

@@ -20,6 +20,7 @@ from kvstore.local_steps.resume.catch_up import CatchUp
 from kvstore.local_steps.resume.periodic_checkpoint import PeriodicSteps
 from kvstore.local_steps.resume.run_order import CurrentRun, begin_run, check_job_is_at
 from kvstore.local_steps.resume.step_count import record_round, steps_after
+from kvstore.local_steps.rounds.bits import bits_for, is_default_codec
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.partition import Partition
 from kvstore.local_steps.settings import Settings
@@ -220,7 +221,8 @@ class Engine:
                     finally:  # also after Ctrl-C, since all ranks must begin the same rounds
                         with self._sending(starting) if starting else nullcontext(False) as borrow:
                             for fragment in starting:
-                                fragment.start_round(weights, self.steps, self.frozen, self._time(fragment), borrow)
+                                stopwatch = self._time(fragment)
+                                fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow, self._bits())
                     arrays = self._end_rounds(ending, arrays, weights)
                 return self._after_rounds(starting, ending, arrays)
             finally:
@@ -279,6 +281,14 @@ class Engine:
     def _time(self, fragment: Fragment) -> Stopwatch:
         size = sum(array.size for array in fragment.global_weights.values())
         return self._times.stopwatch(self.steps, size / max(self._partition.size, 1))
+
+    def _bits(self) -> int | None:
+        """A codec that the user has chosen stays as it is. A job with fragments has no bandwidth to spare."""
+        kv, schedule = self.kvstore, self.schedule
+        if not is_default_codec(self.settings.compression_params) or schedule.fragments > 1:
+            return None
+        parameters = kv.timings.parameters or self._partition.size
+        return bits_for(schedule.grid.length(self.steps - 1), self._planned_end, parameters, len(kv.workers))
 
     def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
         """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
@@ -346,7 +356,7 @@ class Engine:
             fragments = [fragment for fragment in self._partition if fragment.global_weights]
             with self._sending(fragments, is_final=True) as borrow:
                 for fragment in fragments:
-                    fragment.start_round(weights, self.steps, self.frozen, self._time(fragment), borrow)
+                    fragment.start_round(weights, self.steps, self.frozen, self._time(fragment), borrow, self._bits())
             arrays = self._end_rounds(fragments, arrays, weights)
             return self.catch_up(arrays)
 

@@ -58,6 +58,8 @@ class PseudoGradient(LazyDifference):
         self.is_snapshot = is_snapshot
         self.contribution: Contribution | None = None
         self.work: Work | None = None
+        self.bits: int | None = None
+        """Replaces the bits of the store's codec, in this push and in the result."""
         length = chunk_length(self.size, chunk_elements)
         chunks = (slice(start, start + length) for start in range(0, max(self.size, 1), length))
         self.chunk_norms = [LazyDifference(self._first[chunk], self._second[chunk]).norm for chunk in chunks]
@@ -81,6 +83,7 @@ class DevicePseudoGradient:
     chunk_norms: list[float]
     contribution: Contribution | None = None
     work: Work | None = None
+    bits: int | None = None
 
     @property
     def norm(self) -> float:

@@ -8,6 +8,7 @@
 A step sleeps, as the host does while a GPU computes, and AdamW takes a real step once in each round. Edit detection is
 on. The time in `local.step()` counts as lost. Rounds of a fixed length block. The worker that loses most is shown.
 With --parts, the machines share data and divide an accumulation of so many batches. --step-seconds is one batch's time.
+The job estimates its first rounds as for `lora-7b` if the model is a part of that, since it stands for that job.
 
 An exchange lasts from the moment at which the last worker begins its push until all have the result. Its limit is the
 time of 2.05 bits per parameter and remote worker, with both directions in use at once, plus a round trip.
@@ -32,6 +33,7 @@ from typing import Any
 from unittest.mock import patch
 
 import click
+import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from kvstore.local_steps.settings import Interval
@@ -48,6 +50,7 @@ LLAMA_BLOCK = [*4 * [(4096, 4096)], *2 * [(4096, 11008)], (11008, 4096)]
 ADAPTERS = {
     "lora-7b": (16, 32 * LLAMA_BLOCK),
     "lora-7b-quarter": (16, 8 * LLAMA_BLOCK),
+    "lora-7b-sixteenth": (16, 2 * LLAMA_BLOCK),
     "lora-14m": (32, 6 * [(128, 384), (128, 128), (128, 512), (512, 128)]),
 }
 """LoRA on Llama 7B and on Pythia 14M: the rank, and the inputs and outputs of each linear layer.
@@ -82,6 +85,12 @@ def record_exchanges(kv: KVStore) -> list[tuple[float, float, int]]:
 
     patch.object(kv, "pushpull_async", timed).start()
     return exchanges
+
+
+def server_cpu_seconds() -> float:
+    """Return the CPU time of the servers that this worker's launcher has started."""
+    siblings = psutil.Process().parent().children()
+    return float(sum(sum(one.cpu_times()[:2]) for one in siblings if "server" in one.cmdline()))
 
 
 def print_exchanges(results: list[dict[str, Any]], limit: float) -> None:
@@ -123,7 +132,7 @@ def work(
         own = torch.randn(shape)
         return own if parts == 1 else own + 2 * torch.randn(shape, generator=common)
 
-    lost, starts = [], [0]
+    lost, starts, totals = [], [0], []
     for _ in batches:
         began = time.perf_counter()
         if local.steps + 1 == local.next_round:
@@ -132,6 +141,7 @@ def work(
                 parameter.grad = gradients[shape]
             optimizer.step()
             starts.append(local.next_round)
+            totals.append((began, server_cpu_seconds(), traffic()[1]))
         time.sleep(max(began + step_seconds - time.perf_counter(), 0))
         began = time.perf_counter()
         local.step()
@@ -146,7 +156,10 @@ def work(
     last_two = lost[starts[-3] : starts[-1]]
     lengths = [later - earlier for earlier, later in pairwise(starts)]
     losses = {"overall": share(lost), "share": share(last_two), "lost": sum(last_two) / 2}
-    return {"lengths": lengths, "exchanges": exchanges, **losses}
+    seconds, cpu, sent = (later - earlier for earlier, later in zip(totals[-3], totals[-1], strict=True))
+    costs = {"server_cpu": cpu / 2, "sent_per_hour": 3600 * sent / seconds}
+    by_round = [sum(lost[earlier:later]) for earlier, later in pairwise(starts)]
+    return {"lengths": lengths, "exchanges": exchanges, "by_round": by_round, **losses, **costs}
 
 
 def run_job(network: Network, first_rate: float | None, flags: list[str], options: dict[str, Any]) -> list[str]:
@@ -155,7 +168,10 @@ def run_job(network: Network, first_rate: float | None, flags: list[str], option
     program = ["--", sys.executable, __file__, "--worker", json.dumps(options)]
     launch = ["launch", "-n", str(network.workers), "--remote-workers", str(network.workers - 1), "--host", FIRST]
     pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with made(network), hosts(network) as started:
+    variables = {}
+    if options["model"].startswith("lora-7b-"):
+        variables["KVSTORE_TIMINGS"] = json.dumps({"parameters": sum(map(math.prod, shapes_of("lora-7b", 0)))})
+    with made(network), hosts(network, **variables) as started:
         if first_rate:
             execute(network.limits(first_rate, ranks=[0]))
         first = started.start(0, [*gradkv, *launch, *flags, *program], **pipes)
@@ -202,7 +218,7 @@ def main(
         flags = ["--checkpoint-dir", folder] if checkpoints else []
         outputs = run_job(Network(f"rounds{os.getpid()}", machines, link), first_rate, flags, options)
     for line in outputs[0].splitlines():
-        if "warning" in line or "sync_every='auto'" in line:
+        if "warning" in line or "sync_every='auto'" in line or "per hour" in line:
             print(line)
     results = [json.loads(found) for found in re.findall(r"result (\{.*\})", "".join(outputs))]
     worst = min(results, key=lambda result: result["share"])
@@ -219,8 +235,11 @@ def main(
     )
     predicted = plan.launched_round(job, *plan.measure_codec("auto", machines))
     print(f"steps per round: {worst['lengths']}")
+    print("seconds lost in each:", *(f"{seconds:.1f}" for seconds in worst["by_round"]))
     print(f"time in training: {worst['overall']:.1%} overall, {worst['share']:.1%} in the last two rounds")
     print(f"lost in each of those: {worst['lost']:.2f} s; `gradkv plan` predicts {predicted:.2f} s for a blocking one")
+    print(f"the server takes {results[0]['server_cpu']:.2f} s of CPU time in each of those")
+    print(f"the first machine then sends {results[0]['sent_per_hour'] / 1e9:.1f} GB per hour")
     print_exchanges(results, limit_seconds(elements, machines, link, first_rate))
 
 

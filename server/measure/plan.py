@@ -23,6 +23,7 @@ from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import codec_fields, make_codec
 from kvstore.compression.two_stages import encodes_twice
 from kvstore.distributed.session.lane import FAR_MESSAGES
+from kvstore.local_steps.auto_scale.division import Division, next_division
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule
 from kvstore.network.bandwidth import FAR
@@ -66,6 +67,7 @@ class Job:
     second that each machine can upload, and also download unless `download` is given. latency: seconds there and back.
     loss: the probability that a packet is lost. per_machine: how many of the workers share a machine.
     first_bandwidth: that of the machine of `gradkv launch`, each way, if it differs from the others'.
+    accumulation: the batches of a step, which local steps may divide.
     """
 
     workers: int
@@ -77,6 +79,12 @@ class Job:
     download: float | None = None
     per_machine: int = 1
     first_bandwidth: float | None = None
+    accumulation: int = 1
+
+    @property
+    def parts(self) -> float:
+        """Into so many optimizer steps local steps divide a step, as long as the machines' updates agree."""
+        return next_division(Division(), self.machines, self.accumulation).parts
 
     @property
     def machines(self) -> int:
@@ -258,9 +266,10 @@ def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
     if faster < 0.75 * seconds:
         text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, it takes {faster:.1f} s."
     length = launched_length(job, seconds)
-    size, round_seconds = 4 * job.elements, length * job.step
+    size, round_seconds = 4 * job.elements, length * job.step / job.parts
+    divided = f", each with {round(job.accumulation / job.parts)} of the {job.accumulation} batches" * (job.parts > 1)
     return text + (
-        f" sync_every='auto' chooses rounds of about {length} steps. Each joined machine then sends "
+        f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
         f"{gigabytes_per_hour(size * push.share, round_seconds)}, and the first one "
         f"{gigabytes_per_hour((job.machines - 1) * size * pull.share, round_seconds)}."
     )
@@ -268,13 +277,13 @@ def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
 
 def launched_length(job: Job, exchange_seconds: float) -> int:
     """Predict the steps of a round under `sync_every="auto"`, by the job's own rule."""
-    rule = LengthRule(may_split=True)
+    rule = LengthRule(may_split=True, parts=job.parts)
     costs = Costs(
         flight=exchange_seconds / job.step,
         overhead=BLOCKED_PER_PARAMETER * job.elements / job.step,
         flight_seconds=exchange_seconds,
     )
-    return rule.decide(rule.first(), [costs]).after
+    return rule.decide(rule.first(), [costs.in_steps_of(job.parts)]).after
 
 
 def _powersgd(job: Job, seconds_per_byte: float) -> Way:

@@ -1,4 +1,4 @@
-"""Says once how much the machines of a launched job send, since clouds charge for that. Pure."""
+"""Says how much the machines of a launched job send, since clouds charge for that. Pure."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ FIRST_EXCHANGES = 4
 """They are not counted, since the rounds have not found their length yet."""
 LEAST_EXCHANGES = 2
 LEAST_SECONDS = 30.0
+NOTABLE_RISE = 1.4
+"""Rounds may become shorter later. The note is repeated when the traffic has grown by this factor."""
 NOTABLE_RATE = 1e9 / 3600
 """In bytes per second. Less traffic costs too little for advice."""
 HEADERS = 1.065
@@ -29,12 +31,10 @@ class TrafficNote:
     def __init__(self) -> None:
         self._since: dict[int, Report] = {}
         self._counts: dict[int, int] = {}
-        self._is_given = False
+        self._reported_rate: float | None = None
 
     def take(self, reports: Mapping[int, Report]) -> str | None:
         """Return the note if it is due, given the live workers' latest reports."""
-        if self._is_given:
-            return None
         remote = {rank: report for rank, report in reports.items() if report.peak_bandwidth}
         counts_before, self._counts = self._counts, {rank: report.exchanges.count for rank, report in remote.items()}
         for rank, last in remote.items():
@@ -44,9 +44,17 @@ class TrafficNote:
                 first = self._since.setdefault(rank, last)
                 exchanges = last.exchanges.count - first.exchanges.count
                 if exchanges >= LEAST_EXCHANGES and last.seconds - first.seconds >= LEAST_SECONDS:
-                    self._is_given = True
-                    return _describe(first, last, len(remote))
+                    self._since = {rank: last}
+                    return self._if_news(first, last, len(remote))
         return None
+
+    def _if_news(self, first: Report, last: Report, remote_workers: int) -> str | None:
+        # Not the pulls, which include the whole model after a catch-up.
+        rate = remote_workers * (last.sent_bytes - first.sent_bytes) / (last.seconds - first.seconds)
+        if self._reported_rate is not None and rate < max(NOTABLE_RISE * self._reported_rate, NOTABLE_RATE):
+            return None
+        self._reported_rate = rate
+        return _describe(first, last, remote_workers)
 
 
 def _describe(first: Report, last: Report, remote_workers: int) -> str:
@@ -59,9 +67,8 @@ def _describe(first: Report, last: Report, remote_workers: int) -> str:
     )
     if remote_workers * (sent + pulled) / seconds < NOTABLE_RATE:
         return text
-    longer = settings(sync_every=100, delay="auto", auto_scale=True)
+    longer = settings(sync_every=100, delay="auto", auto_scale="diversity")
     return (
-        f"{text}. To lower it, train fewer parameters, as with a lower LoRA rank, or take fewer, larger steps by "
-        f"gradient accumulation. Longer rounds lower it too, as with {longer}, and on unequal machines "
-        f"{setting('balance', True)}"
+        f"{text}. To lower it, train fewer parameters, as with a lower LoRA rank. Longer rounds lower it too, as with "
+        f"{longer}, and on unequal machines {setting('balance', True)}"
     )

@@ -63,6 +63,7 @@ class Aggregate(Attendance):
         norms: by rank, that of its pseudo-gradient in this chunk, before compression.
         work: by rank, the steps that its pseudo-gradient holds.
         terms: by rank, those of its push.
+        pull_bits: the most that a push has asked for, or 0.
         total: what the round came to, once it is complete: a sum, or why it is aborted.
         coded: that sum for lossless pulls, if it has few levels.
     """
@@ -76,6 +77,7 @@ class Aggregate(Attendance):
         self.norms: dict[int, float] = {}
         self.work: dict[int, Work] = {}
         self.terms: dict[int, UpdateTerms] = {}
+        self.pull_bits = 0
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array

@@ -67,6 +67,7 @@ class DenseChunk(StoredChunk):
             open_round.missing_gradients -= entry.workers - 1
         for open_round, norm in zip(rounds.values(), entry.norms, strict=False):  # a plain gradient has none
             open_round.norms[rank] = norm
+            open_round.pull_bits = max(open_round.pull_bits, entry.pull_bits or 0)
             if entry.work is not None:
                 open_round.work[rank] = entry.work
         stored.count_push(push.codec, push.payload, context)
@@ -99,18 +100,19 @@ class DenseChunk(StoredChunk):
         update = partial(
             rule.checked_update, key=stored.key, shape=stored.shape, offset=self.start, grad=total, step=self.step + 1
         )
+        bits = self._next_round(owner).pull_bits
         if stored.on_one_server:
             whole = np.concatenate([chunk.master for chunk in chunks])
             new, state = update(value=whole, state=stored.state)
             stored.state = state
             for chunk in chunks:
-                publish(stored, chunk, new[chunk.span], is_sum=False, feedback=rule.pull_feedback)
+                publish(stored, chunk, new[chunk.span], is_sum=False, feedback=rule.pull_feedback, bits=bits)
                 chunk.state = {name: array[chunk.span] for name, array in state.items()}
         else:
             before, self._recipe = self._recipe, None  # a rule that fails may have changed its state
             coded = self._next_round(owner).coded if self.master is self._value else None  # workers have the value
             new, state = update(value=self.master, state=self.state)
-            publish(stored, self, new, is_sum=False, feedback=rule.pull_feedback)
+            publish(stored, self, new, is_sum=False, feedback=rule.pull_feedback, bits=bits)
             self.state = state
             if coded is not None and is_replayable(rule):
                 self._recipe = recipe_of_update(coded, self.version, rule, self.key, self.step + 1, new, state, before)

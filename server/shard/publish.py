@@ -25,8 +25,8 @@ import numpy as np
 from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.copies import LazyDifference, add_difference, encode_difference
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.policy import CompressionPolicy
-from kvstore.compression.registry import wire_name
+from kvstore.compression.policy import CompressionPolicy, with_bits
+from kvstore.compression.registry import make_codec, wire_name
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.data import MissedEntry
 from kvstore.network.wire import frame_bytes
@@ -66,26 +66,30 @@ def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]
     return ValueEntry(asked, chunk.version), chunk.value.view(np.uint8).data
 
 
-def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool = True) -> None:
+def publish(
+    stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool = True, bits: int = 0
+) -> None:
     """Give the chunk its next value. It is sent uncompressed if there is no codec that makes it smaller.
 
     `master` is the optimizer's value, or with `is_sum` the sum of a round, which replaces the value before.
-    `feedback` is the optimizer's `pull_feedback`.
+    `feedback` is the optimizer's `pull_feedback`. `bits` replace the codec's, unless they are 0.
     """
     if stored.pull_codec is None and chunk.unsent is None and master.dtype == chunk.dtype:
         chunk.set_value(master)
     else:
-        _convert(stored, chunk, master, is_sum, feedback)
+        _convert(stored, chunk, master, is_sum, feedback, bits)
 
 
 @np.errstate(all="ignore")  # non-finite values are sent uncompressed
-def _convert(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool) -> None:
+def _convert(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool, bits: int) -> None:
     if is_sum and chunk.unsent is not None:
         master = master + chunk.unsent
     codec = stored.pull_codec
     if codec is None or not codec.compresses(stored.shape):
         chunk.set_value(master)
         return
+    if bits:
+        codec = make_codec(with_bits(codec.params, bits))
     value = master if is_sum else chunk.value_to_change()
     target = master if feedback else kernels_for("outer", master).round_to(master, chunk.dtype)
     difference = master if is_sum else LazyDifference(target, value)

@@ -32,7 +32,7 @@ def test_scaling_by_the_diversity():
 
 def test_dividing_the_accumulation():
     division = next_division(Division(), 8, 8)
-    for diversity in (3.0, 7.0):
+    for diversity in (3.0, 7.5):
         division = next_division(division, 8, 8, diversity)
         batches = batches_per_step(8, division.parts)
         length = LengthRule(parts=division.parts).length_for(Load(0.6 * division.parts))

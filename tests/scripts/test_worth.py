@@ -174,7 +174,8 @@ def test_options_reach_the_run_and_losses_need_no_baseline(report):
 def test_an_exchange_selects_modelled_timings_and_needs_no_padding(report):
     (line,) = report("--speeds 1,0.5 --exchange 8 --losses-only")
     options = command.train.call_args.args[0].options
-    assert (options["timings"], options["step_seconds"]) == ({"step": [1 / 8, 1 / 4], "exchange": 1}, [0, 0])
+    timings = {"step": [12, 24], "exchange": 96, "latency": 0.8, "overhead": 0.3, "parameters": 40_000_000}
+    assert (options["timings"], options["step_seconds"]) == (timings, [0, 0])
     assert line.endswith("3 rounds, own steps [9, 1]")
 
 

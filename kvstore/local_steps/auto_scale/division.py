@@ -11,8 +11,12 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+RULE_VERSION = 2
+"""Of this rule and that of `auto_scale`. Jobs that gradkv 0.6 has begun keep 0, and those of 0.7 keep 1."""
+PINNED_RULE_VERSION = 1
+"""A job with a fixed `sync_every` was pinned so that its runs repeat."""
 AGREEING = 0.5
-ORTHOGONAL = 0.75
+ORTHOGONAL = 0.9
 """The parts double below the first value of `disagreement`, and halve above the second."""
 
 
@@ -32,7 +36,9 @@ def batches_per_step(accumulation: int, parts: float) -> int:
     return max(round(accumulation / parts), 1)
 
 
-def next_division(current: Division, machines: float, accumulation: int, diversity: float | None = None) -> Division:
+def next_division(
+    current: Division, machines: float, accumulation: int, diversity: float | None = None, version: int = RULE_VERSION
+) -> Division:
     """`accumulation`: the smallest of any machine. `diversity`: that of a round with the current parts, if any."""
     fewest_batches = math.ceil(accumulation / round(machines))
     most, wanted = accumulation / fewest_batches, current.parts
@@ -41,7 +47,7 @@ def next_division(current: Division, machines: float, accumulation: int, diversi
     elif diversity is not None and most > 1:
         if disagreement(diversity, machines) < AGREEING:
             wanted *= 2
-        elif disagreement(diversity, machines) > ORTHOGONAL:
+        elif disagreement(diversity, machines) > (0.75 if version < 2 else ORTHOGONAL):
             wanted /= 2
     batches = min(max(batches_per_step(accumulation, wanted), fewest_batches), accumulation)
     return Division(accumulation / batches, most)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.local_steps.auto_scale.division import RULE_VERSION
 from kvstore.local_steps.auto_scale.rule import Scaling, count_machines, scaling_for
 from kvstore.local_steps.time_split import LapTimer, TimeSplit
 from kvstore.piggyback import Piggyback
@@ -39,10 +40,12 @@ class AutoScale(Piggyback):
     def obstacle(self) -> str | None:
         return self.outer_obstacle or self.inner_obstacle
 
-    def scaling(self, sync_every: int, diversity: float | None = None, parts: float = 1.0) -> Scaling:
+    def scaling(
+        self, sync_every: int, diversity: float | None = None, parts: float = 1.0, version: int = RULE_VERSION
+    ) -> Scaling:
         if self.obstacle:
             return Scaling()
-        return scaling_for(self.machines, sync_every, diversity, parts)
+        return scaling_for(self.machines, sync_every, diversity, parts, version)
 
     def before_round(self) -> NDArray:
         self.own[self._rank] = self._laps.take().own_steps

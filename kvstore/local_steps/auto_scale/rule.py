@@ -17,14 +17,17 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from kvstore.local_steps.auto_scale.division import AGREEING, disagreement
+from kvstore.local_steps.auto_scale.division import AGREEING, RULE_VERSION, disagreement
 
 SHORT_ROUND = 6
 """In longer rounds the outer momentum decays per step as it does in these. A longer memory would overshoot."""
-RATE_EXPONENT = -0.5
-"""The inner learning rate follows this power of the parts: the square-root rule for Adam on a smaller batch."""
-MOMENTUM_EXPONENT = 0.3
+RATE_EXPONENT = 0.6
+"""This power of the parts divides the inner learning rate: about the square-root rule for Adam on a smaller batch."""
+MOMENTUM_EXPONENT = 0.5
 """The outer momentum lengthens a steady step by this power of the parts. Restoring its whole length overshoots."""
+FRESH_ROUND = 9
+LEAST_MOMENTUM_EXPONENT = 0.3
+"""Longer rounds than `FRESH_ROUND` have staler results, which bear less momentum. Their exponent falls to this one."""
 
 
 class Scaling(NamedTuple):
@@ -43,17 +46,27 @@ class Scaling(NamedTuple):
     outer_momentum: float = 0.0
 
 
-def scaling_for(machines: float, sync_every: int, diversity: float | None = None, parts: float = 1.0) -> Scaling:
+def scaling_for(
+    machines: float, sync_every: int, diversity: float | None = None, parts: float = 1.0, version: int = RULE_VERSION
+) -> Scaling:
     """Return the factors for so many machines, and rounds of so many steps."""
     independent = machines if diversity is None else _independent_machines(machines, diversity)
     factor = max(min(independent, machines / parts), 1.0) ** 0.25
-    momentum = 1 - 1 / (factor * parts**MOMENTUM_EXPONENT)  # lengthens a steady step by that divisor
+    rate_exponent, momentum_exponent = _exponents(sync_every, version)
+    momentum = 1 - 1 / (factor * parts**momentum_exponent)  # lengthens a steady step by that divisor
     faded_momentum = momentum ** max(sync_every / parts / SHORT_ROUND, 1)
     # A compiled optimizer recompiles for each new beta, so the power takes only a few values.
     power = round(machines)
     if diversity is not None:
         power = min(power, 1 << round(math.log2(max(independent, parts))))
-    return Scaling(machines, factor * parts**RATE_EXPONENT, power, faded_momentum)
+    return Scaling(machines, factor * parts**-rate_exponent, power, faded_momentum)
+
+
+def _exponents(sync_every: int, version: int) -> tuple[float, float]:
+    """Return the powers of the parts that divide the inner learning rate, and that lengthen a steady outer step."""
+    if version < 2:
+        return 0.5, 0.3
+    return RATE_EXPONENT, max(MOMENTUM_EXPONENT * math.sqrt(min(FRESH_ROUND / sync_every, 1)), LEAST_MOMENTUM_EXPONENT)
 
 
 def _independent_machines(machines: float, diversity: float) -> float:

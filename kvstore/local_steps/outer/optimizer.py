@@ -104,7 +104,8 @@ class Diloco(MomentumRule[DilocoParams]):
                 length = max(work.length for work in pushes.work)
                 diversity = min((work.diversity for work in pushes.work if work.diversity), default=None)
                 parts = min(work.parts for work in pushes.work)
-                return scaling_for(_machines_of(pushes), length, diversity, parts).outer_momentum
+                version = min(work.rule_version for work in pushes.work)
+                return scaling_for(_machines_of(pushes), length, diversity, parts, version).outer_momentum
         warmup = self.params.momentum_warmup
         share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)
         return self.params.momentum * share * share

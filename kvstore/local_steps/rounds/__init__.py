@@ -2,7 +2,8 @@
 
 | file | job |
 |---|---|
-| `partition` | divides the model into fragments |
+| `partition`, `assignment` | divide the model into fragments |
+| `bits` | when the default codec takes more bits |
 | `fragment`, `round` | the life cycle of a round, and what is kept while it is in flight |
 | `facts` | the small table in which a binding tells the other workers what it has done |
 | `pseudo_gradient` | the change of the weights that a round sends |

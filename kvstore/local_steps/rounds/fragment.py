@@ -90,7 +90,13 @@ class Fragment:
         self._detector.first_step_norm = math.hypot(*norms)
 
     def start_round(
-        self, weights: Mapping[Key, Any], steps: int, frozen: Container[Key], stopwatch: Stopwatch, borrow: bool
+        self,
+        weights: Mapping[Key, Any],
+        steps: int,
+        frozen: Container[Key],
+        stopwatch: Stopwatch,
+        borrow: bool,
+        bits: int | None,
     ) -> None:
         """Push the pseudo-gradient, and start to pull the new global weights. Errors surface in `wait`.
 
@@ -114,7 +120,7 @@ class Fragment:
         round.contribution = self._contribution(round.sent, norms)
         work = self._schedule.work(self.local_steps)
         for gradient in gradients.values():
-            gradient.contribution, gradient.work = round.contribution, work
+            gradient.contribution, gradient.work, gradient.bits = round.contribution, work, bits
         round.external_updates = self._take_external_updates(norms, frozen)
         self._make_pending(round)
 

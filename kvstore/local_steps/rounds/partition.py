@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import is_aborted
 from kvstore.local_steps.arrays import broadcast, checksum, read
+from kvstore.local_steps.rounds.assignment import even_split, fragment_of
 from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.precision import in_job_dtype, with_same_progress
+from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import Key
@@ -47,7 +49,8 @@ class Partition:
         self._schedule, self._outlier_factor, self._device = schedule, outlier_factor, device
         count = schedule.fragments
         self._fragments = [self._new_fragment(dict(items[index::count]), index) for index in range(count)]
-        self._assigns_by_name = False
+        self._seed: int | None = None
+        """That of `assignment`, once the schedule has changed the fragments."""
         self.first = self._fragments[0]
         self._piggyback_states: Mapping[str, Any] = {}
         """Those of the last `load_state`, for piggybacks that are attached after it."""
@@ -55,7 +58,10 @@ class Partition:
 
     def _describe(self, arrays: Mapping[Key, Any]) -> None:
         self.templates: dict[Key, Template] = {key: describe(array, key) for key, array in arrays.items()}
-        self.size = sum(array.size for array in self.global_weights().values())
+        sizes = {key: array.size for key, array in self.global_weights().items()}
+        self.size = sum(sizes.values())
+        if self._schedule.auto.may_split:
+            self._schedule.auto.split = even_split(sizes, STALENESS_DIVISOR)
         if self._device is not None:
             self._device.note_dtypes(self.global_weights())
 
@@ -65,16 +71,14 @@ class Partition:
     def follow_schedule(self) -> None:
         """Prepare the fragments that the schedule has chosen for the next step."""
         schedule = self._schedule
-        if schedule.update_fragments():
+        seed = schedule.auto.agreement.fragment_seed  # a checkpoint may bring another one
+        if schedule.update_fragments() or (schedule.fragments > 1 and self._seed not in (None, seed)):
             text = "from step %d on, delay='auto' synchronizes %d fragments in turn"
             log.info(text, schedule.steps + 1, schedule.fragments)
-            self.regroup(schedule.fragments)
+            self.regroup(schedule.fragments, seed)
 
-    def regroup(self, count: int) -> None:
-        """Assign the arrays to so many fragments. Unsent progress and results that are still to be applied are kept.
-
-        An array's fragment follows from its name alone, so a worker that joins after a `rebind` agrees with the others.
-        """
+    def regroup(self, count: int, seed: int) -> None:
+        """Assign the arrays to so many fragments. Unsent progress and unapplied results are kept."""
         self.join()
         sent: dict[Key, NDArray] = {}
         external_updates: dict[Key, NDArray] = {}
@@ -84,14 +88,14 @@ class Partition:
             external_updates |= own_updates
         groups: list[dict[Key, NDArray]] = [{} for _ in range(count)]
         for key, array in self.global_weights().items():
-            groups[_index_of(key, count)][key] = array
+            groups[fragment_of(key, count, seed)][key] = array
         self.first.retain(groups[0])
         self.first.global_weights.update(groups[0])
         self._fragments[1:] = [self._new_fragment(groups[index], index) for index in range(1, count)]
         for fragment in self:
             fragment.load_state(sent, external_updates)
             fragment.local_steps = self.first.local_steps
-        self._assigns_by_name = True
+        self._seed = seed
 
     def _new_fragment(self, global_weights: dict[Key, NDArray], index: int) -> Fragment:
         return Fragment(self._kv, global_weights, index, self._schedule, self._outlier_factor, self._device)
@@ -181,8 +185,8 @@ class Partition:
         for fragment in self:
             fragment.retain(unchanged)
         for key, array in added.items():
-            if self._assigns_by_name:
-                fragment = self._fragments[_index_of(key, len(self._fragments))]
+            if self._seed is not None:
+                fragment = self._fragments[fragment_of(key, len(self._fragments), self._seed)]
             else:
                 fragment = min(self, key=lambda fragment: len(fragment.global_weights))
             fragment.global_weights[key] = array
@@ -246,7 +250,3 @@ class Partition:
     def _in_own_dtypes(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
         own = self.templates
         return {key: rounded(host_view(saved[key], key), own[key].dtype) for key in own if key in saved}
-
-
-def _index_of(key: Key, count: int) -> int:
-    return zlib.crc32(repr(key).encode()) % count

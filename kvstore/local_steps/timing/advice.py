@@ -270,14 +270,15 @@ class Advisor:
         fastest, load = min(auto.costs.values()), Load.of(list(auto.costs.values()))
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
+        exchange = "a fragment's exchange" if self._schedule.fragments > 1 else "an exchange"
         reason = "to hide the exchange"
         if auto.rule.is_cpu_bound(load) or not auto.rule.overlaps:
             reason = "to limit the time that they take from training"
         if auto.has_straggler and auto.rule.is_too_long(length, load):
             reason = "to fit the steps of a slower machine"
         return (
-            f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}, {reason}: an "
-            f"exchange takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and a round's CPU work "
+            f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}, {reason}: "
+            f"{exchange} takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and a round's CPU work "
             f"{load.overhead + load.background:.1f} steps"
         )
 

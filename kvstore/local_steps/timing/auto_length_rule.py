@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from statistics import median_high
 from typing import NamedTuple
 
-from kvstore.local_steps.auto_scale.division import Division
+from kvstore.local_steps.auto_scale.division import PINNED_RULE_VERSION, RULE_VERSION, Division
 from kvstore.local_steps.timing.grid import Grid
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers
 
 STALENESS_DIVISOR = 3
 """A result that is a third of `sync_every` late costs little accuracy, and one that is a whole round late much."""
 LEAST_SECONDS_TO_SPLIT = 2.0
-"""Each fragment pays for round trips and TCP's slow start again, which a shorter delay than this would not hide."""
+"""Each fragment pays for round trips and TCP's slow start again, so a split has to hide at least this long."""
 BLOCKED_SHARE = 0.09
 """The most of the time for which rounds may block training."""
 LOST_SHARE = 0.18
@@ -30,6 +30,8 @@ WORTH_SHRINKING = 0.7
 """Rounds become shorter only if this share of their length would do."""
 SECONDS_PER_PARAMETER = 70e-9
 """What the first exchanges are assumed to take. Much of it is CPU time, which a faster link needs too."""
+LINK_SECONDS_PER_PARAMETER = 28e-9
+"""What each remote worker adds to an exchange, if the first machine has 100 Mbit/s."""
 FIXED_POINT = 1000
 """Tables hold integers, so other numbers are sent in thousandths."""
 
@@ -48,14 +50,16 @@ class Agreement(NamedTuple):
     """For how many rounds in a row shorter ones would have done."""
     backoff: int = 1
     """The `slack_rounds` after which rounds shrink. It quadruples whenever that had to be undone."""
-    follows_diversity: int = 0
-    """0 in a job that gradkv 0.6 has begun. It keeps that release's scaling, and does not use the fields below."""
+    rule_version: int = 0
+    """A job keeps the scaling of the release that has begun it. With 0, that does not follow the diversity."""
     diversity: int = FIXED_POINT
     """Updates count as equal until a round has measured it. A few steps that are too long can ruin a run."""
     parts_before: int = FIXED_POINT
     parts_after: int = FIXED_POINT
     most_parts: int = FIXED_POINT
     """The `Division` up to the pivot and from there on. These four are in thousandths."""
+    fragment_seed: int = 0
+    """Assigns the arrays to the fragments of a split."""
 
     @property
     def grid(self) -> Grid:
@@ -92,6 +96,8 @@ class Costs(NamedTuple):
     """How much longer its steps took during the exchange, whose encoding and merging compete for the CPU."""
     upload: float = 0.0
     """The part of `flight` until the servers had its push."""
+    fragment_share: float = 0.0
+    """The share of the model that the largest fragment of a split would have, or 0 if that is unknown."""
 
     def in_steps_of(self, parts: float) -> Costs:
         """Return these costs in steps that are so many times shorter."""
@@ -118,6 +124,11 @@ def longest_delay(length: int) -> int:
     return round(length / STALENESS_DIVISOR)
 
 
+def assumed_transfer(parameters: int, workers: int) -> float:
+    """Return the seconds for which an exchange occupies the first machine's link, if that is an ordinary one."""
+    return LINK_SECONDS_PER_PARAMETER * parameters * (workers - 1)
+
+
 @dataclass(frozen=True)
 class LengthRule:
     """`overlaps`: rounds have a delay. `fragments`: their number, unless the rule splits the model.
@@ -133,11 +144,13 @@ class LengthRule:
 
     def first(self) -> Agreement:
         """The first round is as early as it can be, because speeds and costs are unknown until then."""
-        return Agreement(*Grid.regular(self.allowed(1)), follows_diversity=1)
+        version = RULE_VERSION if self.pinned is None else PINNED_RULE_VERSION
+        return Agreement(*Grid.regular(self.allowed(1)), rule_version=version)
 
-    def estimate(self, parameters: int, step_seconds: float) -> int:
+    def estimate(self, parameters: int, step_seconds: float, workers: int = 2) -> int:
         """Return the length for a model of this size, before any exchange."""
-        return self.length_for(Load(flight=SECONDS_PER_PARAMETER * parameters / self.fragments / step_seconds))
+        seconds = max(SECONDS_PER_PARAMETER * parameters, assumed_transfer(parameters, workers))
+        return self.length_for(Load(flight=seconds / self.fragments / step_seconds))
 
     def length_for(self, load: Load) -> int:
         """Return the length that a job without stragglers chooses."""
@@ -154,15 +167,14 @@ class LengthRule:
         needed = self._needed(load, fragments)
         balanced = Speeds.of(speeds, self.overlapped_exchange(costs), fragments)
         for_stragglers = round_for_stragglers(balanced, needed, self._with_headroom)
+        if self.may_split and not current.split_at and for_stragglers == needed:
+            share = max(1 / STALENESS_DIVISOR, *(cost.fragment_share for cost in costs))
+            saved_seconds = (1 - share) * min(cost.flight_seconds for cost in costs)
+            length = self._with_headroom(self._needed(load._replace(flight=share * load.flight), STALENESS_DIVISOR))
+            if saved_seconds >= LEAST_SECONDS_TO_SPLIT and length <= WORTH_SHRINKING * self._with_headroom(needed):
+                return current._replace(split_at=current.pivot, after=length, has_shrunk=0, slack_rounds=0)
         if for_stragglers > current.after:
-            is_slow = min(cost.flight_seconds for cost in costs) >= STALENESS_DIVISOR * LEAST_SECONDS_TO_SPLIT
-            with_fragments = self._needed(load._replace(flight=load.flight / STALENESS_DIVISOR), STALENESS_DIVISOR)
-            would_help = is_slow and with_fragments <= needed / 2 and for_stragglers == needed
-            if self.may_split and not current.split_at and would_help:
-                current, needed = current._replace(split_at=current.pivot), with_fragments
-            else:
-                needed = for_stragglers
-            length = max(self._with_headroom(needed), current.after)
+            length = self._with_headroom(for_stragglers)
             backoff = 4 * current.backoff if current.has_shrunk else current.backoff
             return current._replace(after=length, has_shrunk=0, slack_rounds=0, backoff=backoff)
 

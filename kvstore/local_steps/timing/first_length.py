@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.store import KVStore
@@ -25,7 +26,8 @@ def agree_on_first_length(
     auto, parameters = schedule.auto, kv.timings.parameters or parameters
     if not (schedule.length_adapts and auto.is_at_first_round) or parameters < LARGE_MODEL:
         return
-    length = auto.rule.estimate(parameters, schedule.time.shortest_step)
+    rule = replace(auto.rule, parts=schedule.parts_at(schedule.steps))
+    length = rule.estimate(parameters, schedule.time.shortest_step, len(kv.workers))
     length = min(length, auto.rule.allowed(LONGEST_ESTIMATE))
     if last_step is not None:  # the plan of the data counts on a result before the end
         length = min(length, auto.rule.allowed((last_step - schedule.steps) / 4))

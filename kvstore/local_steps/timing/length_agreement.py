@@ -22,6 +22,7 @@ from kvstore.errors import CheckpointError
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.division import next_division
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
 from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, STALENESS_DIVISOR, Agreement, Costs, LengthRule
 from kvstore.local_steps.timing.balance import Balancer
@@ -57,9 +58,9 @@ class _Row(NamedTuple):
 
 
 class _Saved(msgspec.Struct):
-    """In format 1 the agreement ends with `backoff`."""
+    """In format 1 the agreement ends with `backoff`, and in format 2 with `most_parts`."""
 
-    format: Literal[1, 2]
+    format: Literal[1, 2, 3]
     agreement: Agreement
 
 
@@ -73,6 +74,7 @@ class AutoLength(Piggyback):
         balancer, auto_scale, diversity: piggybacks that have to precede this one, if the job has them.
         accumulation: the batches of this worker's step, if the job may divide them. Otherwise 1.
         accumulations: that number of each worker in the last round, by rank.
+        split: how this worker would split its arrays into fragments.
     """
 
     def __init__(self, rule: LengthRule, rank: int, workers: int, time: TimeSplit) -> None:
@@ -89,6 +91,7 @@ class AutoLength(Piggyback):
         self.diversity: Diversity | None = None
         self.accumulation = 1
         self.accumulations: dict[int, int] = {}
+        self.split = Split()
         self._rank = rank
         self._laps = LapTimer(time)
         self._flight = Flight()
@@ -123,12 +126,12 @@ class AutoLength(Piggyback):
         self.steps = length
 
     def user_state(self) -> dict[str, str]:
-        return {SCHEDULE: msgspec.json.encode(_Saved(2, self.agreement)).decode()} if self.is_saved else {}
+        return {SCHEDULE: msgspec.json.encode(_Saved(3, self.agreement)).decode()} if self.is_saved else {}
 
     @property
     def follows_diversity(self) -> bool:
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
-        return is_scaled and self.diversity is not None and bool(self.agreement.follows_diversity)
+        return is_scaled and self.diversity is not None and bool(self.agreement.rule_version)
 
     def start_division(self, machines: int, accumulation: int) -> None:
         """Fit the parts to the workers that begin or resume the job, before their first step."""
@@ -160,11 +163,13 @@ class AutoLength(Piggyback):
         pivot = grid.next_start(self.job_step)
         agreement = self.agreement._replace(pivot=pivot, before=grid.length(self.job_step), after=grid.length(pivot))
         agreement = agreement._replace(parts_before=parts)
+        if not agreement.split_at:
+            agreement = agreement._replace(fragment_seed=self.split.seed)
         accumulation = self.accumulation if self.follows_diversity else 1
         has_new_parts = parts != self.agreement.parts_at(grid.last_start(self.job_step) - 1)
         costs = Costs()
         if grid.last_start(self.job_step) == self.job_step:  # else it is the extra round of `finish`
-            costs = self._measure()
+            costs = self._measure()._replace(fragment_share=self.split.largest_share)
         if self.balancer is not None:
             costs = costs._replace(speed=self.balancer.speed)
         self.own[self._rank] = _Row(agreement, accumulation, has_new_parts, costs).cells()
@@ -214,6 +219,8 @@ class AutoLength(Piggyback):
         self.accumulations = {rank: row.accumulation for rank, row in rows.items() if row.accumulation}
         if self.accumulations:
             self._divide(min(self.accumulations.values()), has_changed=any(row.has_new_parts for row in rows.values()))
+        ratio = self.agreement.division.parts / self.rule.parts
+        self.costs = {rank: cost.in_steps_of(ratio) for rank, cost in self.costs.items()}  # until joiners have measured
         self.rule = replace(self.rule, parts=self.agreement.division.parts)
         costs = [row.costs.in_steps_of(self.rule.parts) for row in rows.values()]
         self.steps = self.agreement.after
@@ -236,7 +243,8 @@ class AutoLength(Piggyback):
         diversity = self.diversity.value(machines)
         if diversity is not None:
             agreement = agreement._replace(diversity=round(diversity * FIXED_POINT))
-        division = next_division(agreement.division, machines, accumulation, None if has_changed else diversity)
+        diversity = None if has_changed else diversity
+        division = next_division(agreement.division, machines, accumulation, diversity, agreement.rule_version)
         agreement = agreement.with_division(division)
         length = agreement.after * agreement.parts_after / self.agreement.parts_after
         self.agreement = agreement._replace(after=self.rule.allowed(length))

@@ -81,7 +81,8 @@ class Schedule:
     def scaling(self) -> Scaling:
         if self.auto_scale is None:
             return Scaling()
-        return self.auto_scale.scaling(self.length, self._diversity, self.parts_at(self.steps))
+        version = self.auto.agreement.rule_version
+        return self.auto_scale.scaling(self.length, self._diversity, self.parts_at(self.steps), version)
 
     @property
     def _diversity(self) -> float | None:
@@ -113,8 +114,8 @@ class Schedule:
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
         if not is_scaled and self.balancer is None:
             return None
-        last = self.steps - 1
-        return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last))
+        last, version = self.steps - 1, self.auto.agreement.rule_version
+        return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last), version)
 
     @property
     def length_adapts(self) -> bool:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from kvstore.network.messages.participation import Position
 from kvstore.network.messages.rows import RowQuery
 from kvstore.shared_types import (
@@ -32,7 +36,8 @@ class PushEntry(Entry, frozen=True):
     `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` need not abort the round.
     `norms`: of a pseudo-gradient before compression, for each chunk that the push stands for.
     `work`: the steps that it holds.
-    `terms`: for the store's optimizer."""
+    `terms`: for the store's optimizer.
+    `pull_bits`: asks for a result with so many bits, in place of the codec's."""
 
     key: Key
     chunk: Count
@@ -46,6 +51,7 @@ class PushEntry(Entry, frozen=True):
     norms: tuple[float, ...] = ()
     work: Work | None = None
     terms: UpdateTerms | None = None
+    pull_bits: Annotated[int, Meta(ge=2, le=4)] | None = None
 
 
 class ChunkEntry(Entry, frozen=True):

@@ -14,8 +14,9 @@ are worth N * S machines. With --speeds, N is their sum, with the fastest as 1. 
 times the square root of N, a warm-up, and the better of Adam's beta1 and beta1 ** N. `alone` prints one machine's runs.
 --rate-factor and --arg apply to all three. A task's number is the size of its step.
 
-With --exchange, the job's timings are modelled: it chooses its rounds, their delay and each worker's steps as on a link
-on which an exchange takes that long; 0.6 is a typical job across an ocean. Otherwise it measures them, and --speeds
+With --exchange, the job's timings are modelled: it chooses its rounds, fragments and each worker's steps as a job with
+40 million parameters and steps of 12 s would, if the whole model's transfer takes so many steps and each exchange 0.8 s
+more. Eight machines across an ocean have --exchange 0.6. Otherwise the job measures its timings, and --speeds
 needs steps that are padded to --step-time. That padding also gives the job's samples per second.
 
 Fine-tuned language models also report their loss on unrelated text, beside one machine's at the same held-out loss.

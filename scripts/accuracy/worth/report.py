@@ -13,6 +13,12 @@ from scripts.accuracy.worth.arithmetic import Curve, at_same_loss, share_of_data
 from scripts.accuracy.worth.cache import Cache
 from scripts.accuracy.worth.run import Run
 
+TYPICAL_PARAMETERS = 40_000_000
+TYPICAL_STEP_SECONDS = 12.0
+TYPICAL_OVERHEAD_SECONDS = 0.3
+TYPICAL_LATENCY_SECONDS = 0.8
+"""What an exchange across an ocean takes whatever its size: round trips, TCP's slow start and retransmissions."""
+
 
 @dataclass(frozen=True)
 class Report:
@@ -30,8 +36,13 @@ class Report:
         """Return the job's worth. `speeds` are relative to the fastest worker, whose steps take `step_time`."""
         options: dict[str, Any] = {"settings": settings, "step_seconds": [step_time / speed for speed in speeds]}
         if exchange:
-            # The exchange counts as 1 s, because the job may split the model into fragments from 6 s on.
-            options["timings"] = {"step": [1 / exchange / speed for speed in speeds], "exchange": 1}
+            options["timings"] = {
+                "step": [TYPICAL_STEP_SECONDS / speed for speed in speeds],
+                "exchange": exchange * TYPICAL_STEP_SECONDS,
+                "latency": TYPICAL_LATENCY_SECONDS,
+                "overhead": TYPICAL_OVERHEAD_SECONDS,
+                "parameters": TYPICAL_PARAMETERS,
+            }
         result = self.cache.result(replace(run, method="local", options=options))
         notes = [f"{result['rounds']} rounds"]
         if "accumulation" in result:

@@ -25,8 +25,9 @@ from kvstore.errors import KVStoreError
 from kvstore.server.process import tune_malloc
 from scripts.accuracy.worth.__main__ import POSITIVE, ROOT, train
 from scripts.accuracy.worth.cache import Cache
+from scripts.accuracy.worth.run import Run
 from scripts.bench.speedup import job, losses, report, results
-from scripts.bench.speedup.case import Case, default_step_time
+from scripts.bench.speedup.case import HEADLINE_TASK, TRAINABLE_PARAMETERS, Case, default_step_time
 from scripts.bench.speedup.results import Result
 
 TIMES = "times.jsonl"
@@ -50,36 +51,38 @@ def new_log_folder(case: Case, seed: int, folder: Path) -> Path:
 
 
 def measure(case: Case, seed: int, cache: Cache, folder: Path) -> Result:
-    baseline = losses.baseline(cache, seed)
+    alone = Run(case.task, seed)
+    baseline = losses.baseline(cache, alone)
     if case.method == "gradkv":
         return Result(case, seed, baseline, **job.measure(case, seed, 1, new_log_folder(case, seed, folder)))
-    run, all_reduce = losses.best_ddp(cache, seed, case.machines), all_reduce_time(case, folder)
+    run, all_reduce = losses.best_ddp(cache, alone, case.machines), all_reduce_time(case, folder)
     steps, loss = baseline[-1]
     kept = Result(case, seed, baseline, loss, steps, steps * (case.step_time / case.machines + all_reduce))
     larger = Result(case, seed, baseline, run["loss"], run["steps"], run["steps"] * (case.step_time + all_reduce))
     return larger if larger.speedup > kept.speedup else kept
 
 
-def print_losses(cache: Cache, seed: int, ddp_counts: tuple[int, ...]) -> None:
-    for steps, loss in losses.baseline(cache, seed):
-        click.echo(f"one machine, seed {seed}: loss {loss:.4f} after {steps} steps")
+def print_losses(cache: Cache, run: Run, ddp_counts: tuple[int, ...]) -> None:
+    for steps, loss in losses.baseline(cache, run):
+        click.echo(f"one machine, seed {run.seed}: loss {loss:.4f} after {steps} steps")
     for count in ddp_counts:
-        click.echo(f"DDP x{count}, seed {seed}: loss {losses.best_ddp(cache, seed, count)['loss']:.4f}")
+        click.echo(f"DDP x{count}, seed {run.seed}: loss {losses.best_ddp(cache, run, count)['loss']:.4f}")
 
 
-def print_report(folder: Path, step_time: float | None) -> None:
+def print_report(folder: Path, task: str, step_time: float | None) -> None:
     found = [
         result
         for result in results.read(folder / TIMES)
-        if result.case.step_time == (step_time or default_step_time(result.case.machines))
+        if result.case.task == task and result.case.step_time == (step_time or default_step_time(result.case.machines))
     ]
     if not found:
-        raise click.UsageError(f"{folder} has no results with this --step-time: run without --report first")
+        raise click.UsageError(f"{folder} has no results with this --step-time and --task: run without --report first")
     click.echo("\n".join([report.HEADER, *map(report.row, found)]))
     report.plot(found, folder / "speedup.png")
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
+@click.option("--task", type=click.Choice(list(TRAINABLE_PARAMETERS)), default=HEADLINE_TASK)
 @click.option("--method", "methods", type=click.Choice(list(report.NAMES)), multiple=True, default=list(report.NAMES))
 @click.option("--profile", "profiles", type=click.Choice(list(report.STYLES)), multiple=True, default=["ocean", "home"])
 @click.option("--machines", "counts", type=click.IntRange(1), multiple=True, default=[1, 2, 4, 8])
@@ -90,6 +93,7 @@ def print_report(folder: Path, step_time: float | None) -> None:
 @click.option("--smoke-test", is_flag=True, help="Only run short, unrecorded gradkv jobs. They fill the kernel cache.")
 @click.option("--report", "report_only", is_flag=True, help="Only print the table, and draw speedup.png in --results.")
 def main(
+    task: str,
     methods: tuple[str, ...],
     profiles: tuple[str, ...],
     counts: tuple[int, ...],
@@ -101,23 +105,23 @@ def main(
     report_only: bool,
 ) -> None:
     if report_only:
-        print_report(folder, step_time)
+        print_report(folder, task, step_time)
         return
     folder.mkdir(parents=True, exist_ok=True)
     cache = Cache(folder / "losses.jsonl", ROOT, train)
     if losses_only:
         for seed in seeds:
-            print_losses(cache, seed, counts if "ddp" in methods else ())
+            print_losses(cache, Run(task, seed), counts if "ddp" in methods else ())
     elif smoke_test:
         for seed, profile, count in product(seeds, profiles, counts):
-            case = Case("gradkv", profile, count, step_time or default_step_time(count))
+            case = Case("gradkv", profile, count, step_time or default_step_time(count), task)
             epochs = SMOKE_TEST_EPOCHS_PER_MACHINE * count
             click.echo(job.measure(case, seed, epochs, new_log_folder(case, seed, folder)))
     else:
         click.echo(report.HEADER)
         for seed, method, profile, count in product(seeds, methods, profiles, counts):
             if count > 1 or profile == profiles[0]:  # one machine uses no link
-                case = Case(method, profile, count, step_time or default_step_time(count))
+                case = Case(method, profile, count, step_time or default_step_time(count), task)
                 result = measure(case, seed, cache, folder)
                 results.append(folder / TIMES, result)
                 click.echo(report.row(result))

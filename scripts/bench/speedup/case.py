@@ -8,12 +8,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from kvstore.local_steps.auto_scale.diversity import COORDINATES
-from scripts.accuracy.worth.run import Run
+from scripts.accuracy.worth.report import TYPICAL_PARAMETERS, TYPICAL_STEP_SECONDS
 from scripts.bench.network import PROFILES, Link, Network, execute, made
 
-TRAINABLE_PARAMETERS = 65_536
-TYPICAL_PARAMETERS = 40e6
-TYPICAL_STEP_SECONDS = 12.0
+HEADLINE_TASK = "lora_2048"
+TRAINABLE_PARAMETERS = {HEADLINE_TASK: 65_536, "pairs_128": 109_376}
 BYTES_PER_PARAMETER = 0.25
 TABLE_BYTES = 8 * COORDINATES
 """They are sent with each round, whatever the model's size."""
@@ -29,10 +28,6 @@ def default_step_time(machines: int) -> float:
     return max(machines / 4, 1.0)
 
 
-def one_machine(seed: int) -> Run:
-    return Run("lora_2048", seed)
-
-
 @dataclass(frozen=True, order=True)
 class Case:
     """One row of the report, which may have several seeds."""
@@ -41,12 +36,14 @@ class Case:
     profile: str
     machines: int
     step_time: float
+    task: str = HEADLINE_TASK
 
     @property
     def scale(self) -> float:
         """With it, what a machine sends at a time takes as many steps as in the typical job on the unscaled link."""
         tables = TABLE_BYTES / BYTES_PER_PARAMETER if self.method == "gradkv" else 0
-        return (TRAINABLE_PARAMETERS + tables) / (TYPICAL_PARAMETERS + tables) * TYPICAL_STEP_SECONDS / self.step_time
+        size = (TRAINABLE_PARAMETERS[self.task] + tables) / (TYPICAL_PARAMETERS + tables)
+        return size * TYPICAL_STEP_SECONDS / self.step_time
 
     @property
     def link(self) -> Link:

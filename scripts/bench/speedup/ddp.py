@@ -13,9 +13,10 @@ import torch
 
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.forked import in_processes
+from scripts.accuracy.worth.run import Run
 from scripts.accuracy.worth.task import Task
 from scripts.bench.network import inside
-from scripts.bench.speedup.case import Case, one_machine
+from scripts.bench.speedup.case import Case
 
 UNTIMED_STEPS = 2
 """DDP rebuilds its buckets in the second step."""
@@ -23,7 +24,7 @@ TIMED_STEPS = 3
 
 
 def seconds_per_step(case: Case) -> float:
-    task = load_task(one_machine(0).task_module, 0)
+    task = load_task(Run(case.task).task_module, 0)
 
     def machine(rendezvous: str, rank: int) -> dict[str, Any]:
         os.environ["GLOO_SOCKET_IFNAME"] = "uplink"

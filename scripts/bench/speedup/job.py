@@ -16,8 +16,9 @@ from typing import Any
 
 import click
 
+from scripts.accuracy.worth.report import TYPICAL_PARAMETERS, TYPICAL_STEP_SECONDS
 from scripts.bench.network import FIRST, Hosts, hosts, traffic
-from scripts.bench.speedup.case import TYPICAL_STEP_SECONDS, Case
+from scripts.bench.speedup.case import Case
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT = 900.0
@@ -29,14 +30,15 @@ def measure(case: Case, seed: int, epochs: float, folder: Path) -> dict[str, Any
     """Return the measured fields of a `Result`. `folder` keeps each machine's log and timeline."""
     path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     variables = {"PYTHONPATH": path, "PYTHONSAFEPATH": "1", "HF_HUB_OFFLINE": "1"}
-    # The limit for fragments is in seconds, so the job has to count an emulated step as a typical one.
-    variables["KVSTORE_TIMINGS"] = json.dumps({"scale": TYPICAL_STEP_SECONDS / case.step_time})
+    # Fragments, bits and the first rounds depend on seconds and parameters, which have to be the typical job's.
+    timings = {"scale": TYPICAL_STEP_SECONDS / case.step_time, "parameters": TYPICAL_PARAMETERS}
+    variables["KVSTORE_TIMINGS"] = json.dumps(timings)
     with (
         tempfile.TemporaryDirectory() as checkpoints,
         case.network() as network,
         hosts(network, **variables) as machines,
     ):
-        job = _Job(machines, folder, [seed, case.step_time, epochs])
+        job = _Job(machines, folder, [seed, case.step_time, epochs, case.task])
         remote = ["--remote-workers", case.machines - 1, "--host", FIRST] if case.machines > 1 else []
         job.start("launch", "--local-steps", "-n", case.machines, *remote, "--checkpoint-dir", checkpoints)
         for _ in range(case.machines - 1):
@@ -86,7 +88,7 @@ def _cached_kernels() -> dict[Path, float]:
 class _Job:
     machines: Hosts
     folder: Path
-    worker_arguments: list[float]
+    worker_arguments: list[object]
 
     def start(self, *arguments: object) -> None:
         """Run a `gradkv` command on the next machine."""

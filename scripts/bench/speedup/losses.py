@@ -7,21 +7,20 @@ from dataclasses import replace
 from typing import Any
 
 from scripts.accuracy.worth.cache import Cache
-from scripts.bench.speedup.case import one_machine
+from scripts.accuracy.worth.run import Run
 
 PARTS = (4, 2, 4 / 3, 1)
 """Divisors of the data."""
 
 
-def baseline(cache: Cache, seed: int) -> list[tuple[int, float]]:
+def baseline(cache: Cache, run: Run) -> list[tuple[int, float]]:
     """Return the steps and the loss of one machine's runs, the shortest first."""
-    results = [cache.result(replace(one_machine(seed), options={"part": part})) for part in PARTS]
+    results = [cache.result(replace(run, options={"part": part})) for part in PARTS]
     return [(result["steps"], result["loss"]) for result in results]
 
 
-def best_ddp(cache: Cache, seed: int, machines: int) -> dict[str, Any]:
+def best_ddp(cache: Cache, run: Run, machines: int) -> dict[str, Any]:
     """Return the run with the better of two values for Adam's beta1."""
-    run = one_machine(seed)
     if machines == 1:
         return cache.result(replace(run, options={"part": 1}))
     choices = [{"workers": machines, "scale_beta1": scaled} for scaled in (False, True)]

@@ -21,7 +21,7 @@ HEADER = (
     f"| notes |\n|---|---|{'---:|' * 11}---|---|---|"
 )
 SUBTITLE = (
-    "Emulated on one computer, without GPUs: LoRA with 2,048 tokens a step, padded by sleeping.\n"
+    "Emulated on one computer, without GPUs: the task {task}, with steps padded by sleeping.\n"
     "The links' rates are scaled down to match a job of 40M trainable parameters and 12 s a step.\n"
     "gradkv is timed with its start-up and last round. DDP is computed from a few timed steps."
 )
@@ -81,7 +81,7 @@ def plot(results: Sequence[Result], path: Path) -> None:
                 last = max(speedups.items())
                 axes.annotate(f"{last[1]:.1f}", last, xytext=(7, -3), textcoords="offset points")
     figure.suptitle("Speed-up in time to the same held-out loss", fontweight="bold")
-    axes.set_title(SUBTITLE, fontsize=9, color="dimgrey")
+    axes.set_title(SUBTITLE.format(task=results[0].case.task), fontsize=9, color="dimgrey")
     axes.set(xlabel="machines", ylabel="speed-up over one machine", xticks=counts)
     axes.set(xlim=(0.7, counts[-1] + 0.6), ylim=(0, None))
     axes.grid(alpha=0.3)

@@ -1,6 +1,6 @@
 """One machine's Trainer script. It leaves all distribution to `gradkv launch --local-steps`.
 
-    python -m scripts.bench.speedup.worker FOLDER MACHINE SEED STEP_TIME EPOCHS
+    python -m scripts.bench.speedup.worker FOLDER MACHINE SEED STEP_TIME EPOCHS TASK
 
 Files in FOLDER are the barriers before and after the timed part. `job.py` opens them.
 """
@@ -15,8 +15,9 @@ from typing import Any
 
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.pace import Pace
+from scripts.accuracy.worth.run import Run
 from scripts.accuracy.worth.train import evaluate, trainer_of
-from scripts.bench.speedup.case import TRAINABLE_PARAMETERS, one_machine
+from scripts.bench.speedup.case import TRAINABLE_PARAMETERS
 
 BARRIER_TIMEOUT = 900.0
 
@@ -51,10 +52,11 @@ def barrier(path: Path, machine: int) -> None:
         time.sleep(0.02)
 
 
-def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float) -> None:
-    run = one_machine(seed)
+def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float, name: str) -> None:
+    run = Run(name, seed)
     task = load_task(run.task_module, seed)
-    if (count := sum(one.numel() for one in task.model.parameters() if one.requires_grad)) != TRAINABLE_PARAMETERS:
+    count = sum(one.numel() for one in task.model.parameters() if one.requires_grad)
+    if count != TRAINABLE_PARAMETERS[name]:
         raise SystemExit(f"the task trains {count} parameters: update TRAINABLE_PARAMETERS, which scales the link")
     barrier(folder / "loaded", machine)
     record: dict[str, Any] = {"cpu_at_start": time.process_time()}
@@ -71,4 +73,4 @@ def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]), float(sys.argv[5]))
+    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]), float(sys.argv[5]), sys.argv[6])

@@ -26,3 +26,10 @@ def test_the_length_of_the_rounds_and_the_traffic(monkeypatch):
     assert "rounds of about 3 steps" in text
     assert "sends 1.1 GB per hour, and the first one 7.8 GB per hour" in text  # 100 rounds of 10.5 MB, and headers
     assert plan.launched_length(job, exchange_seconds=360) == 39, "in three fragments"
+
+
+def test_a_divided_accumulation_has_more_rounds_and_more_traffic(monkeypatch):
+    monkeypatch.setattr(plan, "measure_merge", lambda: 2e-9)
+    text = plan.launch_verdict(plan.Job(8, 40e6, 12, 100 * MBIT, 0.15, 0.001, accumulation=8), "auto", AUTO, AUTO)
+    assert "rounds of about 6 steps, each with 1 of the 8 batches" in text
+    assert "the first one 31 GB per hour" in text  # 400 rounds of 7 times 10.5 MB, and headers

@@ -7,6 +7,7 @@ from kvstore.network.messages import ProcessStatus
 from kvstore.network.report import Exchanges, Report
 from kvstore.server.observe.history import NO_STATUS, History
 from kvstore.server.observe.progress import Progress
+from kvstore.server.observe.traffic import TrafficNote
 from kvstore.shared_types import Role
 
 SIZE = 3_000_000
@@ -42,8 +43,18 @@ def test_a_shared_link_that_short_rounds_hide_is_no_fault():
 def test_the_traffic_is_told_once_if_any_leaves_the_machine():
     (text,) = warnings([0] + [2] * 7, 10, 36, about="traffic")  # 100 rounds per hour
     assert "sends about 0.32 GB per hour, and this one 0.16 GB per hour to each (1.1 GB per hour in all)" in text
-    assert "as with sync_every=100, delay='auto', auto_scale=True" in text
+    assert "as with sync_every=100, delay='auto', auto_scale='diversity'" in text
     assert not warnings([0, 0], 10, 36, about="traffic")
+
+
+def test_the_traffic_is_told_again_when_the_rounds_have_become_shorter():
+    note, now, said = TrafficNote(), 0, []
+    for number, seconds in enumerate([36] * 10 + [12] * 30 + [36] * 10, 1):
+        now, size = now + seconds, number * SIZE
+        report = Report(now, sent={"auto": size}, pulled_bytes=size, exchanges=Exchanges(number), peak_bandwidth=1e6)
+        said.append(note.take(dict.fromkeys(range(1, 8), report)))
+    first, second = filter(None, said)
+    assert "(2.2 GB per hour in all)" in first and "(6.7 GB per hour in all)" in second
 
 
 def test_slow_pushes_show_it_even_if_one_worker_has_never_had_the_link_to_itself():

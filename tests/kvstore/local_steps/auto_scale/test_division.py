@@ -27,7 +27,7 @@ def test_a_job_begins_with_at_least_the_scripts_batch(machines, accumulation, ba
 
 
 @pytest.mark.parametrize(
-    ("parts", "diversity", "following"), [(4, 4.4, 8), (4, 4.6, 4), (4, 6.2, 4), (4, 6.3, 2), (8, 1, 8), (1, 8, 1)]
+    ("parts", "diversity", "following"), [(4, 4.4, 8), (4, 4.6, 4), (4, 7.2, 4), (4, 7.4, 2), (8, 1, 8), (1, 8, 1)]
 )
 def test_the_parts_follow_the_diversity(parts, diversity, following):
     assert next_division(Division(parts, 8), 8, 8, diversity) == (following, 8)
@@ -44,7 +44,22 @@ def test_equal_updates_are_not_lengthened_and_divided_ones_trade_rate_for_moment
     assert scaling_for(8, 3, diversity=3)[1:] == pytest.approx((1.232, 2, 0.188), abs=1e-3)
     assert scaling_for(8, 3, diversity=4.5) == scaling_for(8, 3)
     assert scaling_for(3, 3, diversity=3) == scaling_for(3, 3)
-    assert scaling_for(8, 15, diversity=3, parts=8)[1:] == pytest.approx((0.354, 8, 0.464), abs=1e-3)
+    assert scaling_for(8, 9, diversity=3, parts=8)[1:] == pytest.approx((0.287, 8, 0.646), abs=1e-3)
+
+
+def test_longer_rounds_have_less_momentum():
+    momenta = [scaling_for(8, length, 3, 8).outer_momentum for length in (3, 9, 15, 27, 48, 96)]
+    assert momenta == pytest.approx([0.646, 0.646, 0.553, 0.464, 0.464, 0.215], abs=1e-3)
+
+
+def test_a_job_of_release_0_7_keeps_its_rule():
+    job = Job(8)
+    for schedule in job.schedules:
+        schedule.auto.agreement = schedule.auto.agreement._replace(rule_version=1)
+    job.run(8, agree=True)
+    assert schedule.scaling[1:] == pytest.approx((0.354, 8, 0.464), abs=1e-3)
+    assert schedule.work(15).rule_version == 1
+    assert [next_division(Division(4, 8), 8, 8, one, version=1).parts for one in (6.2, 6.3)] == [4, 2]
 
 
 @pytest.mark.parametrize("shared", [0, 0.3, 1, 10])
@@ -137,6 +152,16 @@ def test_a_round_with_other_parts_does_not_decide():
     job = Job(8)
     job.run(8, agree=True)
     assert [job.round(agree)[0] for agree in (False, False, True, True)] == [8, 8, 4, 4]
+
+
+def test_the_reported_costs_follow_the_parts_before_joiners_have_measured():
+    job = Job(2)
+    job.run(6, agree=True)
+    job.join()
+    job.join()
+    job.round(agree=True)
+    costs = job.schedules[0].auto.costs
+    assert list(costs) == [0, 1] and costs[0].flight == pytest.approx(4 * EXCHANGE_SECONDS / STEP_SECONDS, abs=0.01)
 
 
 def test_joiners_get_the_parts_and_raise_them():

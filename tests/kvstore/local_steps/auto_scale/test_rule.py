@@ -50,6 +50,12 @@ def test_the_momentum_follows_the_workers_of_each_round():
     assert steps == [1.5, 1.75, 1]
 
 
+@pytest.mark.parametrize(("version", "momentum"), [(1, 0.464), (2, 0.646)])
+def test_the_momentum_follows_the_jobs_version_of_the_rule(version, momentum):
+    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(9, 9, True, 3.0, 8.0, version)] * 8)
+    assert step.item() == pytest.approx(1 + momentum, abs=1e-3)
+
+
 @pytest.mark.parametrize("progress", [0.05, 0.5])
 def test_a_converged_model_does_not_drift(progress):
     """The optimum is 0. A round takes each worker this share of the way there, with noise."""

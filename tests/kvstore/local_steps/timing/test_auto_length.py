@@ -6,6 +6,7 @@ from itertools import groupby
 
 import pytest
 
+from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import Flight
 from kvstore.local_steps.timing.advice import Advisor
@@ -210,11 +211,19 @@ def test_shrinking_that_has_to_be_undone_is_tried_ever_less_often():
     assert len(late) <= 4 < len(early)
 
 
-@pytest.mark.parametrize(("costs", "fragments"), [({"up": 9}, 3), ({"up": 4}, 1), ({"up": 9, "overhead": 3}, 1)])
+@pytest.mark.parametrize(("costs", "fragments"), [({"up": 9}, 3), ({"up": 2}, 1), ({"up": 9, "overhead": 3}, 1)])
 def test_the_model_is_split_only_if_that_shortens_the_rounds(costs, fragments):
     job = Job(machine := Machine(**costs), timing=Settings("auto", "auto"))
     job.run(3)
     assert [machine.schedule.auto.fragments_at(step) for step in (11, 12)] == [1, fragments]
+
+
+@pytest.mark.parametrize(("largest_share", "fragments"), [(0.4, 3), (0.9, 1)])
+def test_a_model_that_is_mostly_one_array_is_not_split(largest_share, fragments):
+    job = Job(machine := Machine(up=40), timing=Settings("auto", "auto"))
+    machine.schedule.auto.split = Split(7, largest_share)
+    job.run(3)
+    assert machine.schedule.auto.fragments_at(12) == fragments
 
 
 def test_the_first_choice_and_large_changes_are_reported():

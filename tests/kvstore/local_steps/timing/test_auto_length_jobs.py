@@ -142,6 +142,14 @@ def test_a_large_model_overlaps_even_its_first_round(make_job):
     assert trainers[0].lengths[500] == 3
 
 
+def test_eight_distant_machines_hide_their_first_rounds_and_then_split_the_model(make_job):
+    timings = {"parameters": 40_000_000, "step": 1.5, "exchange": 7.2, "latency": 0.8}
+    trainers = make_job(8, 1, timings=timings).parallel(lambda store: Auto(store).train(120))
+    schedule = trainers[0].local._engine.schedule
+    assert (trainers[0].lengths[3], trainers[0].lengths[120], schedule.fragments) == (21, 12, 3)
+    assert schedule.time.blocked_seconds == 0
+
+
 def test_a_large_model_that_restarts_at_a_later_step_gets_the_estimate_too(make_job):
     def train(store):
         trainer = Auto(store, untrained=LARGE_MODEL)
@@ -192,15 +200,22 @@ def test_format_1_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":1,"agreement":[36,12,21,24,0,0,2]}', tmp_path / "store")
     local.steps = 36
     assert (local.sync_every, local._engine.schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
-    assert not local._engine.schedule.auto.agreement.follows_diversity
+    assert not local._engine.schedule.auto.agreement.rule_version
 
 
 def test_format_2_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":2,"agreement":[36,12,21,0,0,0,2,1,3500,8000,4000,8000]}', tmp_path / "store")
     assert [local._engine.schedule.parts_at(step) for step in (35, 36)] == [8, 4]
     assert local._engine.schedule.auto.agreement.diversity == 3500
+    assert local._engine.schedule.auto.agreement.rule_version == 1
+
+
+def test_format_3_of_the_saved_state_is_read(tmp_path):
+    local = loaded('{"format":3,"agreement":[36,12,9,36,0,0,2,2,3500,8000,8000,8000,17]}', tmp_path / "store")
+    agreement = local._engine.schedule.auto.agreement
+    assert (agreement.rule_version, agreement.fragment_seed) == (2, 17)
     with pytest.raises(CheckpointError, match="sync_every"):
-        loaded('{"format":3,"agreement":[36,12,21]}', tmp_path / "store")
+        loaded('{"format":4,"agreement":[36,12,21]}', tmp_path / "store")
 
 
 def test_wrong_settings_are_refused(make_job):

@@ -72,7 +72,8 @@ def assert_one_epoch(loops):
 @pytest.mark.parametrize(("noise", "batches"), [(0, [1]), (100, [1, 2, 4])])
 def test_the_accumulation_follows_the_machines_agreement(make_job, caplog, noise, batches, rounds):
     loops = make_job(4, 1, timings=TIMINGS).parallel(lambda store: Loop(store, noise, rounds=rounds).train())
-    assert loops[0].local.scaling.lr_factor == pytest.approx(4**0.25 if noise else 4**-0.5)
+    divided = 4**-0.5 if rounds is PINNED else 4**-0.6
+    assert loops[0].local.scaling.lr_factor == pytest.approx(4**0.25 if noise else divided)
     assert ("divide_accumulation=True" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
     assert [loop.batches for loop in loops] == [batches] * 4
     assert loops[0].loader.initial_steps == SIZE / 8
