@@ -9,6 +9,7 @@ one after it. Costs are sent in steps of the script's whole accumulation, so the
 
 from __future__ import annotations
 
+import copy
 import math
 from collections import deque
 from dataclasses import replace
@@ -64,6 +65,17 @@ class _Saved(msgspec.Struct):
     agreement: Agreement
 
 
+def _encoded(agreement: Agreement) -> str:
+    return msgspec.json.encode(_Saved(3, agreement)).decode()
+
+
+def _decoded(text: str) -> Agreement:
+    try:
+        return msgspec.json.decode(text, type=_Saved).agreement
+    except msgspec.DecodeError as error:
+        raise CheckpointError(f"the checkpoint's state of sync_every='auto' cannot be read: {error}") from error
+
+
 class AutoLength(Piggyback):
     """Measures one worker's rounds, and follows the agreement. The owner keeps `job_step` at the step count.
 
@@ -97,6 +109,9 @@ class AutoLength(Piggyback):
         self._flight = Flight()
         self._recent: deque[Costs] = deque(maxlen=_RECENT_ROUNDS)
         self._backgrounds: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self._has_loaded = False
+        self._loaded_decision: Agreement | None = None
+        """What the round has decided that was in flight when the loaded state was saved."""
 
     @property
     def is_saved(self) -> bool:
@@ -107,10 +122,8 @@ class AutoLength(Piggyback):
         """A checkpoint's agreement goes through the servers, so that workers without that checkpoint get it too."""
         agreement = self.rule.first()
         if self.is_saved and (text := kv.checkpoints.user_state.get(SCHEDULE)):
-            try:
-                agreement = self.rule.resumed(msgspec.json.decode(str(text), type=_Saved).agreement)
-            except msgspec.DecodeError as error:
-                raise CheckpointError(f"the checkpoint's state of sync_every='auto' cannot be read: {error}") from error
+            agreement = self.rule.resumed(_decoded(str(text)))
+        self._has_loaded = False
         table = np.zeros_like(self.table)
         table[0] = _Row(agreement).cells()
         return table
@@ -126,7 +139,26 @@ class AutoLength(Piggyback):
         self.steps = length
 
     def user_state(self) -> dict[str, str]:
-        return {SCHEDULE: msgspec.json.encode(_Saved(3, self.agreement)).decode()} if self.is_saved else {}
+        return {SCHEDULE: _encoded(self.agreement)} if self.is_saved else {}
+
+    def state(self, round_arrived: bool) -> str | None:
+        """The user state lacks the decision of a round in flight, which a pinned job needs to repeat bit for bit."""
+        if not (round_arrived and self._has_fixed_rounds) or self.auto_scale is None or self.diversity is None:
+            return None
+        later = copy.copy(self)
+        later.auto_scale, later.diversity = copy.copy(self.auto_scale), copy.copy(self.diversity)
+        for piggyback in (later.auto_scale, later.diversity, later):
+            piggyback.after_round()
+        return _encoded(later.agreement)
+
+    def load_state(self, state: str | None) -> None:
+        self._has_loaded = True
+        self._loaded_decision = self.rule.resumed(_decoded(state)) if state and self._has_fixed_rounds else None
+
+    @property
+    def _has_fixed_rounds(self) -> bool:
+        """Only then is it harmless if another worker lacks its `state`."""
+        return self.rule.pinned is not None and not self.rule.may_split
 
     @property
     def follows_diversity(self) -> bool:
@@ -214,6 +246,9 @@ class AutoLength(Piggyback):
         rows = {rank: _Row.of(cells) for rank, cells in enumerate(self.result.tolist()) if any(cells)}
         if not rows:
             return
+        if self._has_loaded and not any(row.accumulation for row in rows.values()):
+            # A loaded round pulls the initial table again, which would undo `start_division`.
+            rows, self._loaded_decision = {0: _Row(self._loaded_decision or self.agreement)}, None
         # They differ only if a worker has missed a table. No worker has passed the latest pivot.
         self.agreement = sent = max(row.agreement for row in rows.values())
         self.accumulations = {rank: row.accumulation for rank, row in rows.items() if row.accumulation}

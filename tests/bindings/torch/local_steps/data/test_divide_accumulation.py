@@ -149,7 +149,7 @@ def test_a_resumed_job_keeps_its_batch(make_job, tmp_path, machines, batches, ro
     assert make_job(machines, 1).parallel(load) == [(batches, SIZE / 8)] * machines
 
 
-@pytest.mark.parametrize("until", [8, 13, 30])
+@pytest.mark.parametrize("until", [7, 8, 13, 18, 30])
 def test_a_pinned_job_resumes_bit_for_bit(make_job, tmp_path, until):
     def save(store):
         loop = Loop(store, noise=100).train(until=until)
@@ -163,6 +163,17 @@ def test_a_pinned_job_resumes_bit_for_bit(make_job, tmp_path, until):
 
     for whole, later in zip(make_job(4, 1).parallel(save), make_job(4, 1).parallel(load), strict=True):
         assert later.steps == whole.steps[until:] and torch.equal(later.weight, whole.weight)
+
+
+def test_a_job_that_was_saved_during_its_first_round_stays_divided(make_job, tmp_path):
+    def load(store):
+        loop = Loop(store, rounds=ADAPTIVE)
+        loop.local.load_checkpoint(tmp_path)
+        return loop.train(until=12).batches
+
+    job = make_job(4, 1, timings=TIMINGS)
+    job.parallel(lambda store: Loop(store, rounds=ADAPTIVE).train(until=3).local.save_checkpoint(tmp_path))
+    assert make_job(4, 1, timings=TIMINGS).parallel(load) == [[1]] * 4
 
 
 @each_length
