@@ -10,6 +10,7 @@ booleans, which no optimizer or codec changes. There are two uses:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -55,7 +56,7 @@ class Piggyback:
 
     def define(self, kv: KVStore) -> None:
         """Create or reset the key, on all ranks. A worker that joins a running job gets the current `table` instead."""
-        kv.broadcast(self.key, self.initial_table(kv), out=self.table)
+        define_all(kv, [self])
 
     def initial_table(self, kv: KVStore) -> NDArray:
         return np.zeros_like(self.table)
@@ -84,6 +85,13 @@ class Piggyback:
 
     def load_state(self, state: Any) -> None:
         """Continue from a result of `state`. None means that the checkpoint has none."""
+
+
+def define_all(kv: KVStore, piggybacks: Sequence[Piggyback]) -> None:
+    """`define` several in one broadcast, since each takes three round trips."""
+    if piggybacks:
+        keys, tables = [one.key for one in piggybacks], [one.initial_table(kv) for one in piggybacks]
+        kv.broadcast(keys, tables, out=[one.table for one in piggybacks])
 
 
 def is_piggyback_key(key: Key) -> bool:

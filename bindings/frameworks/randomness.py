@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import random
+import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
@@ -63,7 +64,7 @@ class OwnRandomness:
         """Return the first replica's seed and generators, for `after_training`."""
         if self._replica:
             return None
-        return self._seed, base64.b64encode(serialize(self._state()).tobytes()).decode()
+        return self._seed, base64.b64encode(zlib.compress(serialize(self._state()).tobytes())).decode()
 
     def after_training(self, of_first: tuple[int, str] | None) -> None:
         """The rest of the script may rely on equal numbers on all machines, for example to split the next dataset."""
@@ -75,7 +76,7 @@ class OwnRandomness:
             python, numpy, gpus = self._offsets
             is_own = {"python": python, "numpy": numpy, "cuda": any(gpus), "gpus": any(gpus)}
             own = {name: state for name, state in self._initial_state.items() if is_own.get(name)}
-            state = deserialize(base64.b64decode(of_first[1]), "the first machine's generators")
+            state = deserialize(zlib.decompress(base64.b64decode(of_first[1])), "the first machine's generators")
             if state["device"] != self._device.type:
                 state["gpus"] = []
             self._set_state(state | own)

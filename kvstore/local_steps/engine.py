@@ -146,17 +146,17 @@ class Engine:
         kv.checkpoints.user_state.pop(SCHEDULE, None)  # also in a resumed job
         del self._partition, self._periodic, self._catch_up  # frees their copies of the model first
         self._begin(arrays)
-        for piggyback in self._attached:
-            self._partition.attach(piggyback, is_resumed=self.steps > 0)
+        self._partition.attach(*self._attached, is_resumed=self.steps > 0)
         self.schedule.move_to(steps)
         self._partition.follow_schedule()
         record_round(kv, steps)
         return self.start
 
-    def attach(self, piggyback: Piggyback) -> None:
-        self._check_new(piggyback)
-        self._partition.attach(piggyback, is_resumed=self.steps > 0)
-        self._attached.append(piggyback)
+    def attach(self, *piggybacks: Piggyback) -> None:
+        for piggyback in piggybacks:
+            self._check_new(piggyback)
+        self._partition.attach(*piggybacks, is_resumed=self.steps > 0)
+        self._attached += piggybacks
 
     def _check_new(self, piggyback: Piggyback) -> None:
         attached = self._partition.first.piggybacks

@@ -14,7 +14,7 @@ from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.rounds.precision import in_job_dtype, with_same_progress
 from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR
 from kvstore.local_steps.timing.schedule import Schedule
-from kvstore.piggyback import Piggyback
+from kvstore.piggyback import Piggyback, define_all
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import Template, describe, host_view
@@ -135,23 +135,22 @@ class Partition:
         global_weights = self.global_weights()
         self._kv.pull(list(global_weights), out=list(global_weights.values()))
 
-    def attach(self, piggyback: Piggyback, is_resumed: bool) -> None:
-        """Send a table with the first fragment's rounds, and give it the job's current state."""
-        piggyback.define(self._kv)
-        self.first.piggybacks.append(piggyback)
-        if piggyback.table.any():  # the job has completed rounds before this worker joined
-            piggyback.after_round()
-        elif is_resumed:
-            piggyback.load_state(self._piggyback_states.get(piggyback.name))
+    def attach(self, *piggybacks: Piggyback, is_resumed: bool) -> None:
+        """Send these tables with the first fragment's rounds, and give them the job's current state."""
+        define_all(self._kv, piggybacks)
+        for piggyback in piggybacks:
+            self.first.piggybacks.append(piggyback)
+            if piggyback is self._schedule.balancer:
+                continue  # it ignores a checkpoint's speeds, which may be those of other machines
+            if piggyback.table.any():  # the job has completed rounds before this worker joined
+                piggyback.after_round()
+            elif is_resumed:
+                piggyback.load_state(self._piggyback_states.get(piggyback.name))
 
     def attach_schedule(self) -> None:
         """Send the schedule's tables. They come first and in its order, or one would read another's previous result."""
         tables, attached = self._schedule.piggybacks, self.first.piggybacks
-        for piggyback in tables:
-            if piggyback is self._schedule.balancer and piggyback not in attached:
-                piggyback.define(self._kv)  # it ignores a checkpoint's speeds, which may be those of other machines
-            elif piggyback not in attached:
-                self.attach(piggyback, is_resumed=False)
+        self.attach(*(piggyback for piggyback in tables if piggyback not in attached), is_resumed=False)
         attached[:] = [*tables, *(piggyback for piggyback in attached if piggyback not in tables)]
 
     def add_external_updates(self, weights: Mapping[Key, Any]) -> None:

@@ -75,11 +75,9 @@ class Worker:
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
         self._written = {*parameters.tensors, *parameters.frozen}
 
-        # These are collectives, so they also hold all workers until the slowest has the model.
-        if store.num_workers > 1:
-            self.engine.attach(self.facts)
-            self.engine.attach(self.schedule_reports)
-        self.engine.attach(self.checks)
+        # This is a collective, so it also holds all workers until the slowest has the model.
+        for_others = (self.facts, self.schedule_reports) if store.num_workers > 1 else ()
+        self.engine.attach(*for_others, self.checks)
         self.final_state = FinalState(store, parameters, self.untrained.frozen.modified, settings.round_deadline)
         self.checkpoints = WorkerCheckpoints(
             self.engine, parameters, self._keys, registered, self.untrained, self.facts, self._written
