@@ -45,12 +45,15 @@ class OwnRandomness:
         self._seed, self._initial_state = torch.initial_seed(), self._state()
         self._offsets = _Offsets()
         self._seeded: dict[str, int] = {}
+        self._final_state = ""
+        """The first replica's, if it was sent since the last step. Frameworks finish twice, and it has 10 kB."""
 
     def before(self, stage: Literal["loading", "training"], step: int) -> None:
         """Further calls for one stage of a step do nothing. A framework may restore its generators between the two."""
         if self._seeded.get(stage) == step:
             return
         if not self._seeded:
+            self._final_state = ""
             self._seed, self._initial_state = torch.initial_seed(), self._state()
             if self._replica:
                 self._offsets = self._compare_generators()
@@ -61,22 +64,25 @@ class OwnRandomness:
             set_initial_seed(of_script)
 
     def final_note(self) -> tuple[int, str] | None:
-        """Return the first replica's seed and generators, for `after_training`."""
+        """Return the first replica's seed and generators, for `after_training`. The latter are not repeated."""
         if self._replica:
             return None
-        return self._seed, base64.b64encode(zlib.compress(serialize(self._state()).tobytes())).decode()
+        state = base64.b64encode(zlib.compress(serialize(self._state()).tobytes())).decode()
+        return self._seed, "" if state == self._final_state else state
 
     def after_training(self, of_first: tuple[int, str] | None) -> None:
         """The rest of the script may rely on equal numbers on all machines, for example to split the next dataset."""
         self._seeded.clear()
+        if of_first is not None:
+            self._final_state = of_first[1] or self._final_state
         if self._replica == 0:
             return
         self._set_state(self._initial_state)
-        if of_first is not None and of_first[0] == self._seed:
+        if of_first is not None and of_first[0] == self._seed and self._final_state:
             python, numpy, gpus = self._offsets
             is_own = {"python": python, "numpy": numpy, "cuda": any(gpus), "gpus": any(gpus)}
             own = {name: state for name, state in self._initial_state.items() if is_own.get(name)}
-            state = deserialize(zlib.decompress(base64.b64decode(of_first[1])), "the first machine's generators")
+            state = deserialize(zlib.decompress(base64.b64decode(self._final_state)), "the first machine's generators")
             if state["device"] != self._device.type:
                 state["gpus"] = []
             self._set_state(state | own)

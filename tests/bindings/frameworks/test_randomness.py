@@ -50,6 +50,18 @@ def test_after_training_the_machines_draw_alike_unless_their_seeds_differ():
     assert draw() == tuple(train(0, [0], seed=7)[1][:3])
 
 
+def test_a_second_finish_sends_the_generators_only_if_they_have_changed():
+    other, first = train(1, [0])[0], train(0, [0])[0]
+    note = first.final_note()
+    first.after_training(note)
+    repeated, of_first = first.final_note(), draw()
+    assert repeated == (42, "") and first.final_note()[1]
+    other.after_training(note)
+    draw()
+    other.after_training(repeated)
+    assert draw() == of_first
+
+
 def machine(seed_process, draw=draw, device=CPU):
     """Return what two processes of the second machine draw, in a step and after training. They seed late."""
     sent, drawn, note = {}, {}, train(0, [0])[0].final_note()
