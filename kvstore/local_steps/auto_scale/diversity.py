@@ -2,7 +2,7 @@
 
 G is the mean squared norm of the workers' pseudo-gradients, divided by that of their mean. It is 1 if they are equal,
 and the number of workers if they are orthogonal. Each worker sends the same few coordinates of its pseudo-gradient,
-uncompressed, so all workers derive one G from the round's table.
+without the codec, so all workers derive one G from the round's table.
 
 It is averaged over sections of the model. Otherwise one layer on which all workers agree would set it, such as the
 output embeddings of rare tokens.
@@ -25,6 +25,8 @@ COORDINATES = 1024
 """They give G to within about 6 %."""
 SECTIONS = 16
 _FIXED_POINT = 2.0**40
+_SIGNIFICANT_BITS = 6
+"""Of a section's largest coordinate. More would hardly change G, and far links compress the zeros that follow."""
 _LARGEST = 2.0**10
 """With it, the sum of thousands of workers fits the table's integers."""
 
@@ -52,6 +54,9 @@ class Diversity(Piggyback):
     def set_coordinates(self, values: NDArray) -> None:
         values = np.rint(np.nan_to_num(values).clip(-_LARGEST, _LARGEST) * _FIXED_POINT)
         sections = np.pad(values, (0, COORDINATES - len(values))).reshape(SECTIONS, -1)
+        _, bits = np.frexp(np.abs(sections).max(axis=1, keepdims=True))
+        unit = np.ldexp(1.0, np.maximum(bits - _SIGNIFICANT_BITS, 0))
+        sections = np.rint(sections / unit) * unit
         self.own[:, : self._width] = sections
         self.own[:, self._width + self._rank] = np.square(sections).sum(axis=1).view(np.int64)
 

@@ -36,9 +36,10 @@ def even_split(sizes: Mapping[Key, int], count: int) -> Split:
         totals = [0] * count
         for key, size in sizes.items():
             totals[fragment_of(key, count, seed)] += size
-        # Among equals, a larger first fragment wins, since the gradient diversity is measured on it.
-        candidates.append((max(totals), -totals[0], seed))
-        if totals[0] == max(totals) <= _TOLERANCE * bound:
+        # The first fragment also carries the tables, so it should be small. But the diversity is measured on it.
+        is_representative = 2 * count * totals[0] >= total
+        candidates.append((max(totals), totals[0] if is_representative else 2 * total - totals[0], seed))
+        if is_representative and totals[0] == min(totals) and max(totals) <= _TOLERANCE * bound:
             break
     largest, _, seed = min(candidates)
     return Split(seed, largest / total)

@@ -27,6 +27,12 @@ def test_the_fragments_of_an_adapter_are_even(blocks, name):
     assert even_split(dict(reversed(sizes.items())), 3) == split
 
 
+@pytest.mark.parametrize(("sizes", "first"), [([3, 3, 2], 2), ([9, 9, 1], 9)])
+def test_the_first_fragment_is_the_smallest_unless_that_is_tiny(sizes, first):
+    seed = even_split(dict(enumerate(sizes)), 3).seed
+    assert sum(size for key, size in enumerate(sizes) if fragment_of(key, 3, seed) == 0) == first
+
+
 def test_one_large_array_limits_the_split():
     assert even_split({"embedding": 900, "a": 50, "b": 50}, 3).largest_share == 0.9
     assert even_split({}, 3).largest_share == 0
