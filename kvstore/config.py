@@ -89,7 +89,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         Default: `timeout` if that is set, else the timeout of PyTorch's default process group, or else 30 minutes.
     join_timeout: seconds to wait for processes to join, once the scheduler has answered. It does not run while a
         command of `gradkv launch` or `gradkv join` is still starting. Default: `timeout`, or 15 minutes in a job of
-        `gradkv launch` with remote workers.
+        `gradkv launch` with remote workers. `gradkv join HOST:PORT` waits as long for the first machine.
     grace: seconds that workers get to save and exit after SIGTERM, while the scheduler and servers keep serving.
         Default: twice `timeout`. If set, it also limits their time after a failure, which is otherwise `timeout`.
     retry: seconds after which a gossip worker repeats an unanswered request, and the shortest time for which its
@@ -110,6 +110,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_dir, snapshot_every: the checkpoint directory, '' for none, and the rounds between checkpoints; 0 for one
         every 2 to 30 seconds, depending on the size of the model. A job resumes from this directory if it holds a
         checkpoint.
+    checkpoint_upload_rate: the MB/s at which the checkpoint directory uploads files in the background, or 0 if it has
+        stored a file once that is closed. Default: 5 on a FUSE mount that may have a write cache, else 0.
     resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it chose.
     local_checkpoints: with local steps, a worker of `gradkv join` keeps a copy of the job's checkpoints on its own
         disk, from which its machine can take over the job.
@@ -165,6 +167,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     rate_limit: Annotated[Positive, MEGABYTES_PER_SECOND.meta] | None = None
     snapshot_dir: str = ""
     snapshot_every: Annotated[int, msgspec.Meta(ge=0)] = 0
+    checkpoint_upload_rate: Annotated[float, msgspec.Meta(ge=0, le=LONGEST), MEGABYTES_PER_SECOND.meta] | None = None
     resume: str = ""
     local_checkpoints: bool = True
     max_restarts: Annotated[int, msgspec.Meta(ge=0)] | None = None

@@ -55,7 +55,7 @@ LAUNCH_GROUPS = {
     "Starting workers over ssh": ("--hosts", "--hostfile", "--ssh-command", "--remote-python", "--remote-dir"),
     "Network": ("--port", "--interface", "--transport", "--insecure"),
     "Environment": ("--env", "--worker-env", "--server-env", "--import"),
-    "Output": ("--dashboard", "--log", "--no-prefix"),
+    "Output": ("--dashboard", "--log", "--no-prefix", "--no-token"),
 }  # fmt: skip
 
 
@@ -277,6 +277,11 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
     "--dashboard", "--page", metavar="PORT|off",
     help="Port of the dashboard and /metrics, on localhost [KVSTORE_DASHBOARD].  [default: any free port]",
 )  # fmt: skip
+@click.option(
+    "--no-token", is_flag=True,
+    help="Keep the secret out of logs: print the join command with the address in place of the token. All machines "
+    "then need KVSTORE_SECRET.",
+)  # fmt: skip
 @click.option("--no-prefix", is_flag=True, help="Do not prefix output lines with the process name.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
 def launch(**options: Any) -> int:
@@ -335,6 +340,12 @@ def join(
     gradkv join TOKEN -- gradkv status
     gradkv join --address 127.0.0.1:9091 TOKEN -- python train.py
 
+    If all machines have the same KVSTORE_SECRET, the first machine's address can replace the token. `join` then waits
+    for that machine to come up, for 15 minutes or KVSTORE_JOIN_TIMEOUT:
+
+    \b
+    gradkv join 203.0.113.7:9091 -- python train.py
+
     Anyone with the token can read and modify the job, and other users of this machine may see it in the process list.
     Pass - instead to read it from KVSTORE_TOKEN or, if that is not set, from standard input:
 
@@ -356,19 +367,27 @@ def join(
         command = command[1:]
     if not command:
         raise ConfigError("no command to run as a worker: gradkv join TOKEN -- python train.py")
-    job = read_token(_read_token() if token == "-" else token)
+    is_address = ":" in token and not re.search(r"gradkv\d+_", token)  # an error must not repeat a token
+    job = {} if is_address else read_token(_read_token() if token == "-" else token)
     command = split_command(command)
     if shutil.which(command[0]) is None:
         raise ConfigError(f"cannot run {command[0]!r}: not found, or not executable{hint_for(command)}")
-    if token != "-" and token in sys.orig_argv:  # else it would stay in the list of processes
+    if token != "-" and not is_address and token in sys.orig_argv:  # else it would stay in the list of processes
         os.execve(sys.executable, [sys.executable, *("-" if word == token else word for word in sys.orig_argv[1:])],
                   {**os.environ, TOKEN: token})  # fmt: skip
     with lasting_imports():
         from kvstore.server.launch.plan import joined_environment
         from kvstore.server.launch.remote.address import split_address
 
-    host, port = split_address(address, "--address") if address else (None, 0)
-    job |= environment_of(root_uri=host, root_port=port or None, proxy=proxy)
+    route = environment_of(proxy=proxy)
+    for text, name in ((token if is_address else None, "the first machine's address"), (address, "--address")):
+        host, port = split_address(text, name) if text else (None, 0)
+        route |= environment_of(root_uri=host, root_port=port or None)
+    if is_address:
+        from kvstore.server.launch.remote.fetch_token import fetch_token
+
+        job = read_token(fetch_token(joined_environment(route, os.environ)))
+    job |= route
     job |= environment_of(local_checkpoints=False if no_local_checkpoints else None)
     environment = joined_environment(job, os.environ)
     if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):  # a tool takes no worker's place

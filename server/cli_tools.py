@@ -144,6 +144,23 @@ def check(timeout: float, **root: Any) -> int:
 
 
 @click.command()
+@click.argument("checkpoint_dir", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("output_dir", type=click.Path(file_okay=False, path_type=Path))
+def export(checkpoint_dir: Path, output_dir: Path) -> int:
+    """Get a finished job's model from its checkpoints.
+
+    Writes the final weights of a job with local steps in the format of transformers or PEFT. It needs no PyTorch.
+
+    \b
+    gradkv export saved adapter
+    """
+    from kvstore.server.export import export as run
+
+    click.echo(run(checkpoint_dir, output_dir))
+    return 0
+
+
+@click.command()
 @IMPORTS
 def codecs(imports: tuple[str, ...]) -> int:
     """List the codecs with their parameters."""
@@ -353,4 +370,4 @@ def simulate_gossip(
     return 0
 
 
-COMMANDS = (status, check, codecs, bench_codec, plan, simulate_gossip, demo)
+COMMANDS = (status, check, export, codecs, bench_codec, plan, simulate_gossip, demo)

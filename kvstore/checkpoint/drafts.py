@@ -21,11 +21,15 @@ from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
+from kvstore.checkpoint.mounts import mount_of
+
 DRAFT = ".gradkv-*.tmp"
 ABANDONED_AFTER = 3600.0
 """Seconds without a write after which the draft of another host is removed."""
 UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
 """The errors of a file system without renaming."""
+PLACEHOLDER = ".gradkv-keep"
+"""In a bucket, a directory ceases to exist with its last file."""
 _ANY_WRITER = DRAFT.replace("*", "[0-9a-f]" * 8 + "*")
 
 
@@ -54,27 +58,44 @@ def new_draft(folder: Path) -> Iterator[tuple[Path, BinaryIO]]:
 
 @lru_cache(maxsize=64)
 def can_rename(folder: Path) -> bool:
-    """Mountpoint for S3 cannot. Any other error is left to the writer."""
+    """Mountpoint for S3 cannot. Raises OSError, and then the next call tries again."""
     old, new = _new_name(folder), _new_name(folder)
     try:
-        old.open("xb").close()
-        old.rename(new)
-    except OSError as error:
-        return error.errno not in UNSUPPORTED
+        _write_small(old)
+        renames = _renames(old, new)
+        if not renames or mount_of(folder).is_remote_fuse:
+            with suppress(OSError):  # it exists
+                _write_small(folder / PLACEHOLDER)
+        return renames
     finally:
         for probe in (old, new):
             with suppress(OSError, ValueError):
                 probe.unlink()
+
+
+def _renames(old: Path, new: Path) -> bool:
+    try:
+        old.rename(new)
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
+        return False
     return True
 
 
 def try_folder(folder: Path) -> None:
     """Write, read and delete a file, as a job does with its checkpoints. Raises OSError."""
+    can_rename(folder)
     probe = _new_name(folder)
-    with probe.open("xb") as file:
-        file.write(DRAFT.encode())
+    _write_small(probe)
     probe.read_bytes()
     probe.unlink()
+
+
+def _write_small(path: Path) -> None:
+    """Mountpoint uploads an empty file in the background, and until then can neither rename nor delete it."""
+    with path.open("xb") as file:
+        file.write(b"gradkv\n")
 
 
 def _new_name(folder: Path) -> Path:
@@ -102,11 +123,20 @@ def _is_held_by_another(file: BinaryIO) -> bool | None:
 
 def _remove_abandoned(folder: Path) -> None:
     for draft in folder.glob(_ANY_WRITER):
-        with suppress(OSError), draft.open("r+b") as file:
-            is_old = time.time() - os.fstat(file.fileno()).st_mtime > ABANDONED_AFTER
-            is_of_this_host = draft.match(DRAFT.replace("*", f"{_host()}-*"))
-            if not (is_old or is_of_this_host):
-                continue
-            is_held = _is_held_by_another(file)
-            if is_held is False or (is_held is None and is_old):
-                draft.unlink()
+        with suppress(OSError):
+            if mount_of(folder).is_remote_fuse:  # opening a draft a second time would make its writer fail
+                if time.time() - draft.stat().st_mtime > ABANDONED_AFTER:
+                    draft.unlink()
+            else:
+                _remove_unless_held(draft)
+
+
+def _remove_unless_held(draft: Path) -> None:
+    with draft.open("r+b") as file:
+        is_old = time.time() - os.fstat(file.fileno()).st_mtime > ABANDONED_AFTER
+        is_of_this_host = draft.match(DRAFT.replace("*", f"{_host()}-*"))
+        if not (is_old or is_of_this_host):
+            return
+        is_held = _is_held_by_another(file)
+        if is_held is False or (is_held is None and is_old):
+            draft.unlink()

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, SavedTable, read_checkpoint, read_header, write_checkpoint
+from kvstore.checkpoint.late_uploads import spared
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.shared_types import Key
 from kvstore.values.progress import UserState, check_user_state
@@ -154,17 +155,20 @@ def write_part(
     user_state: UserState,
     earlier_jobs: Sequence[str] = (),
     absent: Sequence[int] = (),
+    upload_rate: float = 0.0,
 ) -> None:
     """Write one part; once this job has `KEPT` complete checkpoints, remove the older ones of its run.
 
     `optimizer` is the specification of the servers' one, as plain data; empty for none. `earlier_jobs` is the result
     of `jobs_resumed`; files of any other job are never removed. `absent` has the ranks that were out of the job, and so
-    write no file. Raises CheckpointError.
+    write no file. With an `upload_rate`, more checkpoints stay; see `late_uploads`. Raises CheckpointError.
     """
     content = part_of(periodic.job, chunks, optimizer, user_state, earlier_jobs, absent)
     write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
     try:
-        found = {other: parts for other, parts in parts_in(periodic.folder).items() if other.job == periodic.job}
+        present = parts_in(periodic.folder)
+        needed = _needed_in_bucket(periodic, present, earlier_jobs, upload_rate) if upload_rate else set()
+        found = {other: parts for other, parts in present.items() if other.job == periodic.job}
         rounds = [earlier.round for earlier in complete(found)]
         # While one server cannot write, the files of the others would fill the disk.
         failed = sorted({other.round for other in found}.difference(rounds))[:-KEPT]
@@ -173,11 +177,33 @@ def write_part(
                 continue
             number, is_own = int(name[1]), name[2] == periodic.job
             is_old = len(rounds) >= KEPT and (name[2] in earlier_jobs or (is_own and number < rounds[-KEPT]))
-            if is_old or (is_own and number in failed):
+            is_old |= bool(upload_rate) and name[2] in earlier_jobs  # there, a job may not live to write two
+            if (is_old or (is_own and number in failed)) and (number, name[2]) not in needed:
                 path.unlink(missing_ok=True)  # another server may have been faster
     except OSError as error:
         folder = str(periodic.folder)
         raise CheckpointError(f"old checkpoints in {folder} cannot be removed: {error}", path=folder) from error
+
+
+def _needed_in_bucket(
+    latest: PeriodicCheckpoint, found: Mapping[PeriodicCheckpoint, set[int]], earlier_jobs: Sequence[str], rate: float
+) -> set[tuple[int, str]]:
+    """Return the rounds and jobs of the old checkpoints that may be the last ones to have reached the bucket."""
+    written, size = {}, 0
+    for one, parts in found.items():
+        with suppress(FileNotFoundError):  # another server has removed it
+            files = [path.stat() for path in (*map(one.part, parts), *map(one.worker_file, one.ranks()))]
+            written[one] = max(file.st_mtime for file in files)
+            size = max(size, sum(file.st_size for file in files))
+    whole = complete({one: found[one] for one in written})
+    own = sorted(one for one in written if one.job == latest.job)
+    own_whole = [one for one in own if one in whole]
+    earlier = [one for one in whole if one.job in earlier_jobs]
+    # The upload may be far slower than assumed. So what the job has resumed from stays, or else its first checkpoint.
+    needed = set(earlier[-KEPT:] or own_whole[:1] or own[:1])
+    for group in (earlier, own_whole, own):  # the parts of other machines may show up late
+        needed |= spared({one: written.get(latest, 0.0) - written[one] for one in group}, size, rate)
+    return {(one.round, one.job) for one in needed}
 
 
 def parts_in(folder: Path) -> dict[PeriodicCheckpoint, set[int]]:

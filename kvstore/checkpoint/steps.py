@@ -59,3 +59,6 @@ class StepCheckpoints:
 
     def note_finished(self, finished: bool) -> None:
         """Say whether the training would be complete if the program ended now."""
+
+    def write_final(self, keys: list[Key], description: bytes) -> None:
+        """After the last round, have the servers write these keys for `gradkv export`. A failure is only logged."""

@@ -31,12 +31,14 @@ class Reporter:
         state_machine: WorkerStateMachine,
         participation: Participation,
         is_remote: bool = False,
+        failed_checkpoints: Callable[[], tuple[int, str]] = lambda: (0, ""),
     ) -> None:
         self._keys = keys
         self._logged = logged
         self._state_machine = state_machine
         self._participation = participation
         self._is_remote = is_remote
+        self._failed_checkpoints = failed_checkpoints
         self._joined = time.monotonic()
         self._next = 0.0
 
@@ -77,6 +79,7 @@ class Reporter:
             server_link_suffices=self._participation.server_link_suffices,
             samples=self._participation.samples, first_step=self._participation.first_step, is_remote=self._is_remote,
             tally=self._participation.tally, has_finished=self._participation.has_finished,
+            failed_checkpoints=self._failed_checkpoints(),
         )  # fmt: skip
 
 

@@ -123,8 +123,9 @@ class DistStore(KVStore):
         self._member.step = lambda: self._participation.step
         is_remote = self._sync and crosses_network(config, self._member.servers)
         self._member.report = Reporter(
-            lambda: [*self._keys.values()], self._logged, state_machine, self._participation, is_remote
-        )
+            lambda: [*self._keys.values()], self._logged, state_machine, self._participation, is_remote,
+            self._checkpoints.failures.worst,
+        )  # fmt: skip
 
     # --- who am I -------------------------------------------------------------------------------------------------
 

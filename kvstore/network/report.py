@@ -46,7 +46,7 @@ class Report(Entry, frozen=True):
     launcher's gateway; 0 for other workers. `takes_fewer_steps`: it is a straggler under `balance`.
     `server_link_suffices`: a faster link at the servers would gain its local steps little. `samples`, `tally`,
     `has_finished`, `first_step` and `straggler_seconds`: see `Participation`. `is_remote`: its store is synchronous,
-    and reaches a server over a network.
+    and reaches a server over a network. `failed_checkpoints`: how many of the latest have failed, and the last cause.
     """
 
     seconds: float = 0.0
@@ -74,6 +74,7 @@ class Report(Entry, frozen=True):
     is_remote: bool = False
     tally: Tally | None = None
     has_finished: bool = False
+    failed_checkpoints: tuple[Count, str] = (0, "")
 
     @property
     def sent_bytes(self) -> int:

@@ -77,6 +77,8 @@ def launch(options: Mapping[str, Any]) -> int:
         config = structs.replace(config, num_workers=workers, remote_workers=config.remote_workers + workers - initial)
     _check_checkpoint_options(options, config)
     remote = config.remote_workers
+    if options.get("no_token") and not config.secret:
+        raise ConfigError(f"--no-token needs {ENVIRONMENT['secret']}, with the same value on all machines")
     generates_secret = remote > 0 and not (config.secret or config.insecure)
     if generates_secret:
         env[ENVIRONMENT["secret"]] = stored_secret.new_secret()
@@ -101,6 +103,7 @@ def launch(options: Mapping[str, Any]) -> int:
         worker_env=worker_env,
         server_env=variables(options["server_env"], os.environ),
         prefixed=not options["no_prefix"],
+        hides_token=bool(options.get("no_token")),
         **where,
     )
     for own in (plan.worker_env, plan.server_env):

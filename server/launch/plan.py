@@ -64,6 +64,7 @@ class Plan:
     kill_after: seconds between SIGTERM and SIGKILL.
     start_timeout: seconds that the scheduler gets to report its address.
     prefixed: name the writer of every line; else processes write to the launcher's own output directly.
+    hides_token: the invitation has the address in its place.
     dashboard: its port, 0 for any, None for no dashboard. page: its address, once the supervisor listens there.
     resume: the user's `--resume`. What the job resumes from at its current start is in `env`.
     may_be_relaunched: the same command would resume the job at the same address, so a `join` may wait for that.
@@ -97,6 +98,7 @@ class Plan:
     kill_after: float = 5.0
     start_timeout: float = START
     prefixed: bool = True
+    hides_token: bool = False
     dashboard: int | None = None
     page: Address | None = None
     resume: str = ""
@@ -238,13 +240,18 @@ class Plan:
             | environment_of(node_host=self.public.host)
         )
 
+    def remote_environment(self, inherited: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables from which the join token is made."""
+        worker = self.environment(Process(Role.WORKER, 0), self.public.dialed_port, inherited)
+        return worker | environment_of(root_uri=self.public.host)
+
     def invitation(self, inherited: Mapping[str, str], over_ssh: bool = False) -> str:
         """Return the command that starts a worker on another machine, and how long the job waits for it.
 
         `over_ssh`: the launcher itself starts the workers that the job waits for.
         """
-        worker = self.environment(Process(Role.WORKER, 0), self.public.dialed_port, inherited)
-        worker |= environment_of(root_uri=self.public.host)
+        worker = self.remote_environment(inherited)
+        token = self.public if self.hides_token else write_token(worker)
         seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(self.awaited, "worker")
         text = ""
         if self.awaited and not over_ssh:
@@ -254,7 +261,7 @@ class Plan:
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
         return (
             f"{text}Start each one with\n  gradkv join "
-            f"{option}{write_token(worker)} -- {shlex.join(self.command)}\n{self.public.advice(self.gossip)}"
+            f"{option}{token} -- {shlex.join(self.command)}\n{self.public.advice(self.gossip)}"
         )
 
     def remark(self, inherited: Mapping[str, str]) -> str:

@@ -84,6 +84,12 @@ class RosterView:
         return max(reports, key=lambda report: report.round).tally if reports else None
 
     @property
+    def failed_checkpoints(self) -> tuple[int, str]:
+        """How many of the last checkpoints have failed, and why, according to the workers that have finished."""
+        reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
+        return max((report.failed_checkpoints for report in reports), default=(0, ""))
+
+    @property
     def failed_after_training(self) -> bool:
         """Whether no worker is left or has ended well, and a script has raised an error after its last round."""
         states = {slot.state for slot in self.slots if slot.role is Role.WORKER}

@@ -370,7 +370,11 @@ class Supervision:
         if shares := shares_text(self.roster.slots):
             since = "since the resume, " if self.plan.env.get(ENVIRONMENT["resume"]) else ""
             details.append(since + shares)
-        return f"{text}: {'; '.join(details)}" if details else text
+        text += f": {'; '.join(details)}" if details else ""
+        count, cause = self.roster.failed_checkpoints
+        if count:
+            text += f". But its last {f'{count} checkpoints have' if count > 1 else 'checkpoint has'} failed: {cause}"
+        return text
 
     # --- exits -------------------------------------------------------------------------------------------------------
 

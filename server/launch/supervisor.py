@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from kvstore.checkpoint import late_uploads
 from kvstore.config import ENVIRONMENT, REQUIRED_FOR_GOSSIP, environment_of, read_config
 from kvstore.launchers.link import SchedulerLink
 from kvstore.launchers.machine import this_machine
@@ -25,6 +26,7 @@ from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.processes.children import say
 from kvstore.server.launch.processes.output import Sink
 from kvstore.server.launch.remote.gateway import Gateway
+from kvstore.server.launch.remote.token import write_token
 from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.supervision import SCHEDULER, Supervision
 from kvstore.server.observe.web import Address
@@ -71,12 +73,16 @@ def supervise(
         endpoint = None
         if plan.has_scheduler:
             plan = _with_checkpoint(plan, messages)
+            if plan.checkpoint_dir and (rate := late_uploads.upload_rate(config)):
+                say(messages, late_uploads.notice(plan.checkpoint_dir, rate))
+                plan = replace(plan, env={**plan.env, **environment_of(checkpoint_upload_rate=rate)})
         else:
             endpoint = scheduler_endpoint(config)
         gateway = None
         if plan.remote_workers:
             gateway = stack.enter_context(closing(Gateway(plan.public, config, remote)))
             plan = replace(plan, public=gateway.address)
+            gateway.join_server.token = write_token(plan.remote_environment(os.environ))
         if plan.has_scheduler and plan.dashboard is not None:
             page = stack.enter_context(Address.at(plan.dashboard))
             say(messages, f"dashboard at {page.url}")

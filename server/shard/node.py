@@ -15,7 +15,9 @@ from typing import TypeAlias
 
 import numpy as np
 
+from kvstore.checkpoint import final
 from kvstore.checkpoint.format import in_a_hurry
+from kvstore.checkpoint.late_uploads import upload_rate
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, jobs_resumed, resumed, short_name
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.compression.policy import policy_from_json, warm_up
@@ -23,7 +25,7 @@ from kvstore.config import Config
 from kvstore.errors import ConfigError, KVStoreError, ServerError
 from kvstore.network import messages
 from kvstore.network.addresses import advertise, bind_endpoints, is_loopback, scheduler_endpoint, split_tcp
-from kvstore.network.messages import Gone, Message, SetCompression, TakeSnapshot, WriteSnapshot
+from kvstore.network.messages import Gone, Message, SetCompression, TakeSnapshot, WriteFinal, WriteSnapshot
 from kvstore.network.packed import PackedTransport
 from kvstore.network.report import Report
 from kvstore.network.security import why_refused
@@ -38,6 +40,7 @@ from kvstore.server.grace import GracePeriod, cause
 from kvstore.server.imports import import_modules
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory, tune_malloc
 from kvstore.server.shard.aggregate import NewArray
+from kvstore.server.shard.checkpoint.final import FinalWriter
 from kvstore.server.shard.checkpoint.periodic import PartWriter, at_once
 from kvstore.server.shard.mailbox import Mailbox
 from kvstore.server.shard.shard import Shard
@@ -74,8 +77,9 @@ class ServerStateMachine(MemberStateMachine):
         self._announcements: deque[messages.AnnounceSnapshot] = deque(maxlen=4)
         """The last few, for workers that start slowly: their addresses are unknown until they declare a key."""
         self._compile = compile_kernels
-        self._checkpoints = PartWriter(write, jobs_resumed(config.resume))
-        self._in_flight: list[tuple[str, SetCompression | TakeSnapshot | WriteSnapshot, Future[None]]] = []
+        self._checkpoints = PartWriter(write, jobs_resumed(config.resume), upload_rate(config))
+        self._final = FinalWriter(write)
+        self._in_flight: list[tuple[str, SetCompression | TakeSnapshot | WriteSnapshot | WriteFinal, Future[None]]] = []
         """Requests that are answered when what another thread does for them is done."""
         if config.resume:
             _, self._checkpoints.user_state = resumed(config.resume)
@@ -124,6 +128,10 @@ class ServerStateMachine(MemberStateMachine):
                 work = self._compile(lambda: warm_up(policy))
             case TakeSnapshot():
                 work = self._take_checkpoint(message)
+            case WriteFinal():
+                folder, job = self._checkpoint_dir() / final.FOLDER, short_name(self.member.job)
+                target = PeriodicCheckpoint(folder, message.round, job, self._config.num_servers)
+                work = self._final.write(self.shard, message.keys, target, self.member.rank or 0, b"".join(frames))
             case WriteSnapshot():
                 work = self._checkpoints.write(message.round)
             case _:
@@ -139,13 +147,15 @@ class ServerStateMachine(MemberStateMachine):
         answers = self._answer_done(now)
         return [*self.member.tick(now), *self._follow(now), *answers, *self.shard.tick(now)]
 
-    def _take_checkpoint(self, message: TakeSnapshot) -> Future[None]:
-        config = self._config
-        if not config.snapshot_dir:
+    def _checkpoint_dir(self) -> Path:
+        if not self._config.snapshot_dir:
             raise ConfigError(f"{self.member.name} has no checkpoint directory: set KVSTORE_CHECKPOINT_DIR for it too")
-        job = short_name(self.member.job)
+        return Path(self._config.snapshot_dir)
+
+    def _take_checkpoint(self, message: TakeSnapshot) -> Future[None]:
+        config, job = self._config, short_name(self.member.job)
         checkpoint = PeriodicCheckpoint(
-            Path(config.snapshot_dir), message.round, job, config.num_servers + message.with_model
+            self._checkpoint_dir(), message.round, job, config.num_servers + message.with_model
         )
         absent = [rank for rank in range(config.num_workers) if not self.member.roster.worker(rank).in_rounds]
         return self._checkpoints.take(message, self.shard, checkpoint, self.member.rank or 0, absent)

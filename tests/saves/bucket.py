@@ -2,6 +2,7 @@
 
 Both take only sequential writes to a new file, which is not readable until it is closed. Mountpoint also has no rename,
 no write after fsync, no deleting of a file that is being written, and no deleting at all without --allow-delete.
+There, an empty file is still being uploaded after it was closed, and a directory vanishes with its last file.
 """
 
 import errno
@@ -55,9 +56,14 @@ def mount(monkeypatch, folder, kind, allows_delete=True):
 
     def guard(name, error_of):
         def guarded(path, *arguments, real=getattr(os, name), **keywords):  # noqa: B008
+            if kind == "mountpoint" and inside(path) and not Path(path).stat().st_size:
+                refuse(errno.EPERM)
             if inside(path) and (code := error_of(inside(path))):
                 refuse(code)
-            return real(path, *arguments, **keywords)
+            real(path, *arguments, **keywords)
+            parent = Path(path).parent
+            if kind == "mountpoint" and inside(parent) not in (None, folder) and not any(parent.iterdir()):
+                parent.rmdir()
 
         monkeypatch.setattr(os, name, guarded)
 

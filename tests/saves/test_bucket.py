@@ -5,6 +5,7 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from kvstore.checkpoint.drafts import PLACEHOLDER, try_folder
 from kvstore.checkpoint.finished import has_finished, mark_finished
 from kvstore.checkpoint.format import Checkpoint, read_checkpoint, replaced, write_checkpoint
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, latest_whole, write_part
@@ -23,6 +24,17 @@ def bucket(request, tmp_path, monkeypatch):
     return mount(monkeypatch, tmp_path / "bucket", request.param)
 
 
+def files_in(folder):
+    return [file for file in folder.iterdir() if file.name != PLACEHOLDER]
+
+
+def test_a_new_directory_outlasts_the_probes(bucket):
+    (folder := bucket / "run").mkdir()
+    try_folder(folder)
+    write_checkpoint(folder / "file", Checkpoint())
+    assert files_in(folder) == [folder / "file"]
+
+
 @pytest.mark.slow
 def test_a_job_saves_and_resumes(make_job, bucket, caplog):
     def train(store, until):
@@ -38,7 +50,7 @@ def test_a_job_saves_and_resumes(make_job, bucket, caplog):
 
     make_job(2, 2, checkpoint_dir=str(bucket), checkpoint_every=1).parallel(lambda store: train(store, 9))
     assert not caplog.records
-    assert sorted(file.name.partition(".")[0] for file in bucket.iterdir()) == 4 * ["round-3"] + 4 * ["round-4"]
+    assert sorted(file.name.partition(".")[0] for file in files_in(bucket)) == 4 * ["round-3"] + 4 * ["round-4"]
     resume = find_starting_point(str(bucket), "").resume
     assert make_job(2, 1, resume=resume).parallel(lambda store: train(store, 0)) == [(8, 8, [8])] * 2
 
@@ -56,7 +68,7 @@ def test_a_write_that_fails_leaves_no_file(bucket):
     with pytest.raises(CheckpointError, match="No space"), replaced(bucket / "file") as file:
         file.write(b"half")
         raise OSError("No space left on device")
-    assert not list(bucket.iterdir())
+    assert not files_in(bucket)
 
 
 def test_files_that_are_staged_or_rewritten(bucket):

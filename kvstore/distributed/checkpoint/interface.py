@@ -87,6 +87,7 @@ class DistCheckpoints(Checkpoints):
         self._writer = PeriodicWriter(
             self._worker(), config, state_machine, self._own_files, self.round_offset, self.periodic and sync
         )
+        self.failures = self._writer.failures
         self.on_stop = StopCheckpoint(self._writer, calls, self._member)
         self._watch: Watch | None = None
         if self._writer.enabled:

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.late_uploads import upload_rate, upload_seconds
 from kvstore.checkpoint.pending import Pending
 from kvstore.checkpoint.periodic import (
     PAUSE_BUDGET,
@@ -36,6 +37,7 @@ from kvstore.checkpoint.periodic import (
 )
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
+from kvstore.distributed.checkpoint.failures import Failures, Stage
 from kvstore.distributed.checkpoint.local_copy import LocalCopy
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.taken import Taken, warn_of_failure
@@ -45,7 +47,7 @@ from kvstore.distributed.operation import Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import ClosedError, ConfigError, KVStoreError
-from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteSnapshot
+from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteFinal, WriteSnapshot
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.termination import is_ending
@@ -117,6 +119,10 @@ class PeriodicWriter:
         self._num_servers = config.num_servers
         self._earlier_jobs = jobs_resumed(config.resume)
         self._every = config.snapshot_every
+        self._upload_rate = upload_rate(config)
+        self._uploading_workers = 1 if config.gateway else config.num_workers - config.remote_workers
+        self._has_been_due = False
+        self.failures = Failures()
         self._last_round, self._last_time = round_offset, time.monotonic()
         """When the last checkpoint was due, or else this job began."""
         self._round, self._step_began = -1, 0.0
@@ -211,19 +217,16 @@ class PeriodicWriter:
             return
         if busy and not (has_just_led or self._every) and now - self._last_time < LONGEST_INTERVAL + PAUSE_BUDGET:
             return  # the writer pauses on purpose, so it is not late yet
-        self._last_round, self._last_time = number, now
+        self._last_round, self._last_time, self._has_been_due = number, now, True
         member = self._state_machine.member
         if not member.roster.is_leader(member.rank or 0):
             return
         if busy and not has_just_led:
             log.warning("skipping the checkpoint of round %d: the previous one is still being written", number)
         elif self._state_machine.member.holds_model and not self._folder.is_dir():
-            log.warning(
-                "skipping the checkpoint of round %d: worker %d cannot find the directory %s",
-                number,
-                self._rank,
-                self._folder,
-            )
+            cause = f"worker {self._rank} cannot find the directory {self._folder}"
+            self.failures.note("servers", number, cause)
+            log.warning("skipping the checkpoint of round %d: %s", number, cause)
         else:
             self._announced.add(moment)
             message = AnnounceSnapshot(sequence=0, rank=self._rank, round=moment)
@@ -267,7 +270,7 @@ class PeriodicWriter:
     def _filled(self, copy: Copy) -> Copy | None:
         if copy.leads:
             serialize = partial(self._worker.registry.states, replicated=True, periodic=True)
-            model = _logging_failure(copy.number, serialize, quietly=copy.in_reserve)
+            model = self._serialized("copy of the model", copy, serialize)
             if model is None:
                 return None
             # The next copy may reuse that memory while this one is in reserve.
@@ -279,8 +282,12 @@ class PeriodicWriter:
         """Put the current state of this worker's own entries into `copy`: of all, or of those with these names."""
         if copy.own is not None:
             serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
-            states = _logging_failure(copy.number, serialize, quietly=copy.in_reserve)
+            states = self._serialized("own copy", copy, serialize)
             copy.own = None if states is None else copy.own | states
+
+    def _serialized(self, stage: Stage, copy: Copy, serialize: Callable[[], T]) -> T | None:
+        action = serialize if copy.in_reserve else self.failures.watching(stage, copy.number, serialize)
+        return _logging_failure(copy.number, action, quietly=copy.in_reserve)
 
     def write(self, copy: Copy, in_reserve: bool = False) -> None:
         """Have the checkpoint written by the servers and by a thread, or have all of them keep it in reserve.
@@ -316,9 +323,12 @@ class PeriodicWriter:
             self.own_files.write(checkpoint, content, servers_part)
             if model:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
-                write_part(checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs)
+                write_part(
+                    checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs, (), self._upload_rate
+                )
 
-        self.latest = taken = Taken(number, write if has_own_file or model or servers_part else None)
+        watched = self.failures.watching("own files", number, write)
+        self.latest = taken = Taken(number, watched if has_own_file or model or servers_part else None)
         if not in_reserve or number in self._wanted_rounds:
             taken.start()
         self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]
@@ -329,6 +339,7 @@ class PeriodicWriter:
         def failed(error: KVStoreError) -> None:
             self.enabled = self.enabled and not isinstance(error, ConfigError)  # the next one would fail too
             if not (in_reserve or isinstance(error, ClosedError)):
+                self.failures.note("servers", number, error)
                 log.warning("skipping the checkpoint of round %d: %s", number, error)
 
         requests = []
@@ -343,11 +354,14 @@ class PeriodicWriter:
         handle = self._calls.start(f"checkpoint of round {number}", requests, failed=failed, longer=WRITE_TIMEOUT)
         if not in_reserve:
             self._writing = handle
+            handle.add_done_callback(lambda done: self.failures.note("servers", number) if done.succeeded() else None)
 
     def _is_time(self, rounds: int, now: float, busy: bool) -> bool:
         """Whether a checkpoint should follow so many rounds. `busy`: the previous one is being written."""
         if self.is_urgent and not (busy or self._announced):
             return True
+        if self._upload_rate and self._has_been_due and now - self._last_time < self._upload_seconds():
+            return False
         if self._every:
             return rounds // self._every > self._last_round // self._every
         seconds = now - self._last_time
@@ -356,6 +370,18 @@ class PeriodicWriter:
         if busy or seconds < SHORTEST_INTERVAL:
             return False
         return seconds >= max(sum(key.nbytes for key in self._worker.keys.values()), self._copied_bytes) / 1e6
+
+    def _upload_seconds(self) -> float:
+        """The servers are assumed to write three arrays of float32 per key, as with Adam."""
+        on_servers = 12 * sum(key.elements for key in self._worker.keys.values())
+        return upload_seconds(on_servers + self._uploading_workers * self._copied_bytes, self._upload_rate)
+
+    def write_final(self, number: int, keys: list[Key], description: bytes) -> None:
+        """Wait until the servers have written the final weights. A failure is only logged."""
+        message = WriteFinal(sequence=0, rank=self._rank, round=number, keys=keys)
+        requests = [Request(server_address(server), message, [description]) for server in range(self._num_servers)]
+        write = partial(self._calls.run, "writing the final weights", requests, WRITE_TIMEOUT)
+        _logging_failure(number, self.failures.watching("final", number, write))
 
 
 def _logging_failure(number: int, action: Callable[[], T], quietly: bool = False) -> T | None:

@@ -37,12 +37,13 @@ class DistStepCheckpoints(StepCheckpoints):
         self._pending = writer.pending
         self._last_round = -1
         """The store's round at the last call of `announce`."""
+        self._final_round = -1
         self._has_warned = False
         self._at_exit: AtExit | None = None
         self._global_weights: GlobalWeights = dict
 
     def take_over(self, global_weights: GlobalWeights = dict) -> None:
-        self._global_weights = global_weights
+        self._global_weights, self._final_round = global_weights, -1
         if self._writer.local_copy is not None:
             self._writer.local_copy.begin_run()
         self._writer.follows_pushes, self._writer.latest = False, None
@@ -120,6 +121,12 @@ class DistStepCheckpoints(StepCheckpoints):
         if self._at_exit is not None:
             self._at_exit.cancel()
         self._at_exit = AtExit(partial(_conclude_unless_failed, self._writer.own_files)) if finished else None
+
+    def write_final(self, keys: list[Key], description: bytes) -> None:
+        with self._locked():
+            if self._final_round != self._round():  # frameworks finish twice
+                self._final_round = self._round()
+                self._writer.write_final(self._final_round, keys, description)
 
     def _advance(self, event: Event) -> None:
         self._pending.advance(event)

@@ -32,11 +32,12 @@ from kvstore.network.messages.data import (
     TakeSnapshot,
     ValueEntry,
     Values,
+    WriteFinal,
     WriteSnapshot,
     WriteState,
 )
 from kvstore.network.messages.gossip import GossipMessage
-from kvstore.network.messages.launch import JoinAssignment, JoinHeartbeat, LauncherHeartbeat
+from kvstore.network.messages.launch import JoinAssignment, JoinHeartbeat, JoinToken, LauncherHeartbeat
 from kvstore.network.messages.membership import (
     Beat,
     Exited,
@@ -62,17 +63,17 @@ __all__ = [
     "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Replacement",
     "Roster",
     "SetCompression", "SetLearningRate", "SetOptimizer", "Start", "State", "Status", "TakeSnapshot", "ValueEntry",
-    "Values", "Waiting", "WriteSnapshot", "WriteState",
+    "Values", "Waiting", "WriteFinal", "WriteSnapshot", "WriteState",
 ]  # fmt: skip
 
 PROTOCOL_VERSION = 19
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress
-    | LauncherHeartbeat | Barrier | AllGather | AllGathered | PutPiece | GetPiece | Piece | DropParcel
+    | JoinToken | LauncherHeartbeat | Barrier | AllGather | AllGathered | PutPiece | GetPiece | Piece | DropParcel
     | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
-    | WriteSnapshot | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
+    | WriteSnapshot | WriteFinal | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
 )  # fmt: skip
 
 WITHOUT_JOB: tuple[type, ...] = (Register, AskStatus, Status, Failed, Waiting, Start)

@@ -312,6 +312,13 @@ class WriteSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="write_snapsho
     round: Count | None
 
 
+class WriteFinal(WorkerRequest, frozen=True, kw_only=True, tag="write_final"):
+    """Write the current values of these keys as the final weights. The frame describes the model. Answered by Ack."""
+
+    round: Count
+    keys: list[Key]
+
+
 class State(Tagged, frozen=True, kw_only=True, tag="state"):
     """Value, master and optimizer state of a chunk: one flat raw frame per name; `step`: updates so far, `round`: of
     a synchronous key, rounds so far."""

@@ -32,6 +32,12 @@ class LauncherHeartbeat(Tagged, frozen=True, kw_only=True, tag="launcher_heartbe
     is_ending: bool = False
 
 
+class JoinToken(Tagged, frozen=True, kw_only=True, tag="join_token"):
+    """A `join` that has only the secret sends it empty, and the launcher answers with the `token`."""
+
+    token: str = ""
+
+
 class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
     """From `join` to the launcher, several times a second. The answer is a `JoinAssignment`.
 

@@ -3,6 +3,7 @@
 | file | job |
 |---|---|
 | `join` | `gradkv join`, on the remote machine |
+| `fetch_token` | gets the token with the address and the secret |
 | `takeover` | the command with which that machine continues a job whose first machine is gone |
 | `token`, `stored_secret` | the join token, and the secret that lets it outlast a reboot |
 | `address`, `gateway` | the launcher's one address, and what listens there |

@@ -14,6 +14,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvstore.checkpoint.mounts import mount_of
 from kvstore.config import REQUIRED_FOR_GOSSIP, Config, environment_of, read_config
 from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
@@ -102,6 +103,7 @@ class _Join:
         self.terminated: subprocess.Popen[bytes] | None = None  # the latest child that was told to stop by SIGTERM
         self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
         self.disk: LocalDisk | None = None  # of the latest worker's job, if that has checkpoints
+        self.has_mount = False  # whether its checkpoint directory is on a shared file system here
         self.survivors = 0  # that job's remote workers
         self.display = TransferDisplay(self.config.progress)
         self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
@@ -296,7 +298,7 @@ class _Join:
         if copy is None:
             return ""
         command = takeover_command(
-            self.config, self.environment, self.command, copy, self.survivors, self.gpus.per_worker
+            self.config, self.environment, self.command, copy, self.survivors, self.gpus.per_worker, self.has_mount
         )
         return (
             f"If it is gone for good, end every `join` with Ctrl-C, and take over on one machine that the others can "
@@ -364,6 +366,7 @@ class _Join:
 
             self.disk = disk_of(self.config.snapshot_dir, assignment.job, resume)
             self.disk.claim()
+            self.has_mount = mount_of(Path(self.config.snapshot_dir)).is_shared  # during an outage, this could hang
         self.survivors = assignment.remote_workers
         self.last_rank, self.last_local_rank = assignment.rank, assignment.local_rank
         variables = environment_of(worker_id=assignment.rank, local_rank=assignment.local_rank, resume=resume)

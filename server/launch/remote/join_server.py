@@ -12,6 +12,7 @@ from kvstore.config import Config
 from kvstore.errors import ProtocolError
 from kvstore.network.addresses import join_tcp, split_tcp
 from kvstore.network.messages import JoinAssignment, JoinHeartbeat
+from kvstore.network.messages.launch import JoinToken
 from kvstore.network.wire import Wire
 from kvstore.server.launch.remote.checkpoint_files import WINDOW, read_piece
 from kvstore.server.launch.remote.workers import RemoteWorkers
@@ -30,6 +31,8 @@ class JoinServer:
         """`config`: the scheduler's. Raises AddressError."""
         from kvstore.network.zmq import ZmqTransport
 
+        self.token = ""
+        """Only a `join` that has the secret can ask for it."""
         self._workers = workers
         self._transport = ZmqTransport(config, longest_frame=LONGEST_FRAME)
         self._wire = Wire()
@@ -49,6 +52,8 @@ class JoinServer:
             for node, frames in arrived:
                 with suppress(ProtocolError):
                     message, _ = self._wire.decode(frames)
+                    if isinstance(message, JoinToken):
+                        self._transport.send(node, self._wire.encode(JoinToken(token=self.token)))
                     if isinstance(message, JoinHeartbeat):
                         self._workers.receive(node, message, closed_ranks)
                         self._send_pieces(node, message)

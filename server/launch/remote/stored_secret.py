@@ -47,9 +47,10 @@ def write_secret(directory: Path, secret: str) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "w", encoding="ascii") as file:
+            file.write(_HEADER)  # Mountpoint for S3 could not delete an empty file yet
             if not _is_private(descriptor):
                 raise PermissionError("this file system cannot restrict a file to its owner")
-            file.write(f"{_HEADER}{secret}\n")
+            file.write(f"{secret}\n")
             file.flush()
             os.fsync(descriptor)
     except OSError:

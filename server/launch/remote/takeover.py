@@ -29,11 +29,15 @@ def takeover_command(
     copy: PeriodicCheckpoint,
     survivors: int,
     gpus_per_worker: int = 0,
+    has_shared_mount: bool = False,
 ) -> str:
     """`config` and `environment` are the worker's. `survivors`: the remote workers of a job of fixed size.
 
-    The checkpoint directory is a new one, since the old first machine may come back to a shared one.
+    The checkpoint directory is a new one, since the old first machine may come back to a shared one. On a shared
+    mount it lies within the old one, which may be the mount's root.
     """
+    old = Path(config.snapshot_dir)
+    directory = old / f"takeover-{copy.job}" if has_shared_mount else f"{old.name or 'checkpoints'}-{copy.job}"
     workers = max(config.min_workers, 1) if config.max_workers else survivors
     # `launch` refuses a minimum above its workers. An elastic job's minimum is 1 without the option.
     min_workers = None if config.max_workers and config.min_workers <= 1 else min(config.min_workers, workers)
@@ -46,12 +50,14 @@ def takeover_command(
         "--port": config.root_port,
         "--gpus-per-worker": gpus_per_worker,
         "--resume": copy.folder,
-        "--checkpoint-dir": f"{Path(config.snapshot_dir).name or 'checkpoints'}-{copy.job}",
+        "--checkpoint-dir": directory,
         "--checkpoint-every": config.snapshot_every,
     }
     words = ["gradkv", "launch", *_local_steps_options(config.local_steps)]
     words += [str(word) for option, value in options.items() if value for word in (option, value)]
     variables = settings_in(environment)
+    if not has_shared_mount:
+        variables.pop(ENVIRONMENT["checkpoint_upload_rate"], None)
     if (name := ENVIRONMENT["join_timeout"]) in environment and environment[name] not in ("", JOIN_TIMEOUT):
         variables[name] = environment[name]
     for name, value in variables.items():

@@ -50,7 +50,7 @@ def read_token(text: str) -> dict[str, str]:
                 f"the token is from a different version: it starts with {other[0]}, and this version reads {PREFIX}. "
                 "Install the same version of gradkv on all machines"
             )
-        raise ConfigError(f"this is not a join token, which starts with {PREFIX}: {_ADVICE}")
+        raise ConfigError(f"this is not a join token, which starts with {PREFIX}: {_ADVICE}, or pass HOST:PORT")
     try:
         payload = base64.b64decode(text.removeprefix(PREFIX) + "==", altchars=b"-_")[:-4]
     except ValueError:

@@ -54,12 +54,14 @@ class _Part:
 class PartWriter:
     """Takes one checkpoint at a time; a later one replaces one that does not complete."""
 
-    def __init__(self, submit: Callable[[Callable[[], None]], object], earlier_jobs: Sequence[str] = ()) -> None:
-        """`submit` runs the call that writes the file, perhaps in another thread. `earlier_jobs`: see `write_part`."""
+    def __init__(
+        self, submit: Callable[[Callable[[], None]], object], earlier_jobs: Sequence[str] = (), upload_rate: float = 0.0
+    ) -> None:
+        """`submit` runs the call that writes the file, perhaps in another thread. For the rest, see `write_part`."""
         self.user_state: UserState = {}
         """The user's state that came with the last checkpoint, which the server reports in its status."""
         self._submit = submit
-        self._earlier_jobs = earlier_jobs
+        self._earlier_jobs, self._upload_rate = earlier_jobs, upload_rate
         self._part: _Part | None = None
         self._wanted_rounds: deque[int] = deque(maxlen=4)
         """One worker may ask for a checkpoint before the leader has had it taken."""
@@ -150,6 +152,7 @@ class PartWriter:
             user_state=message.user_state,
             earlier_jobs=self._earlier_jobs,
             absent=absent,
+            upload_rate=self._upload_rate,
         )
         part = self._part = _Part(message, write, len(wanted), sums=not optimizer, own_optimizers=own)
         for stored, chunk, number in wanted:

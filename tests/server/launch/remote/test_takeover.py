@@ -44,3 +44,10 @@ def test_the_options_of_local_steps_read_back(options):
     words = shlex.split(command(KVSTORE_LOCAL_STEPS=encode_options(options)))
     given = [words[place + 1] for place, word in enumerate(words) if word == "--local-steps-option"]
     assert "--local-steps" in words and encode_options(given) == encode_options(options)
+
+
+def test_checkpoints_stay_on_a_shared_mount():
+    variables = JOB | {"KVSTORE_CHECKPOINT_UPLOAD_RATE": "5"}
+    printed = takeover_command(read_config(variables), variables, ["train"], COPY, 6, has_shared_mount=True)
+    assert "--checkpoint-dir /first/saved/takeover-0123abcd --env KVSTORE_CHECKPOINT_UPLOAD_RATE=5 " in printed
+    assert "UPLOAD_RATE" not in command(**variables)

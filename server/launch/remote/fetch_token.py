@@ -1,0 +1,61 @@
+"""`gradkv join HOST:PORT`: asks the launcher for its token, over a connection that needs the job's secret."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import closing
+
+from kvstore.config import ENVIRONMENT, read_config
+from kvstore.errors import ConfigError, JoinError
+from kvstore.network.addresses import join_gateway
+from kvstore.network.messages.launch import JoinToken
+from kvstore.network.wire import Wire
+from kvstore.network.zmq import ZmqTransport
+from kvstore.server.launch.plan import JOIN_TIMEOUT
+from kvstore.server.launch.remote.address import join_address
+from kvstore.server.launch.remote.join import LAUNCHER, SILENT
+from kvstore.server.launch.remote.join_server import LAUNCHER_ROUTE
+from kvstore.server.tables import remark
+from kvstore.terminal import write_line
+
+_POLL = 0.5
+_SECRET, _TIMEOUT = ENVIRONMENT["secret"], ENVIRONMENT["join_timeout"]
+
+
+def fetch_token(environment: Mapping[str, str]) -> str:
+    """`environment` has the launcher's address. Raises ConfigError without a secret, and JoinError."""
+    config = read_config(environment, required=(), num_workers=1, num_servers=1)  # the token has the real ones
+    address = join_address(config.root_uri, config.root_port)
+    if not config.root_port:
+        raise ConfigError(f"the address {config.root_uri} has no port: write it as in [2001:db8::7]:9091")
+    if not config.secret:
+        raise ConfigError(
+            f"joining {address} without a token needs {_SECRET}, with the same value as for `gradkv launch`. "
+            "`openssl rand -hex 32` generates one"
+        )
+    timeout, wire, shown = config.join_timeout or float(JOIN_TIMEOUT), Wire(), set[str]()
+    with closing(ZmqTransport(config)) as transport:
+        transport.connect(LAUNCHER, join_gateway(config.root_uri, config.root_port, LAUNCHER_ROUTE))
+        began = time.monotonic()
+        while True:
+            link, waited = transport.link(LAUNCHER), time.monotonic() - began
+            if link.is_rejected:
+                raise JoinError(f"cannot join {link.problem}. Use the {_SECRET} and the gradkv of the first machine")
+            if link.connected:
+                transport.send(LAUNCHER, wire.encode(JoinToken()))
+            for _, frames in transport.receive(_POLL):
+                answer, _ = wire.decode(frames)
+                if isinstance(answer, JoinToken):
+                    return answer.token
+            problem = link.problem or f"{address}: it does not respond"
+            if link.connected:
+                problem += ", and may have another version of gradkv"
+            if waited > timeout:
+                raise JoinError(
+                    f"giving up after {timeout:g} s ({_TIMEOUT}): cannot reach the first machine at {problem}. Its "
+                    "job may have finished"
+                )
+            if problem not in shown and (link.problem or (waited > SILENT and not shown)):
+                shown.add(problem)
+                write_line(remark(f"waiting up to {timeout:g} s ({_TIMEOUT}) for the first machine at {problem}"))

@@ -1,0 +1,47 @@
+"""A job says at its end that its checkpoints have been failing."""
+
+import re
+import sys
+
+import pytest
+
+from kvstore.distributed.checkpoint.failures import Failures
+from tests.launched import ROOT, Commands
+
+PROGRAM = """
+import os, sys, numpy as np, kvstore
+from tests.kvstore.conftest import wait_for_snapshot
+kv, folder, w = kvstore.create("dist_sync"), os.environ["KVSTORE_CHECKPOINT_DIR"], np.zeros(4, np.float32)
+kv.set_optimizer("sgd")
+kv.init("w", w)
+os.rmdir(folder)
+for step in range(8):
+    if step == int(sys.argv[1]):
+        os.mkdir(folder)
+    kv.pushpull("w", w, out=w)
+    try:
+        wait_for_snapshot(kv)
+    except kvstore.CheckpointError:
+        pass
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("repaired_at", "ending"), [(4, ""), (-1, r"\. But its last 7 checkpoints have failed: .*cannot be written.*")]
+)
+def test_only_checkpoints_that_still_fail_are_reported(tmp_path, repaired_at, ending):
+    options = ["-n", 1, "--checkpoint-dir", tmp_path / "saved", "--checkpoint-every", 1]
+    with Commands() as commands:
+        command = [sys.executable, "-c", PROGRAM, repaired_at]
+        output = commands.start_launcher(options, command, PYTHONPATH=str(ROOT)).finish()
+    assert "skipping the checkpoint" in output
+    assert re.search(f"the job has succeeded{ending}\n$", output), output
+
+
+def test_the_servers_success_does_not_hide_a_workers_failure():
+    failures = Failures()
+    for number in (1, 2, 2):
+        failures.note("own files", number, "full")
+        failures.note("servers", number)
+    assert failures.worst() == (2, "full")
