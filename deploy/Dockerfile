@@ -6,6 +6,8 @@
 ARG BASE=pytorch/pytorch:2.7.1-cuda12.6-cudnn9-runtime
 FROM ${BASE}
 
+# From 2.10 on, PyTorch's images use the distribution's Python, in which pip otherwise refuses to install.
+ENV PIP_BREAK_SYSTEM_PACKAGES=1
 COPY . /opt/gradkv
-RUN pip install --no-cache-dir "/opt/gradkv[demo]"
+RUN pip install --no-cache-dir "/opt/gradkv[demo,trl]"
 WORKDIR /opt/gradkv/scripts/examples

@@ -28,6 +28,7 @@ spec:
               containers:
                 - name: node
                   image: gradkv
+                  imagePullPolicy: IfNotPresent
                   command: [torchrun, local_steps.py]
                   resources:
                     limits: {nvidia.com/gpu: "1"}

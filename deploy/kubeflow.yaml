@@ -8,6 +8,8 @@ apiVersion: trainer.kubeflow.org/v1alpha1
 kind: ClusterTrainingRuntime
 metadata:
   name: gradkv
+  labels:
+    trainer.kubeflow.org/framework: torch
 spec:
   mlPolicy:
     numNodes: 2
@@ -32,6 +34,7 @@ spec:
                   containers:
                     - name: node
                       image: gradkv
+                      imagePullPolicy: IfNotPresent
                       command: [torchrun, local_steps.py]
                       resources:
                         limits: {nvidia.com/gpu: "1"}

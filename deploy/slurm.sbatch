@@ -3,6 +3,7 @@
 #
 #   sbatch deploy/slurm.sbatch train.py --epochs 3
 #
+# The script has to use gradkv itself. For an unchanged command, such as `trl sft`, take local_steps.sbatch.
 # Command-line options override the lines below: sbatch --nodes 8 deploy/slurm.sbatch train.py
 # Each worker chooses its GPU: torch.cuda.set_device(kv.local_rank). On a cluster without GPUs, delete --gpus-per-node.
 
@@ -12,6 +13,11 @@
 #SBATCH --cpus-per-task=8
 #SBATCH --time=24:00:00
 #SBATCH --gpus-per-node=4
+
+if [[ -n ${KVSTORE_LOCAL_STEPS:-} ]]; then
+    echo "this script attaches no local steps, so each task would train alone: use deploy/local_steps.sbatch" >&2
+    exit 2
+fi
 
 export OMP_NUM_THREADS="${SLURM_CPUS_PER_TASK:-1}"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,11 @@ def read(name: str) -> Any:
 
 @pytest.mark.parametrize(
     ("name", "model"),
-    [("jobset.yaml", "JobsetV1alpha2JobSet"), ("kubeflow.yaml", "TrainerV1alpha1ClusterTrainingRuntime")],
+    [
+        ("jobset.yaml", "JobsetV1alpha2JobSet"),
+        ("local_steps.yaml", "JobsetV1alpha2JobSet"),
+        ("kubeflow.yaml", "TrainerV1alpha1ClusterTrainingRuntime"),
+    ],
 )
 def test_every_field_is_in_the_published_schema(name: str, model: str) -> None:
     models = pytest.importorskip("kubeflow_trainer_api.models", reason="kubeflow-trainer-api is not installed")
@@ -39,6 +44,10 @@ def test_all_files_are_found() -> None:
         "grafana.json",
         "jobset.yaml",
         "kubeflow.yaml",
+        "local_steps.sbatch",
+        "local_steps.yaml",
+        "sky_first.yaml",
+        "sky_spot.yaml",
         "slurm.sbatch",
     ]
 
@@ -49,3 +58,9 @@ def test_there_is_a_gpu_for_each_worker() -> None:
     assert node["resources"]["limits"]["nvidia.com/gpu"] == workers
     options = dict(re.findall(r"^#SBATCH --(.+)=(.+)", (ROOT / "deploy" / "slurm.sbatch").read_text(), re.MULTILINE))
     assert options["gpus-per-node"] == options["ntasks-per-node"]
+
+
+def test_the_script_for_the_store_refuses_to_train_each_task_alone() -> None:
+    command = ["/bin/bash", ROOT / "deploy/slurm.sbatch", "trl"]
+    done = subprocess.run(command, env={"KVSTORE_LOCAL_STEPS": "{}"}, capture_output=True, text=True, check=False)
+    assert done.returncode == 2 and "local_steps.sbatch" in done.stderr

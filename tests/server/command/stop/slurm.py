@@ -1,4 +1,4 @@
-"""A real Slurm cluster of one node, with its own munge key and files, in a network namespace of its own."""
+"""A real Slurm cluster with its own munge key and files. Each node is a network namespace."""
 
 import os
 import secrets
@@ -14,13 +14,13 @@ from tests.server.command.stop.jobs import until
 
 CONFIG = """
 ClusterName=test
-SlurmctldHost={host}(127.0.0.1)
+SlurmctldHost={host}({first})
 SlurmUser=root
 AuthInfo=socket={folder}/munge.socket
 StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool
+SlurmdSpoolDir={folder}/spool/%n
 SlurmctldPidFile={folder}/slurmctld.pid
-SlurmdPidFile={folder}/slurmd.pid
+SlurmdPidFile={folder}/slurmd-%n.pid
 MailProg=/bin/true
 MpiDefault=none
 ProctrackType=proctrack/linuxproc
@@ -29,8 +29,8 @@ SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 SlurmdParameters=config_overrides
 SchedulerParameters=batch_sched_delay=0,sched_interval=1
-NodeName=localhost NodeHostname={host} NodeAddr=127.0.0.1 CPUs=64
-PartitionName=all Nodes=localhost Default=YES
+{nodes}
+PartitionName=all Nodes=ALL Default=YES
 """
 """KillWait has its default: SIGKILL comes 30 s after SIGTERM. Without cgroups, a job is a tree of processes."""
 
@@ -52,7 +52,7 @@ class Cluster:
 
 
 @contextmanager
-def slurm_cluster(folder):
+def slurm_cluster(folder, nodes=1):
     """`folder` needs a short path, for the sockets."""
     path = f"{os.environ['PATH']}:/usr/sbin"
     programs = {name: shutil.which(name, path=path) for name in ("munged", "slurmctld", "slurmd", "sbatch")}
@@ -63,15 +63,19 @@ def slurm_cluster(folder):
     (folder / "munge.key").touch(mode=0o600)
     (folder / "munge.key").write_bytes(secrets.token_bytes(128))
     config = folder / "slurm.conf"
-    config.write_text(CONFIG.format(folder=folder, host=socket.gethostname().partition(".")[0]))
-    network = Network(f"slurm-test{os.getpid()}", 1)
+    network, host = Network(f"slurm-test{os.getpid()}", nodes), socket.gethostname().partition(".")[0]
+    names = [f"node{rank}" for rank in range(nodes)]
+    lines = [f"NodeName={name} NodeAddr={network.address(rank)} CPUs=64" for rank, name in enumerate(names)]
+    if nodes == 1:  # the store's adapter resolves the node's name
+        names, lines = ["localhost"], [f"NodeName=localhost NodeHostname={host} NodeAddr=127.0.0.1 CPUs=64"]
+    config.write_text(CONFIG.format(folder=folder, host=host, first=network.address(0), nodes="\n".join(lines)))
     cluster = Cluster(network.host(0), config)
 
     with made(network), hosts(network), ExitStack() as daemons:
 
-        def start(name, *arguments):
-            log = daemons.enter_context((folder / f"{name}.log").open("w"))
-            with inside(cluster.namespace):
+        def start(name, *arguments, rank=0):
+            log = daemons.enter_context((folder / f"{name}{rank}.log").open("w"))
+            with inside(network.host(rank)):
                 daemon = subprocess.Popen(
                     [programs[name], *arguments], env={**os.environ, "SLURM_CONF": str(config)},
                     stdin=subprocess.DEVNULL, stdout=log, stderr=log,
@@ -83,6 +87,7 @@ def slurm_cluster(folder):
         start("munged", "--foreground", "--force", *(f"--{name}={folder}/munge.{end}" for name, end in files.items()))
         until((folder / "munge.socket").exists)
         start("slurmctld", "-D")
-        start("slurmd", "-D", "-N", "localhost")
+        for rank, name in enumerate(names):
+            start("slurmd", "-D", "-N", name, rank=rank)
         until(lambda: cluster.run("sinfo", "--noheader", "--format=%T") == "idle")
         yield cluster
