@@ -3,6 +3,9 @@ resources:
   accelerators: {L4: 1, A10G: 1, A100: 1}
   use_spot: true
 workdir: .
+file_mounts: # `workdir` leaves out what git ignores
+  ~/job/sft.yaml: sft.yaml
+  ~/job/train.txt: train.txt
 secrets:
   KVSTORE_SECRET: null
 envs:
@@ -10,5 +13,5 @@ envs:
 setup: |
   uv venv --allow-existing --python 3.11 ~/gradkv && uv pip install --python ~/gradkv '.[trl]'
 run: |
-  source ~/gradkv/bin/activate
+  source ~/gradkv/bin/activate && cd ~/job
   gradkv join "$FIRST" -- trl sft --config sft.yaml

@@ -397,7 +397,7 @@ def join(
         from kvstore.server.launch.remote.join import join as run
 
     _outlast_log_files()
-    return run(command, environment, find_gpus(environment, gpus_per_worker))
+    return run(command, environment, find_gpus(environment, gpus_per_worker), is_address)
 
 
 for _command in COMMANDS:

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import numpy as np
 
+from kvstore.checkpoint.drafts import PLACEHOLDER
 from kvstore.checkpoint.final import DESCRIPTION, FOLDER, Description
+from kvstore.checkpoint.finished import has_finished
 from kvstore.checkpoint.format import replaced, safetensors_layout
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, parts_in
 from kvstore.errors import CheckpointError, ConfigError
@@ -15,11 +17,15 @@ from kvstore.values.state import VALUE
 
 def export(directory: Path, output: Path) -> str:
     """Return what was written, and how to load it. Raises CheckpointError and ConfigError."""
-    if output.exists() and any(output.iterdir()):
+    if output.exists() and any(path.name != PLACEHOLDER for path in output.iterdir()):
         raise ConfigError(f"{output} is not empty: choose a new directory for the model")
+    if directory.name == FOLDER and not (directory / FOLDER).is_dir():
+        directory = directory.parent
     final = _final_in(directory)
     checkpoint = final.read()
-    description = Description.decode(bytes(checkpoint.registered.get(DESCRIPTION, b"")))
+    if DESCRIPTION not in checkpoint.registered:
+        raise CheckpointError(f"{final} is a periodic one: the job has no final weights", path=str(directory))
+    description = Description.decode(bytes(checkpoint.registered[DESCRIPTION]))
     weights = {str(key): np.asarray(arrays[VALUE]) for key, arrays in checkpoint.arrays.items()}
     obstacles = [f"{name!r} is not trained, so the servers do not have it" for name in description.missing]
     obstacles += [f"{key!r} is no part of the model's own files" for key in weights if key not in description.names]
@@ -54,9 +60,18 @@ def export(directory: Path, output: Path) -> str:
 def _final_in(directory: Path) -> PeriodicCheckpoint:
     if (directory / FOLDER).is_dir() and (found := complete(parts_in(directory / FOLDER))):
         return found[-1]
-    advice = "Pass the job's --checkpoint-dir, on its first machine"
-    if latest := _latest_round(directory):
-        advice = f"Run the job's `launch` command again: it resumes from round {latest}, and its script saves the model"
+    periodic = complete(parts_in(directory))
+    if takeovers := sorted(directory.glob("takeover-*")):
+        advice = f"Another machine has taken this job over: pass {' or '.join(map(str, takeovers))}"
+    elif not periodic:
+        advice = "Pass the job's --checkpoint-dir, on its first machine"
+    elif has_finished(periodic[-1]):
+        advice = "This job has finished without them, so take the model that its script has saved"
+    else:
+        advice = (
+            "If the job has stopped, and no other machine has taken it over, run its `launch` command again: it "
+            f"resumes from round {periodic[-1].round}"
+        )
     raise CheckpointError(
         f"{directory} has no final weights. A job with local steps writes them when it has finished training a model "
         f"of transformers or PEFT. {advice}",

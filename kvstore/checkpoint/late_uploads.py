@@ -45,7 +45,8 @@ def spared(ages: Mapping[T, float], size: int, rate: float) -> set[T]:
 
 def notice(directory: str, rate: float) -> str:
     return (
-        f"{directory} may upload files in the background. So the job writes checkpoints no faster than {rate:g} MB/s, "
-        "and keeps up to 8 of them. Let the uploads finish before you delete this machine. Set "
-        f"{ENVIRONMENT['checkpoint_upload_rate']} to the upload's bandwidth, or to 0 if the mount has no write cache"
+        f"{directory} may upload files in the background. So checkpoints are at least {START_DELAY:g} s apart, plus "
+        f"{1000 / rate:.0f} s for each GB, and up to 8 are kept. That assumes an upload of {8 * rate:g} Mbit/s "
+        f"({ENVIRONMENT['checkpoint_upload_rate']}; 0 for a mount without a write cache). Let the uploads finish "
+        "before you delete this machine"
     )

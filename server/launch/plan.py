@@ -255,7 +255,8 @@ class Plan:
         seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(self.awaited, "worker")
         text = ""
         if self.awaited and not over_ssh:
-            text = f"waiting up to {seconds} s for {others} from other machines. "
+            unit = "" if seconds[-1:].isalpha() else " s"
+            text = f"waiting up to {seconds}{unit} for {others} from other machines. "
         if self.is_elastic:
             text += f"Workers may join and leave at any time; the job holds up to {self.workers}. "
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""

@@ -52,7 +52,9 @@ FLUSH = 2.0  # seconds for the last message to reach the launcher
 LEAVING = 4.0  # seconds for the launcher to confirm that this process leaves, at the end of the job
 
 
-def join(command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | None = None) -> int:
+def join(
+    command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | None = None, is_by_address: bool = False
+) -> int:
     """Run a worker until its job is over; when this returns or raises, no process of it is left.
 
     Returns the launcher's exit code if that stopped the job, 128 + n if signal n stopped this process, else the
@@ -60,6 +62,7 @@ def join(command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | No
     """
     show_messages()
     with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as client:
+        client.is_by_address = is_by_address
         return client.run()
 
 
@@ -103,6 +106,7 @@ class _Join:
         self.terminated: subprocess.Popen[bytes] | None = None  # the latest child that was told to stop by SIGTERM
         self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
         self.disk: LocalDisk | None = None  # of the latest worker's job, if that has checkpoints
+        self.is_by_address = False  # then the secret is the user's, and a takeover keeps it out of the log
         self.has_mount = False  # whether its checkpoint directory is on a shared file system here
         self.survivors = 0  # that job's remote workers
         self.display = TransferDisplay(self.config.progress)
@@ -298,8 +302,9 @@ class _Join:
         if copy is None:
             return ""
         command = takeover_command(
-            self.config, self.environment, self.command, copy, self.survivors, self.gpus.per_worker, self.has_mount
-        )
+            self.config, self.environment, self.command, copy, self.survivors, self.gpus.per_worker, self.has_mount,
+            hides_token=self.is_by_address,
+        )  # fmt: skip
         return (
             f"If it is gone for good, end every `join` with Ctrl-C, and take over on one machine that the others can "
             f"reach. This one continues from round {copy.round} with\n  {command}\nThat prints the new `join` command. "

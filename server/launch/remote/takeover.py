@@ -30,6 +30,7 @@ def takeover_command(
     survivors: int,
     gpus_per_worker: int = 0,
     has_shared_mount: bool = False,
+    hides_token: bool = False,
 ) -> str:
     """`config` and `environment` are the worker's. `survivors`: the remote workers of a job of fixed size.
 
@@ -55,6 +56,7 @@ def takeover_command(
     }
     words = ["gradkv", "launch", *_local_steps_options(config.local_steps)]
     words += [str(word) for option, value in options.items() if value for word in (option, value)]
+    words += ["--no-token"] if hides_token else []
     variables = settings_in(environment)
     if not has_shared_mount:
         variables.pop(ENVIRONMENT["checkpoint_upload_rate"], None)

@@ -91,10 +91,13 @@ def test_a_model_with_frozen_layers_gets_no_files_that_would_load_wrongly(make_j
 def test_an_unfinished_job_is_refused(tmp_path):
     (tmp_path / "round-7.0123abcd.server-0-of-1").touch()
     assert "it resumes from round 7" in export(tmp_path, code=1)
+    (tmp_path / "takeover-0123abcd").mkdir()
+    assert f"pass {tmp_path}/takeover-0123abcd" in export(tmp_path, code=1)
     assert not (tmp_path / "model").exists()
 
 
-def test_version_1_of_the_format(tmp_path):
-    export(SAVED, tmp_path)
+@pytest.mark.parametrize("folder", [SAVED, SAVED / "final"])
+def test_version_1_of_the_format(tmp_path, folder):
+    export(folder, tmp_path)
     assert load_file(tmp_path / "adapter_model.safetensors")["lora_A.weight"].tolist() == [[0, 1], [2, 3]]
     assert (tmp_path / "adapter_config.json").read_text() == '{"r": 2}'

@@ -51,3 +51,7 @@ def test_checkpoints_stay_on_a_shared_mount():
     printed = takeover_command(read_config(variables), variables, ["train"], COPY, 6, has_shared_mount=True)
     assert "--checkpoint-dir /first/saved/takeover-0123abcd --env KVSTORE_CHECKPOINT_UPLOAD_RATE=5 " in printed
     assert "UPLOAD_RATE" not in command(**variables)
+
+
+def test_a_machine_that_has_joined_by_address_prints_no_token():
+    assert " --no-token -- " in takeover_command(read_config(JOB), JOB, ["train"], COPY, 6, hides_token=True)
