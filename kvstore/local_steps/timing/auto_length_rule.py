@@ -22,8 +22,6 @@ LOST_SHARE = 0.18
 """The same together with background work. That is a difference of step times, whose noise must not lengthen rounds."""
 LONGEST_WAIT = 0.3
 """In steps. Waiting so long for each result costs less than the next longer round would."""
-LONGEST_DIVIDED_WAIT = 0.5
-"""The same with a divided accumulation, whose longer rounds also get less outer momentum."""
 HEADROOM = 1.25
 """A new length is this many times the shortest possible one, so that jitter does not change it again."""
 TIGHT_LENGTH = 9
@@ -209,7 +207,6 @@ class LengthRule:
     def _needed(self, load: Load, fragments: int) -> float:
         """Return the shortest round that hides the exchange, and keeps the blocked and the lost share of the time."""
         exchanges = fragments * load.flight
-        longest_wait = LONGEST_DIVIDED_WAIT if self.parts > 1 else LONGEST_WAIT
         overlapped_share = min(fragments / STALENESS_DIVISOR, 1.0) if self.overlaps else 0.0
 
         def shortest(work: float, share: float) -> float:
@@ -218,7 +215,7 @@ class LengthRule:
             return max(work / allowance, (work + exchanges) / (allowance + overlapped_share))
 
         return max(
-            max(STALENESS_DIVISOR, fragments) * (load.flight - longest_wait),
+            max(STALENESS_DIVISOR, fragments) * (load.flight - LONGEST_WAIT),
             shortest(load.overhead, BLOCKED_SHARE),
             shortest(load.overhead + load.background, LOST_SHARE),
         )

@@ -12,7 +12,6 @@ from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import Flight
 from kvstore.local_steps.timing.advice import Advisor
-from kvstore.local_steps.timing.auto_length_rule import LengthRule, Load
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.network.packing import Packer
 from kvstore.values.contribution import PseudoGradient
@@ -52,10 +51,6 @@ def test_equal_updates_are_not_lengthened_and_divided_ones_trade_rate_for_moment
 def test_longer_rounds_have_less_momentum():
     momenta = [scaling_for(8, length, 3, 8).outer_momentum for length in (3, 9, 15, 27, 48, 96)]
     assert momenta == pytest.approx([0.646, 0.646, 0.553, 0.464, 0.464, 0.215], abs=1e-3)
-
-
-def test_a_divided_job_waits_longer_before_it_lengthens_its_rounds():
-    assert [LengthRule(parts=parts).length_for(Load(flight=2.4)) for parts in (1, 8)] == [9, 6]
 
 
 def test_the_diversity_takes_few_bytes_on_a_far_link():
@@ -160,7 +155,7 @@ class Job:
 def test_rounds_last_three_exchanges_while_the_parts_change():
     job = Job(8)
     assert job.run(8, agree=True) == [(8, 3), (8, 15)]
-    assert job.run(10, agree=False) == [(8, 15), (4, 9), (4, 6), (2, 3), (1, 3)]
+    assert job.run(10, agree=False) == [(8, 15), (4, 9), (2, 6), (2, 3), (1, 3)]
     assert job.schedules[0].scaling == scaling_for(8, 3)
     assert job.run(10, agree=True)[-1] in [(8, 15), (8, 18)]
 
