@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from contextlib import closing
 
-from kvstore.config import ENVIRONMENT, read_config
+from kvstore.config import read_config
 from kvstore.errors import ConfigError, JoinError
 from kvstore.network.addresses import join_gateway
 from kvstore.network.messages.launch import JoinToken
@@ -20,7 +20,6 @@ from kvstore.server.tables import remark
 from kvstore.terminal import write_line
 
 _POLL = 0.5
-_SECRET, _TIMEOUT = ENVIRONMENT["secret"], ENVIRONMENT["join_timeout"]
 
 
 def fetch_token(environment: Mapping[str, str]) -> str:
@@ -31,7 +30,7 @@ def fetch_token(environment: Mapping[str, str]) -> str:
         raise ConfigError(f"the address {config.root_uri} has no port: write it as in [2001:db8::7]:9091")
     if not config.secret:
         raise ConfigError(
-            f"joining {address} without a token needs {_SECRET}, with the same value as for `gradkv launch`. "
+            f"joining {address} without a token needs KVSTORE_SECRET, with the same value as for `gradkv launch`. "
             "`openssl rand -hex 32` generates one"
         )
     timeout, wire, shown = config.join_timeout or float(JOIN_TIMEOUT), Wire(), set[str]()
@@ -41,7 +40,9 @@ def fetch_token(environment: Mapping[str, str]) -> str:
         while True:
             link, waited = transport.link(LAUNCHER), time.monotonic() - began
             if link.is_rejected:
-                raise JoinError(f"cannot join {link.problem}. Use the {_SECRET} and the gradkv of the first machine")
+                raise JoinError(
+                    f"cannot join {link.problem}. Use the KVSTORE_SECRET and the gradkv of the first machine"
+                )
             if link.connected:
                 transport.send(LAUNCHER, wire.encode(JoinToken()))
             for _, frames in transport.receive(_POLL):
@@ -53,9 +54,11 @@ def fetch_token(environment: Mapping[str, str]) -> str:
                 problem += ", and may have another version of gradkv"
             if waited > timeout:
                 raise JoinError(
-                    f"giving up after {timeout:g} s ({_TIMEOUT}): cannot reach the first machine at {problem}. Its "
-                    "job may have finished"
+                    f"giving up after {timeout:g} s (KVSTORE_JOIN_TIMEOUT): cannot reach the first machine at "
+                    f"{problem}. Its job may have finished"
                 )
             if problem not in shown and (link.problem or (waited > SILENT and not shown)):
                 shown.add(problem)
-                write_line(remark(f"waiting up to {timeout:g} s ({_TIMEOUT}) for the first machine at {problem}"))
+                write_line(
+                    remark(f"waiting up to {timeout:g} s (KVSTORE_JOIN_TIMEOUT) for the first machine at {problem}")
+                )

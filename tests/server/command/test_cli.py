@@ -358,8 +358,8 @@ def test_the_version_is_told() -> None:
 
 def test_every_command_has_help() -> None:
     assert sorted(name for name, command in cli.commands.items() if not command.hidden) == [
-        *("bench-codec", "check", "codecs", "join", "launch", "plan", "scheduler", "server", "simulate-gossip"),
-        "status",
+        *("bench-codec", "check", "codecs", "export", "join", "launch", "plan", "scheduler", "server"),
+        *("simulate-gossip", "status"),
     ]
     for name, command in cli.commands.items():
         result = run(name, "--help")

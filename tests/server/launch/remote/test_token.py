@@ -50,8 +50,8 @@ def test_every_single_fault_is_found() -> None:
 @pytest.mark.parametrize(
     ("text", "refusal"),
     [
-        ("", f"this is not a join token, which starts with gradkv3_: {COPY}"),
-        (TOKEN[1:], f"this is not a join token, which starts with gradkv3_: {COPY}"),
+        ("", f"this is not a join token, which starts with gradkv3_: {COPY}, or pass HOST:PORT"),
+        (TOKEN[1:], f"this is not a join token, which starts with gradkv3_: {COPY}, or pass HOST:PORT"),
         (
             TOKEN.replace("3_", "2_", 1),
             "the token is from a different version: it starts with gradkv2_, and this version reads gradkv3_. Install "
