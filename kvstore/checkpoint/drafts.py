@@ -76,6 +76,8 @@ def can_rename(folder: Path) -> bool:
 def _renames(old: Path, new: Path) -> bool:
     try:
         old.rename(new)
+    except FileNotFoundError:
+        pass  # another writer took it for abandoned, which none does so soon on a bucket
     except OSError as error:
         if error.errno not in UNSUPPORTED:
             raise

@@ -1,11 +1,13 @@
 """Checkpoints on a stand-in for a mounted bucket."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 from click.testing import CliRunner
 
 import kvstore
-from kvstore.checkpoint.drafts import PLACEHOLDER, try_folder
+from kvstore.checkpoint.drafts import PLACEHOLDER, new_draft, try_folder
 from kvstore.checkpoint.finished import has_finished, mark_finished
 from kvstore.checkpoint.format import Checkpoint, read_checkpoint, replaced, write_checkpoint
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, latest_whole, write_part
@@ -53,6 +55,18 @@ def test_a_job_saves_and_resumes(make_job, bucket, caplog):
     assert sorted(file.name.partition(".")[0] for file in files_in(bucket)) == 4 * ["round-3"] + 4 * ["round-4"]
     resume = find_starting_point(str(bucket), "").resume
     assert make_job(2, 1, resume=resume).parallel(lambda store: train(store, 0)) == [(8, 8, [8])] * 2
+
+
+def test_another_writer_may_remove_the_probe(tmp_path, monkeypatch):
+    rename = Path.rename
+
+    def after_another_writer(old, new):
+        with new_draft(tmp_path):
+            return rename(old, new)
+
+    monkeypatch.setattr(Path, "rename", after_another_writer)
+    write_checkpoint(tmp_path / "file", Checkpoint())
+    assert list(tmp_path.iterdir()) == [tmp_path / "file"]
 
 
 def test_a_truncated_file_is_never_taken_for_a_whole_one(tmp_path, caplog):
