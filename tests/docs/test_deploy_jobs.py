@@ -65,9 +65,10 @@ def test_two_nodes_of_slurm_train_through_a_requeue(variables, tmp_path):
         until(lambda: cluster.state(job) == "PENDING")
         cluster.run("scontrol", "update", f"JobId={job}", "StartTime=now+2")
         until(lambda: cluster.state(job) in ("COMPLETED", "FAILED"), 400)
-        assert cluster.state(job) == "COMPLETED", output.read_text()
-    assert "resuming from the checkpoint of round" in output.read_text()
-    assert_one_adapter(output.read_text())
+        printed = output.read_text(errors="replace")  # the nodes' progress bars interleave within a character
+        assert cluster.state(job) == "COMPLETED", printed
+    assert "resuming from the checkpoint of round" in printed
+    assert_one_adapter(printed)
 
 
 def test_the_command_of_the_kubernetes_manifest(variables):
