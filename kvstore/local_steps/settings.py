@@ -132,8 +132,7 @@ class Settings:
     )
     compression_params: Mapping[str, Any] | str | None = _setting(
         AUTO,
-        "the [codec](../measured/codecs.md), or `None`. For a slow upload, consider "
-        "[SparseLoCo](../measured/codecs.md#sparseloco)",
+        "the [codec](codecs.md), or `None`. For a slow upload, consider [SparseLoCo](codecs.md#sparseloco)",
         must_match=True,
         is_converted=False,
     )

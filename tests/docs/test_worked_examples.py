@@ -14,6 +14,7 @@ from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers, wort
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 GUIDE = (DOCS / "how_to/local_steps.md").read_text()
+SCALING = (DOCS / "begin/scaling.md").read_text()
 REFERENCE = (DOCS / "reference/local_steps.md").read_text()
 
 
@@ -23,10 +24,10 @@ def test_scaling_by_the_diversity():
     rates = " | ".join(
         f"{2 * one.lr_factor:.2f}e-4 (\N{MULTIPLICATION SIGN} {one.lr_factor:.2f})" for one in (some, full)
     )
-    assert f"| learning rate | 2e-4 | {rates} |" in GUIDE
-    assert f"| outer momentum | 0 | {some.outer_momentum:.2f} | {full.outer_momentum:.2f} |" in GUIDE
-    assert f"0.9² = {0.9**some.beta1_power:.2f} | 0.9⁸ = {0.9**full.beta1_power:.2f} |" in GUIDE
-    assert f"took 3, N is {count_machines([6, 6, 3])}" in GUIDE
+    assert f"| learning rate | 2e-4 | {rates} |" in SCALING
+    assert f"| outer momentum | 0 | {some.outer_momentum:.2f} | {full.outer_momentum:.2f} |" in SCALING
+    assert f"0.9² = {0.9**some.beta1_power:.2f} | 0.9⁸ = {0.9**full.beta1_power:.2f} |" in SCALING
+    assert f"took 3, N is {count_machines([6, 6, 3])}" in SCALING
     assert _describe(scaling_for(8.0, 1), (1, 1)) in GUIDE
 
 
@@ -38,7 +39,7 @@ def test_dividing_the_accumulation():
         length = LengthRule(parts=division.parts).length_for(Load(0.6 * division.parts))
         one = scaling_for(8, length, diversity, division.parts)
         factors = f"\N{MULTIPLICATION SIGN} {one.lr_factor:.2f} | {one.outer_momentum:.2f} | {0.9**one.beta1_power:.2f}"
-        assert f"| {division.parts:g} | {batches} | {8 * batches} | {factors} | {length} |" in GUIDE
+        assert f"| {division.parts:g} | {batches} | {8 * batches} | {factors} | {length} |" in SCALING
 
 
 def test_the_parts_for_each_number_of_machines():
@@ -50,7 +51,7 @@ def test_the_parts_for_each_number_of_machines():
 
 def test_the_momentum_of_long_rounds():
     longer, longest = (scaling_for(8, length).outer_momentum for length in (12, 24))
-    assert f"becomes {longer:.2f} in rounds of 12 steps, and {longest:.2f} in rounds of 24" in GUIDE
+    assert f"becomes {longer:.2f} in rounds of 12 steps, and {longest:.2f} in rounds of 24" in SCALING
 
 
 @pytest.mark.parametrize(("fast", "digits"), [(1, 2), (7, 1)])
