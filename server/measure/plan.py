@@ -1,8 +1,8 @@
-"""`kvstore-server plan`: which way of training suits a link, as predicted from bytes, delays and computing.
+"""`gradkv plan`: which way of training suits a link, as predicted from bytes, delays and computing.
 
 A round takes `bytes / bandwidth + trips * latency`, or longer if TCP's window limits its connections. TCP's slow start
 and retransmissions add to that, and `computing` seconds to encode and decode. Gradients that are sent during the
-backward pass overlap with it, which hides up to two thirds of a step. Local steps have only one round in `every` steps.
+backward pass overlap with it, which hides up to two thirds of a batch. Local steps have one round in `every` steps.
 It is counted as blocking, which `delay="auto"` can only improve on. Bytes are those of the busiest link, in one
 direction. The workers of a machine share its link. Our methods sum among them first, which is taken to cost no time.
 `scripts/bench/wan.py` compares the predictions with real runs.
@@ -29,13 +29,16 @@ from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule
 from kvstore.network.bandwidth import FAR
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.codecs import measure, parse_codec
+from kvstore.server.measure.speedup import describe_speedup
 from kvstore.server.observe.traffic import HEADERS, gigabytes_per_hour
 from kvstore.server.tables import console, table
 
 RULE = (
-    "Start with the hook. Use LocalSteps if steps still wait for the network, or if machines come and go. "
-    "DistributedOptimizer, listed as servers, is for Horovod scripts."
+    "Use local steps if the machines are distant, or may come and go. Use the hook if a fixed set of machines shares "
+    "a slow local network. Keep plain DDP if the network is fast."
 )
+"""README.md, the index and the quick start have the same conditions."""
+DEFAULT_CODEC = "auto"
 BACKWARD = 2 / 3
 """The share of a training step that `backward` takes (twice the multiplications of `forward`)."""
 BUCKET = 25 << 20
@@ -173,7 +176,7 @@ class Way:
         round_seconds = self.round_seconds(job)
         if self.every > 1:
             return job.step + round_seconds / self.every
-        hidden = job.step * BACKWARD * (1 - self.gathered)
+        hidden = job.step / job.accumulation * BACKWARD * (1 - self.gathered)  # only the last batch sends gradients
         return job.step + max(round_seconds - hidden, 0.0)
 
     def bytes_per_day(self, job: Job) -> float:
@@ -226,8 +229,13 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
             found.append(ours(f"codec_hook, {name}", hook, *all_reduce(push), gathered=bucket, uneven=uneven))
         code = f"{wrapped}, compression_params={params})"
         found.append(ours(f"servers, {name}", code, *servers(push, pull), for_horovod=push.suits_hook))
+        option = "" if name == DEFAULT_CODEC else f" --local-steps-option compression_params={name}"
+        argument = "" if name == DEFAULT_CODEC else f", compression_params={params}"
+        code = (
+            f"gradkv launch --local-steps{option} for a fine-tuning tool or a Trainer script, or "
+            f"LocalSteps(model, optimizer=optimizer, sync_every='auto'{argument}) in your own loop"
+        )
         for every in (50, 100, 500):
-            code = f"LocalSteps(model, optimizer=optimizer, sync_every='auto', compression_params={params})"
             found.append(ours(f"{every} local steps, {name}", code, *servers(push, pull, True), every=every))
     return found
 
@@ -255,7 +263,7 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
 
 
 def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
-    """Say how long such a round takes with the codec of this `name`, what limits it, and what traffic results."""
+    """Say how long such a round takes with the codec of this `name`, what limits it, the traffic and the gain."""
     seconds = launched_round(job, push, pull)
     text = (
         f"Under gradkv launch, all traffic crosses the first machine's link. With the codec {name}, the exchange in a "
@@ -268,11 +276,14 @@ def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
     length = launched_length(job, seconds)
     size, round_seconds = 4 * job.elements, length * job.step / job.parts
     divided = f", each with {round(job.accumulation / job.parts)} of the {job.accumulation} batches" * (job.parts > 1)
-    return text + (
+    text += (
         f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
         f"{gigabytes_per_hour(size * push.share, round_seconds)}, and the first one "
         f"{gigabytes_per_hour((job.machines - 1) * size * pull.share, round_seconds)}."
     )
+    if name != DEFAULT_CODEC:  # no other was timed, and error feedback turns the scaling off
+        return f"{text} The speed-up is estimated only for the default codec, {DEFAULT_CODEC}."
+    return f"{text}\n\n{describe_speedup(job.machines, length, job.parts)}"
 
 
 def launched_length(job: Job, exchange_seconds: float) -> int:
@@ -306,12 +317,15 @@ def recommended(found: Sequence[Way], job: Job) -> Way:
     """The way that exchanges most often among those that keep the machines `BUSY`; if none does, the fastest.
 
     Workers that train by themselves for long drift apart, so more steps between rounds than a link needs cost accuracy.
-    So the hook comes first, and then local steps.
+    So the hook comes first on a local network. Distant machines get local steps, since the hook would expose every step
+    to a stall of the link or the loss of a machine.
     The first way, plain DistributedDataParallel, needs no change at all: it is taken whenever it will do.
     """
     if job.step / found[0].seconds(job) >= BUSY:
         return found[0]
     ordered = [way for way in best_first(found, job) if not (way.for_comparison or way.for_horovod)]
+    if job.latency >= FAR:
+        ordered = [way for way in ordered if way.every > 1]
     busy = [way for way in ordered if job.step / way.seconds(job) >= BUSY]
     return min(busy, key=lambda way: way.every) if busy else ordered[0]
 
@@ -320,16 +334,20 @@ def verdict(found: Sequence[Way], job: Job) -> str:
     """Say which way to take, how to switch it on, and what limits the others."""
     way = recommended(found, job)
     use = job.step / way.seconds(job)
-    text = f"Recommended: {way.title}: {way.code}. Workers then compute {_percent(use)} of the time."
-    if way.every > 1:
-        every_step = (other for other in found if other.every == 1 and not other.for_comparison)
-        exact = min(every_step, key=lambda other: other.seconds(job))
-        exact_use = job.step / exact.seconds(job)
-        if exact_use < use:
-            text += f" Synchronizing every step, {_bottleneck(exact, job)} would limit that to {_percent(exact_use)}."
-        text += " The table's rounds block. 'auto' overlaps them with training, so its own may be much shorter."
-        text += " Synchronizing less often than recommended lets the workers' models diverge, which costs accuracy."
-    return text
+    if way.every == 1:
+        return f"Recommended: {way.title}: {way.code}. Workers then compute {_percent(use)} of the time."
+    text = (
+        f"Recommended: local steps: {way.code}. In the row '{way.title}', workers compute {_percent(use)} of the time."
+    )
+    every_step = (other for other in found if other.every == 1 and not (other.for_comparison or other.for_horovod))
+    exact = min(every_step, key=lambda other: other.seconds(job))
+    exact_use = job.step / exact.seconds(job)
+    if exact_use >= BUSY:
+        method = "The hook" if exact.name.startswith("codec_hook") else "DistributedOptimizer"
+        text += f" {method} would keep the workers busy too, but every step would depend on all distant machines."
+    elif exact_use < use:
+        text += f" Synchronizing every step, {_bottleneck(exact, job)} would limit that to {_percent(exact_use)}."
+    return text + " The table's rounds block. A real job overlaps them with training, and chooses their length."
 
 
 def _bottleneck(way: Way, job: Job) -> str:
@@ -420,5 +438,9 @@ def print_plan(job: Job, found: Sequence[Way]) -> None:
     if job.loss > 0.05:
         console().print("Above 5 % packet loss TCP stalls in retransmission timeouts: expect much longer steps.")
     console().print("PowerSGD is listed for comparison: it needs more steps to reach the same loss.")
-    console().print(f"{RULE} Steps count as waiting below a utilization of {BUSY:.0%}.")
-    console().print(verdict(found, job))
+    console().print("The rows named servers are DistributedOptimizer, which is for Horovod scripts.")
+    console().print(
+        f"\n{RULE} Here, distant means a round trip of {FAR * 1000:g} ms or more, and fast a utilization of "
+        f"{BUSY:.0%}. If the hook stays below that, use local steps."
+    )
+    console().print(f"\n{verdict(found, job)}\n")

@@ -48,6 +48,10 @@ def test_backward_hides_an_exchange_that_is_shorter() -> None:
     assert seconds(replace(SLOW, bandwidth=1.25e9))["DistributedDataParallel"] == pytest.approx(0.4)
 
 
+def test_only_the_last_batch_of_an_accumulation_hides_the_exchange() -> None:
+    assert seconds(replace(SLOW, accumulation=4))["servers, raw"] == pytest.approx(6 + 0.3 + 0.1 / 3)
+
+
 def rounds(job: Job) -> dict[str, float]:
     return {way.name: way.round_seconds(job) for way in ways(job, AUTO)}
 

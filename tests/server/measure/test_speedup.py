@@ -1,0 +1,88 @@
+"""The speed-up that `plan` estimates, against the timed runs that docs/measured/speedup.md publishes."""
+
+import re
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from kvstore.server.cli import cli
+from kvstore.server.measure import plan
+from kvstore.server.measure.speedup import describe_speedup, speedup_range
+
+PAGE = (Path(__file__).resolve().parents[3] / "docs/measured/speedup.md").read_text()
+AUTO = plan.Coding(share=2.05 / 32, encode=1e-9, decode=3e-10)
+EMULATED_JOB = "--params 40M --step-time 12s --accumulation 8"
+HOME = "--upload 20Mbit/s --latency 40ms --loss 0.5%"
+LINKS = {
+    "`ocean`": "--latency 150ms --loss 0.1%",
+    "`home`": HOME,
+    "`home`, and the first machine has 1 Gbit/s": f"{HOME} --first-bandwidth 1Gbit/s",
+}
+
+
+def rows(header):
+    lines = PAGE[PAGE.index(header) :].partition("\n\n")[0].splitlines()[2:]
+    return [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in lines]
+
+
+RUNS = [(link, 8, speedup) for _, link, _, speedup, *_ in rows("| task | link | a step, s | speed-up |")] + [
+    (link, machines, speedup)
+    for method, link, *speedups in rows("| method | link | 2 machines | 4 | 8 |")
+    for machines, speedup in zip((2, 4, 8), speedups, strict=True)
+    if method == "gradkv" and speedup
+]
+
+
+@pytest.fixture
+def run_plan(monkeypatch):
+    """The command, with CPU times that do not depend on this machine."""
+    monkeypatch.setattr(plan, "measure_codec", lambda text, workers: (AUTO, AUTO))
+    monkeypatch.setattr(plan, "measure_merge", lambda: 2e-9)
+    monkeypatch.setattr(plan, "measure_powersgd", lambda: 1e-9)
+    return lambda options: " ".join(CliRunner().invoke(cli, f"plan {options}", catch_exceptions=False).output.split())
+
+
+def test_all_timed_runs_are_read():
+    assert len(RUNS) == len(re.findall(r"\*\*\d+\.\d+\*\*", PAGE)) >= 9
+
+
+@pytest.mark.parametrize(("link", "machines", "measured"), RUNS)
+def test_each_timed_run_is_in_a_narrow_range(run_plan, link, machines, measured):
+    output = run_plan(f"{EMULATED_JOB} --workers {machines} {LINKS[link]}")
+    low, high = map(float, re.search(r"Estimated speed-up .*?: (\S+) to (\S+)", output).groups())
+    assert low <= float(measured) <= high <= min(1.7 * low, machines)
+    assert "extrapolated" not in output and "small batch" not in output
+    (row,) = (row for row in rows("| link | machines | estimate |") if row[:2] == [link, str(machines)])
+    assert row[2] == f"{low} to {high}" and measured in row[3] + row[4]
+    assert f"rounds of about {row[5]} steps" in output
+
+
+@pytest.mark.parametrize("machines", [2, 4, 8])
+def test_fine_tuning_on_distant_machines_gets_the_command_of_the_readme(run_plan, machines):
+    output = run_plan(f"{EMULATED_JOB} --workers {machines} {LINKS['`ocean`']}")
+    assert "Recommended: local steps: gradkv launch --local-steps " in output
+    assert machines > 2 or "The hook would keep the workers busy too" in output
+
+
+def test_the_gpus_of_a_machine_count_as_one(run_plan):
+    assert "1.4 to 2.0 on 2 equally fast machines" in run_plan(f"{EMULATED_JOB} --workers 8 --gpus-per-machine 4")
+
+
+def test_another_codec_gets_its_option_and_no_estimate(run_plan):
+    output = run_plan("--codec sparseloco")
+    assert "--local-steps-option compression_params=sparseloco" in output
+    assert "Estimated speed-up" not in output and "only for the default codec" in output
+
+
+def test_a_job_without_accumulation_gains_less():
+    assert speedup_range(8, 3, parts=1) == pytest.approx((3.9, 6.5))
+    assert speedup_range(8, 3, parts=8) == pytest.approx((4.95, 8))
+
+
+@pytest.mark.parametrize(
+    ("job", "caveat"),
+    [((9, 6, 9), "extrapolated"), ((8, 33, 8), "extrapolated"), ((2, 3, 1), "small batch"), ((2, 99, 2), "not pay")],
+)
+def test_the_estimate_names_its_limits(job, caveat):
+    assert caveat in describe_speedup(*job) and caveat not in describe_speedup(8, 30, 8)
