@@ -32,6 +32,14 @@ def test_programs_are_found() -> None:
     assert len(PROGRAMS) == len(re.findall(r"^ *# .*train\.py$", README.read_text(), re.MULTILINE)) > 0
 
 
-def test_the_quick_start_and_plan_give_the_same_rule() -> None:
-    rule = "if steps still wait for the network, or if machines come and go"
-    assert rule in RULE and rule in (README.parent / "docs/begin/start.md").read_text()
+@pytest.mark.parametrize("page", ["README.md", "docs/index.md", "docs/begin/start.md"])
+def test_the_first_pages_and_plan_give_the_same_rule(page: str) -> None:
+    rows = (README.parent / page).read_text().partition("| if | use |")[2].partition("\n\n")[0].splitlines()[2:]
+    for row, (method, condition) in zip(rows, re.findall(r"(?:Use|Keep) (.+?) if (.+?)\.", RULE), strict=True):
+        assert re.match(rf"\| {condition} \| \W*{method}", row)
+    assert "gradkv launch --local-steps" in rows[0]
+
+
+def test_the_quick_start_fine_tunes_as_the_readme_does() -> None:
+    launch, join = re.findall(r"^gradkv .* trl sft .*\n", README.read_text(), re.MULTILINE)
+    assert launch + join in (README.parent / "docs/begin/start.md").read_text()

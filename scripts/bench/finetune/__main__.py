@@ -7,7 +7,7 @@
     python scripts/bench/finetune --only hook          # one again; the others' saved results stay
     python scripts/bench/finetune --report             # only rebuild the table and the plot
 
-The training is that of scripts/examples/finetune.py. docs/measured/finetune.md describes the method.
+The training is that of scripts/examples/finetune.py. scripts/bench/finetune/README.md describes the systems.
 """
 
 from __future__ import annotations

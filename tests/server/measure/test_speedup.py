@@ -10,7 +10,8 @@ from kvstore.server.cli import cli
 from kvstore.server.measure import plan
 from kvstore.server.measure.speedup import describe_speedup, speedup_range
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs/measured/speedup.md").read_text()
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+PAGE = (DOCS / "measured/speedup.md").read_text()
 AUTO = plan.Coding(share=2.05 / 32, encode=1e-9, decode=3e-10)
 EMULATED_JOB = "--params 40M --step-time 12s --accumulation 8"
 HOME = "--upload 20Mbit/s --latency 40ms --loss 0.5%"
@@ -63,6 +64,12 @@ def test_fine_tuning_on_distant_machines_gets_the_command_of_the_readme(run_plan
     output = run_plan(f"{EMULATED_JOB} --workers {machines} {LINKS['`ocean`']}")
     assert "Recommended: local steps: gradkv launch --local-steps " in output
     assert machines > 2 or "The hook would keep the workers busy too" in output
+
+
+def test_the_example_of_the_quick_start(run_plan):
+    page = (DOCS / "begin/start.md").read_text()
+    output = run_plan(re.search(r"^gradkv plan (.*)", page, re.MULTILINE)[1])
+    assert "Recommended: local steps" in output and re.search(r"about (\S+ to \S+) times", page)[1] in output
 
 
 def test_the_gpus_of_a_machine_count_as_one(run_plan):
