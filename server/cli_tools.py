@@ -257,7 +257,7 @@ def _packet_loss(text: str) -> float:
 )  # fmt: skip
 @click.option(
     "--params", type=_parameter_count, default="25M", metavar="COUNT",
-    help="Number of model parameters, such as 125M, 7B or 7e9. A bare number below 1000000 is in millions.",
+    help="Number of trained parameters, such as 125M, 7B or 7e9. A bare number below 1000000 is in millions.",
 )  # fmt: skip
 @click.option(
     "--step-time", type=Amount(SECONDS, "duration", positive=True, limits=(1e-6, 86_400)), default="0.5s",
@@ -278,7 +278,7 @@ def plan(
     """Recommend a training method for your network.
 
     Predicts each method's step time, utilization (the fraction of time spent computing) and traffic per machine.
-    Where the machines' links differ, describe the slowest.
+    Estimates the speed-up of local steps over one machine. Where the machines' links differ, describe the slowest.
     """
     from kvstore.server.measure import plan as planning
     from kvstore.server.measure.codecs import parse_bandwidth
