@@ -231,6 +231,11 @@ def planned(chunks: Sequence[tuple[Params, Context]], device: torch.device) -> B
     return _plan(tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks), device)
 
 
+def forget_plans() -> None:
+    """Free the tables that the results of `planned` keep on their devices."""
+    _plan.cache_clear()
+
+
 @lru_cache(maxsize=_PLANS)
 def _plan(layout: tuple[tuple[Params, int, int, tuple[int, ...], np.dtype[Any]], ...], device: torch.device) -> Batch:
     chunks = [(params, Context("", n, offset=at, shape=shape, dtype=dtype)) for params, n, at, shape, dtype in layout]

@@ -1,6 +1,7 @@
 """Adds pulled differences to copies on a PyTorch device, so that only encoded bytes are copied to it.
 
 The result has the same bits as that of `copies.add_difference` on the host, which has also validated the payloads.
+The exception is -0.0, which becomes 0.0 here also in the rows that the host skips.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ from kvstore.shared_types import Key, Role
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.timings import Timings, parse_timings
 from kvstore.validation import convert_timeout
-from kvstore.values.arrays import check_outs
+from kvstore.values.arrays import check_outs, is_out_of_memory
 from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
 from kvstore.values.dtypes import DType, is_float
 from kvstore.values.keys import (
@@ -353,6 +353,8 @@ class DistStore(KVStore):
             except Exception as error:
                 if isinstance(error, KVStoreError) or not is_local_steps:
                     raise  # nothing has changed, so the caller may repeat the call. LocalSteps does not
+                if is_out_of_memory(error) and any(isinstance(value, DevicePseudoGradient) for value in values):
+                    raise  # except in this case, in which it repeats the call with host arrays
                 raise self._rounds.skip(keys, f"failed to encode its update ({error!r})") from error
             if pull:
                 avoid_overlap(destinations, [gradient.flat for gradient in prepared])

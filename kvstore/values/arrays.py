@@ -17,7 +17,7 @@ import numpy as np
 
 from kvstore.compression.conversions import moved_to
 from kvstore.compression.copies import LazyDifference
-from kvstore.errors import ArrayError, NotSupportedError
+from kvstore.errors import ArrayError, KVStoreError, NotSupportedError
 from kvstore.shared_types import Key
 from kvstore.values.contribution import DevicePseudoGradient
 from kvstore.values.dtypes import DTYPES, DType, NDArray, accumulator, is_float, named_dtype, stored_dtype
@@ -67,6 +67,14 @@ def is_array(value: object) -> bool:
 def is_immutable(value: object) -> bool:
     """Is this an array that nobody can write into (jax)?"""
     return is_array(value) and _kind(value, "") == "jax"
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """CuPy's error is a MemoryError. PyTorch has its own class, but not for pinned memory, the driver or cuBLAS."""
+    if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
+        return True
+    is_foreign = isinstance(error, RuntimeError) and not isinstance(error, KVStoreError)  # ours may quote another rank
+    return is_foreign and any(text in str(error) for text in ("out of memory", "ALLOC_FAILED"))
 
 
 def describe(array: Any, key: Key) -> Template:

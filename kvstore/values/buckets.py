@@ -2,7 +2,7 @@
 
 Each copy between a device and the host waits for the device, and each collective for the other processes. With buckets,
 their number depends on the bytes and not on the number of tensors. Arguments are consumed lazily, so the extra memory
-is that of a few buckets.
+is that of a few buckets. Without room for one, its tensors move one by one.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from typing import TypeVar
 
 import torch
 from torch import Tensor
+
+from kvstore.values.arrays import is_out_of_memory
 
 T = TypeVar("T")
 
@@ -56,7 +58,9 @@ def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False)
     routed = (((label, tensor.detach(), to), _route(tensor, to), tensor.nbytes) for label, tensor, to in items)
     for bucket in buckets(routed):
         labels, tensors, devices = zip(*bucket, strict=True)
-        yield from zip(labels, _move(tensors, devices[0], pinned), strict=True)
+        arrived = _move_together(tensors, devices[0], pinned) or [tensor.to(devices[0]) for tensor in tensors]
+        yield from zip(labels, arrived, strict=True)
+        del arrived  # before the next bucket is allocated
 
 
 def on_host(items: Iterable[tuple[T, Tensor]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
@@ -70,7 +74,7 @@ def copy_all(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
     routed = (((target, source), _route(source, target.device), source.nbytes) for target, source in pairs)
     for bucket in buckets(routed):
         targets, sources = zip(*bucket, strict=True)
-        values = sources if len(bucket) == 1 else _move(sources, targets[0].device, pinned=True)
+        values = _move_together(sources, targets[0].device, pinned=True) or sources
         for target, value in zip(targets, values, strict=True):
             target.copy_(value)
 
@@ -82,10 +86,15 @@ def _route(tensor: Tensor, device: torch.device) -> Hashable:
     return tensor.device, device, tensor.dtype
 
 
-def _move(tensors: Sequence[Tensor], device: torch.device, pinned: bool) -> list[Tensor]:
-    """The copy blocks, so that the next bucket reuses its pinned memory."""
+def _move_together(tensors: Sequence[Tensor], device: torch.device, pinned: bool) -> list[Tensor] | None:
+    """None for a single tensor, or without room. The copy blocks, so that the next bucket reuses its pinned memory."""
     if len(tensors) == 1:
-        return [tensors[0].to(device)]
-    flat = pack(tensors, pinned=tensors[0].is_cpu and device.type == "cuda")
-    arrived = torch.empty_like(flat, device=device, pin_memory=pinned and flat.is_cuda and device.type == "cpu")
+        return None
+    try:
+        flat = pack(tensors, pinned=tensors[0].is_cpu and device.type == "cuda")
+        arrived = torch.empty_like(flat, device=device, pin_memory=pinned and flat.is_cuda and device.type == "cpu")
+    except Exception as error:
+        if not is_out_of_memory(error):
+            raise
+        return None
     return unpack(arrived.copy_(flat), tensors)

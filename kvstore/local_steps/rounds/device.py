@@ -2,19 +2,25 @@
 
 The global weights stay in host memory, where pulls, checkpoints and recovery use them. The device has a copy of them,
 which follows by decoding the same payloads. Whatever else changes the global weights causes an upload.
+
+Before each use, the copy is compared with the host's by checksums. So a wrong copy reaches neither the model nor a
+pseudo-gradient, and nothing has to be repaired: the host repeats that part of the round, and runs all later ones. The
+same follows if the device runs out of memory. No residual is lost, as only a codec without error feedback runs here.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain, islice
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
+from torch.profiler import record_function
 
+from kvstore.compression.batched.batch import forget_plans
 from kvstore.compression.batched.pulls import Update, apply_updates, updates_of
 from kvstore.compression.batched.transfers import to_host
 from kvstore.compression.codec import chunk_length
@@ -22,18 +28,27 @@ from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.torch_internals import for_each
-from kvstore.values.arrays import torch_tensor
+from kvstore.values.arrays import is_out_of_memory, torch_tensor
+from kvstore.values.buckets import BUCKET_BYTES, buckets, pack
 from kvstore.values.contribution import DevicePseudoGradient
 from kvstore.values.dtypes import NDArray
 from kvstore.wording import setting
 
 log = logging.getLogger("kvstore")
 
+T = TypeVar("T")
+
 SHARE_OF_FREE_MEMORY = 0.5
 """The rest is left for scratch memory, and for batches that are larger than those so far."""
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 _PINNED_BYTES = 1 << 20
 """Smaller uploads do not block. Larger ones are rare, and PyTorch would keep their pinned memory."""
+_COLUMNS = 509
+"""The sums in a checksum. It is a prime, so that elements which land in another block or row change them."""
+
+
+class _WrongCopyError(Exception):
+    pass
 
 
 class DeviceWeights:
@@ -47,6 +62,25 @@ class DeviceWeights:
         self._weight_bytes: Counter[torch.device] = Counter()
         self._has_room: dict[torch.device, bool] = {}
         self._job_dtypes: dict[Key, torch.dtype] = {}
+        self._has_failed = False
+
+    def attempt(self, work: Callable[[], T]) -> T | None:
+        """Return the result of `work`; None after a fault of the device, from which on `select` selects nothing."""
+        try:
+            return work()
+        except _WrongCopyError as error:
+            fault, advice = str(error), "Please report this, with the output of `gradkv doctor`"
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+            fault, advice = "a round ran out of GPU memory", f"{setting('cpu_offload', True)} avoids this warning"
+        self._has_failed = True
+        self._copies = {}
+        forget_plans()
+        torch.cuda.empty_cache()  # NCCL and cuBLAS cannot use what PyTorch's allocator keeps
+        text = "%s, so worker %d continues its rounds on the host. They take longer, and the model is not affected. %s"
+        log.warning(text, fault, self._kv.rank, advice, extra={"device_problem": "fault"})  # for `gradkv doctor`
+        return None
 
     def note_dtypes(self, global_weights: Mapping[Key, NDArray]) -> None:
         """The copy and the pseudo-gradients have these arrays' dtypes, whatever the weights have; see `precision`."""
@@ -54,6 +88,8 @@ class DeviceWeights:
 
     def select(self, weights: Mapping[Key, Any]) -> dict[Key, Tensor]:
         """Return those of all the model's weights whose rounds run on their device."""
+        if self._has_failed:
+            return {}
         dtypes = self._job_dtypes
         tensors = {key: one.detach() for key, one in weights.items() if _is_supported(one) and dtypes[key] in _DTYPES}
         weight_bytes: Counter[torch.device] = Counter()
@@ -85,6 +121,8 @@ class DeviceWeights:
                 updates += found
             current[key] = copy
         apply_updates(updates)
+        with record_function("gradkv::check_device"):
+            _compare(current, on_host)
         self._copies |= current
         return {key: copy.to(weights[key].dtype) for key, copy in current.items()}
 
@@ -105,18 +143,53 @@ class DeviceWeights:
                 gradients[key] = DevicePseudoGradient(difference, list(islice(remaining, len(own_chunks))))
         return gradients
 
-    @staticmethod
     def apply(
-        weights: Mapping[Key, Tensor], global_weights: Mapping[Key, Tensor], sent: Mapping[Key, Any] | None
-    ) -> None:
-        """Set the weights to the global ones, plus their progress since `sent` if that is given."""
+        self, weights: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray], sent: Mapping[Key, Any] | None
+    ) -> bool:
+        """Set the weights to the global ones, plus their progress since `sent` if that is given.
+
+        After a fault, return False and leave them unchanged. So all memory is allocated before the first is written.
+        """
+
+        def operands() -> tuple[list[Tensor], list[Tensor]]:
+            starts = [] if sent is None else [_beside(weight, sent[key]) for key, weight in weights.items()]
+            return starts, list(self.global_weights(on_host, weights).values())
+
+        found = self.attempt(operands)
+        if found is None:
+            return False
+        starts, results = found
         targets = list(weights.values())
-        results = [global_weights[key] for key in weights]
         if sent is None:
             for_each("copy_", targets, results)
         else:
-            for_each("sub_", targets, [_beside(weight, sent[key]) for key, weight in weights.items()])
+            for_each("sub_", targets, starts)
             for_each("add_", targets, results)
+        return True
+
+
+def _compare(copies: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray]) -> None:
+    """Raise `_WrongCopyError` unless the checksums agree. It takes one wait, and memory for one bucket."""
+    pieces = []
+    for key, copy in copies.items():
+        sides = (side.reshape(-1).split(BUCKET_BYTES // copy.itemsize) for side in (copy, torch_tensor(on_host[key])))
+        pieces += [(pair, (copy.device, copy.dtype), pair[0].nbytes) for pair in zip(*sides, strict=True)]
+    groups = list(buckets(pieces))
+    found = [_checksum([piece for piece, _ in group]) for group in groups]
+    expected = [_checksum([piece for _, piece in group]) for group in groups]  # while the device works
+    for on_device, arrived, right in zip(found, to_host(found), expected, strict=True):
+        if not torch.equal(arrived, right):
+            raise _WrongCopyError(f"the global weights on {on_device.device} differ from the host's")
+
+
+def _checksum(tensors: Sequence[Tensor]) -> Tensor:
+    """Sum the elements' bits in columns. Integers wrap around, so the order of the additions does not matter."""
+    flat = pack(tensors).add_(0.0)  # turns -0.0 into 0.0, as `apply_updates` may have done
+    bits = flat.view(torch.int32 if flat.itemsize == 4 else torch.int16)
+    rows, rest = divmod(len(bits), _COLUMNS)
+    sums = bits[rest:].view(rows, _COLUMNS).sum(0, dtype=bits.dtype)
+    sums[:rest].add_(bits[:rest])
+    return sums
 
 
 def _is_supported(weight: Any) -> bool:
@@ -136,6 +209,7 @@ def _has_room(device: torch.device, needed: int) -> bool:
     log.warning(
         "rounds on %s would take %.2f GB, more than half of its free %.2f GB, so they copy the weights to the host "
         "instead. %s does so without this warning", device, needed / 1e9, free / 1e9, setting("cpu_offload", True),
+        extra={"device_problem": "no_room"},
     )  # fmt: skip
     return False
 

@@ -14,9 +14,9 @@ the caller continues from `reset` instead of `result`.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -40,13 +40,15 @@ from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view, is_immutable
-from kvstore.values.contribution import Contribution
+from kvstore.values.contribution import Contribution, DevicePseudoGradient, PseudoGradient
 from kvstore.values.dtypes import NDArray, rounded
 from kvstore.values.magnitude import MIN_WORKERS, Magnitude
 from kvstore.wording import remedy
 
 if TYPE_CHECKING:
     from kvstore.local_steps.rounds.device import DeviceWeights
+
+T = TypeVar("T")
 
 
 class Fragment:
@@ -107,30 +109,52 @@ class Fragment:
         on_host = dict(read({key: weights[key] for key in self.global_weights if key not in on_device}))
         sent = {key: on_device[key] if key in on_device else on_host[key] for key in self.global_weights}
         round = Round(sent, borrowed=True, stopwatch=stopwatch)
-        if not borrow:
-            round.take_snapshot(self._spare)
         origins = {key: self.origin(key) for key in sent}
         chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)  # only a distributed store has its own
-        gradients = pseudo_gradients(round, origins, self.global_weights, self._device, on_device, chunk_elements)
+        gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
+
+        def subtract() -> bool:
+            if round.borrowed and not borrow:
+                round.take_snapshot(self._spare)
+            found = pseudo_gradients(round, origins, self.global_weights, self._device, on_device, chunk_elements)
+            if self.index == 0 and self._schedule.diversity is not None:
+                self._schedule.diversity.sample(found, self.last_start(steps))
+            gradients.update(found)
+            return True
+
+        def subtract_on_host() -> None:
+            gradients.clear()
+            on_device.clear()
+            round.move_to_host()
+            subtract()
+
+        def attempt(stage: Callable[[], T]) -> T | None:
+            return self._device.attempt(stage) if self._device is not None and on_device else stage()
+
+        if not attempt(subtract):
+            subtract_on_host()
         norms = {key: gradient.norm for key, gradient in gradients.items()}
         self._detector.observe(math.hypot(*norms.values()), steps, self._schedule.grid.length(steps - 1))
 
-        if self.index == 0 and self._schedule.diversity is not None:
-            self._schedule.diversity.sample(gradients, self.last_start(steps))
         round.contribution = self._contribution(round.sent, norms)
         work = self._schedule.work(self.local_steps)
-        for gradient in gradients.values():
-            gradient.contribution, gradient.work, gradient.bits = round.contribution, work, bits
         round.external_updates = self._take_external_updates(norms, frozen)
         self._make_pending(round)
 
-        pushed: dict[Key, Any] = dict(gradients)
-        for piggyback in self.piggybacks:
-            pushed[piggyback.key] = piggyback.before_round().copy()  # its owner may change it at any time
+        tables = {one.key: one.before_round().copy() for one in self.piggybacks}  # their owners may change them
         outs = list(pull_targets([self]).values())
+
+        def push() -> Handle:
+            for gradient in gradients.values():
+                gradient.contribution, gradient.work, gradient.bits = round.contribution, work, bits
+            return self._kv.pushpull_async([*gradients, *tables], [*gradients.values(), *tables.values()], out=outs)
+
         try:
             self._send_external_updates(round, norms)
-            round.handle = self._kv.pushpull_async(list(pushed), list(pushed.values()), out=outs)
+            round.handle = attempt(push)
+            if round.handle is None:  # the store encodes all keys on the device before it sends or changes anything
+                subtract_on_host()
+                round.handle = push()
             round.stopwatch.start(round.handle)
         except KVStoreError as error:
             # The caller still has to start the other fragments' rounds, as the other ranks do.
@@ -199,9 +223,9 @@ class Fragment:
         assert round is not None
         keys = [key for key in round.sent if key not in self.external_updates]
         on_device = self._on_device(weights, keys)
-        if self._device is not None and on_device:
-            global_weights = self._device.global_weights(self.global_weights, on_device)
-            self._device.apply(on_device, global_weights, None if round.borrowed else round.sent)
+        sent = None if round.borrowed else round.sent
+        if self._device is not None and on_device and not self._device.apply(on_device, self.global_weights, sent):
+            on_device = {}
         others = {key: weights[key] for key in keys if key not in on_device}
         if round.borrowed:  # training has not continued, so there is no progress
             yield from ((key, self.global_weights[key]) for key in others)

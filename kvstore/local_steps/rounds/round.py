@@ -9,6 +9,7 @@ import numpy as np
 
 from kvstore.compression.copies import copy_past_caches
 from kvstore.errors import KVStoreError
+from kvstore.local_steps.arrays import read
 from kvstore.local_steps.timing.source import Stopwatch
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
@@ -75,8 +76,12 @@ class Round:
             self.sent[key] = snapshot
         self.borrowed, self.is_reusable = False, True
 
+    def move_to_host(self) -> None:
+        self.sent.update(dict(read(self.sent)))
+
     def copy_borrowed(self) -> None:
         """Copy the sent weights, before training changes them."""
         if self.borrowed:
+            self.move_to_host()  # without a delay, the device may have no room for a snapshot
             self.take_snapshot({})
             self.is_reusable = False  # a job without a delay has no use for the memory

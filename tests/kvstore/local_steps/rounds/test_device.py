@@ -1,12 +1,18 @@
 """Rounds with one worker on a GPU and one on the CPU give the bits of two on the CPU, and copy only encoded bytes."""
 
 import contextlib
+import gc
+import itertools
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
 import kvstore  # noqa: E402
+from kvstore.compression.batched import batch, pulls, pushes  # noqa: E402
+from kvstore.group import fingerprints  # noqa: E402
+from kvstore.local_steps.rounds import device as device_path  # noqa: E402
+from kvstore.values import buckets  # noqa: E402
 from scripts.tools.fake_cuda import counters  # noqa: E402
 from tests.cuda.machines import need_counters  # noqa: E402
 from tests.kvstore.conftest import Job  # noqa: E402
@@ -15,11 +21,21 @@ pytestmark = pytest.mark.gpu
 
 SHAPES = {"table": (700, 400), "bias": (400,), "matrix": (400, 600), "kernel": (64, 32, 3, 3), "scalar": ()}
 SYNC_EVERY = 6
+FALLBACK = "worker 1 continues its rounds on the host"
 
 
 @pytest.fixture(autouse=True)
 def device_kernels(monkeypatch):
     monkeypatch.setenv("KVSTORE_KERNELS", "auto")
+
+
+@pytest.fixture(autouse=True)
+def faults(caplog):
+    """The faults that a test expects to be reported. A fallback would otherwise hide the device's wrong results."""
+    expected = []
+    yield expected
+    messages = [record.getMessage() for record in caplog.get_records("call")]
+    assert [text.partition(", so")[0] for text in messages if FALLBACK in text] == expected
 
 
 class Trainer:
@@ -170,3 +186,100 @@ def test_training_continues_after_nan():
         trainer.train(2 * SYNC_EVERY)
 
     assert_same_as_on_the_cpu(scenario)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
+def test_negative_zeros_in_unchanged_rows_are_no_difference(dtype):
+    def scenario(trainer):
+        for local, weights in zip(trainer.local, trainer.weights, strict=True):
+            weights["table"][::3] = -0.0
+            local.set_weights({"table": weights["table"]})
+        trainer.train(3 * SYNC_EVERY)
+
+    assert_same_as_on_the_cpu(scenario, dtype=dtype)
+
+
+WRONG_COPY = "the global weights on cuda:0 differ from the host's"
+NO_MEMORY = "a round ran out of GPU memory"
+STAGGERED = {"delay": 2, "fragments": 2}
+
+
+def inject(monkeypatch, owner, name, call, fault):
+    """Pass the result and the arguments of a function to `fault`, in this one of its calls that concern the GPU."""
+    original, calls = getattr(owner, name), itertools.count(1)
+
+    def faulty(*args, **kwargs):
+        result = original(*args, **kwargs)
+        is_on_host = hasattr(result, "shape") and not getattr(result, "is_cuda", False)
+        if not is_on_host and next(calls) == call:
+            fault(result, *args)
+        return result
+
+    monkeypatch.setattr(owner, name, faulty)
+
+
+def flip_bit(tensor):
+    tensor.view(-1)[-1:].view(torch.uint8)[:1].bitwise_xor_(1)
+
+
+def raising(error_type, text="CUDA out of memory"):
+    def fail(*args, **kwargs):
+        raise error_type(text)
+
+    return fail
+
+
+def train_and_hold_no_device_memory(trainer):
+    batch.forget_plans()
+    gc.collect()
+    before = torch.cuda.memory_allocated()
+    trainer.train(4 * SYNC_EVERY)
+    assert torch.cuda.memory_allocated() - before < 20_000  # the codec's constants; the model has 1 MB or more
+
+
+@pytest.mark.parametrize("settings", [{}, STAGGERED | {"dtype": torch.bfloat16}], ids=str)
+@pytest.mark.parametrize("stage", ["upload", "decoding", "between rounds"])
+def test_one_wrong_bit_in_the_copy_never_reaches_the_model(stage, settings, monkeypatch, faults):
+    places = {
+        "upload": (device_path, "_beside", 1, lambda copy, *_: flip_bit(copy)),
+        "decoding": (pulls, "_apply", 2, lambda _, run: flip_bit(run[0].target)),
+        "between rounds": (device_path.DeviceWeights, "apply", 2, lambda _, own, *__: flip_bit(own._copies["table"])),
+    }
+    for module in (device_path, buckets):
+        monkeypatch.setattr(module, "BUCKET_BYTES", 400_000)  # so that a tensor has several checksums
+    inject(monkeypatch, *places[stage])
+    faults.append(WRONG_COPY)
+    assert_same_as_on_the_cpu(train_and_hold_no_device_memory, **settings)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "call", "settings", "fault"),
+    [
+        (device_path, "_beside", 2, {}, raising(RuntimeError, "CUDA error: out of memory")),
+        (torch.Tensor, "clone", 7, {"delay": 2}, raising(torch.OutOfMemoryError)),
+        (device_path.DeviceWeights, "pseudo_gradients", 3, STAGGERED, raising(MemoryError, "as CuPy's")),
+        (batch.Batch, "encode", 2, {}, raising(torch.OutOfMemoryError)),
+        (batch.Batch, "encode", 5, STAGGERED | {"own_dtype": torch.bfloat16}, raising(torch.OutOfMemoryError)),
+        (fingerprints, "block_sums", 2, {}, raising(torch.OutOfMemoryError)),
+        (pulls, "_apply", 3, {}, raising(torch.OutOfMemoryError)),
+        (pulls, "_apply", 3, STAGGERED, raising(torch.OutOfMemoryError)),
+    ],
+    ids=["upload", "snapshot", "subtraction", "encoding", "late encoding", "fingerprint", "decoding", "late decoding"],
+)
+def test_the_host_takes_over_a_round_that_runs_out_of_memory(owner, name, call, settings, fault, monkeypatch, faults):
+    for module in (pushes, pulls):
+        monkeypatch.setattr(module, "SLAB", 250_000)  # so that some keys are done when it fails
+
+    def stay_full(*args):
+        monkeypatch.setattr(buckets, "pack", fault)
+        fault()
+
+    inject(monkeypatch, owner, name, call, stay_full)
+    faults.append(NO_MEMORY)
+    assert_same_as_on_the_cpu(train_and_hold_no_device_memory, **settings)
+
+
+def test_another_error_of_the_device_is_raised(monkeypatch):
+    monkeypatch.setattr(device_path, "apply_updates", raising(RuntimeError, "an illegal memory access"))
+    with trainer_on("cuda", delay=2) as trainer, pytest.raises(RuntimeError, match="illegal memory access"):
+        trainer.train(SYNC_EVERY)
