@@ -237,7 +237,9 @@ class Fragment:
             yield key, current
 
     def end_round(self) -> None:
-        if self.pending is not None and self.pending.is_reusable:
+        self._spare = {}
+        # Fragments take turns, so the allocator passes the memory on. Kept by each, it would add up to a whole model.
+        if self.pending is not None and self.pending.is_reusable and self._schedule.fragments == 1:
             self._spare = {key: array for key, array in self.pending.sent.items() if isinstance(array, np.ndarray)}
         self.pending = None
 
