@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -34,6 +33,7 @@ from kvstore.compression.registry import (
 from kvstore.compression.sent_share import SentWatch
 from kvstore.errors import ConfigError
 from kvstore.shared_types import Key
+from kvstore.terminal import inform
 
 FLOATS = frozenset({"float16", "bfloat16", "float32", "float64"})
 """Dtypes that codecs take; all others travel raw."""
@@ -43,8 +43,6 @@ AUTO: Mapping[str, object] = MappingProxyType({"type": "auto"})
 """About two bits per element in both directions, for any optimizer."""
 _ANY_SIZE = 2**62
 _ELEMENTS = 16384  # in the arrays of a warm-up: enough to reach every kernel
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +155,7 @@ def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:
     if policy is None:
         return
     thread_count()  # refuses a wrong setting before the first push
-    notice = partial(log.warning, "compiling compression kernels; this takes up to a minute on first use")
+    notice = partial(inform, "compiling compression kernels; this takes up to a minute on first use")
     with at_first_compilation(notice) if announce else nullcontext():
         for params in policy.all_params():
             _run_once(params)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from contextlib import nullcontext
 
 log = logging.getLogger("kvstore")
 
@@ -43,6 +44,19 @@ _HANDLER = StderrUntilConfigured()
 def show_messages() -> None:
     """Write this process's messages for as long as the application has not configured logging itself."""
     log.addHandler(_HANDLER)
+
+
+def inform(text: str, *arguments: object) -> None:
+    """Log a routine event. Its level is INFO, but it is shown whenever warnings are, since users wait for it."""
+    if not log.isEnabledFor(logging.WARNING):
+        return
+    if not log.hasHandlers():  # logging's last resort takes only warnings
+        show_messages()
+    record = log.makeRecord(log.name, logging.INFO, __file__, 0, text, arguments, None)
+    tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
+    # An application's handlers know nothing of its progress bars.
+    with tqdm.external_write_mode(nolock=True) if tqdm and not _HANDLER.filter(record) else nullcontext():
+        log.handle(record)
 
 
 def always_show_messages(level: str) -> None:

@@ -18,6 +18,7 @@ from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.ddp.connect import find_machines
 from kvstore.bindings.torch.internals import parameter_groups
 from kvstore.errors import ConfigError
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 
@@ -29,7 +30,7 @@ def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
     if shape := mesh_shape(find_machines(None, accelerator.device), replica_size):
         internals.set_mesh(accelerator, *shape)
         if accelerator.is_main_process:
-            log.warning("FSDP2 keeps %d replicas, each sharded over %d processes instead of all", *shape)
+            inform("FSDP2 keeps %d replicas, each sharded over %d processes instead of all", *shape)
 
 
 def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None) -> None:

@@ -45,6 +45,7 @@ from kvstore.bindings.torch.model.sharding import independent_replicas
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.local_steps.rounds.bits import DefaultCodec, is_default_codec
 from kvstore.local_steps.settings import STANDARD_NAMES, Interface, Settings, names_of
+from kvstore.terminal import inform
 from kvstore.wording import is_unchanged_command, setting
 
 log = logging.getLogger("kvstore")
@@ -370,12 +371,8 @@ class LocalTraining(LifeCycle):
 
     def _restart(self, source: str, steps: int, epoch: float | None = None) -> None:
         self.local.restart(steps, epoch=epoch if steps and self.loader is not None else None)
-        place = "" if self.loader is None else f". The job continues at step {steps}, epoch {self.loader.epoch:.3g}"
-        log.warning(
-            "%s has no state of local steps: all replicas resume from worker 0's model, with a new outer optimizer%s",
-            source,
-            place,
-        )
+        place = "" if self.loader is None else f", epoch {self.loader.epoch:.3g}"
+        inform("local steps begin with worker 0's model from %s, at step %d%s", source, steps, place)
 
 
 def _inner_optimizers(training: Training) -> list[torch.optim.Optimizer] | None:

@@ -24,6 +24,7 @@ from kvstore.launchers.shared_directory import marked, read_marker
 from kvstore.launchers.supervised import Share, Supervised
 from kvstore.runtime.termination import BEFORE_DEATH
 from kvstore.runtime.thread import AtExit
+from kvstore.terminal import inform
 
 SAY_AFTER = 10.0  # seconds after which a worker that is done says why it has not ended
 _log = logging.getLogger("kvstore")
@@ -119,9 +120,7 @@ def _finish(supervised: Supervised, failed: bool) -> None:
         _log.warning("this worker exits in the middle of training, and stops its machine's scheduler or servers")
         supervised.stop()
     else:
-        _log.warning(
-            "this worker has finished, and keeps its machine's scheduler or servers running for the other workers"
-        )
+        inform("this worker has finished, and keeps its machine's scheduler or servers running for the other workers")
         supervised.wait()
 
 

@@ -131,7 +131,7 @@ class Member:
     step: Callable[[], int | None] = lambda: None
 
     def __post_init__(self) -> None:
-        self.waiting_text = f"no response yet from the scheduler at {self.scheduler}: it has not started, or has exited"
+        self.waiting_text = f"no response yet from the scheduler at {self.scheduler}"
         self.peer_wait = PeerWait(self.config)
         self._has_sent_step = False
         self._fingerprints: list[dict[str, list[float]]] = []

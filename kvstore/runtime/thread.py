@@ -28,6 +28,7 @@ from kvstore.runtime.member import MemberStateMachine, silence_limit
 from kvstore.runtime.peer_wait import LONGEST_LOG_PAUSE
 from kvstore.runtime.state_machine import SCHEDULER, Action
 from kvstore.runtime.transfer import TransferDisplay
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 SAY_EVERY = 3.0
@@ -112,9 +113,11 @@ class StateMachineThread(Generic[M]):
         while not self._settled.wait(SAY_EVERY):
             if has_finished and member.silence_text:  # the scheduler has exited with the job's last worker
                 raise ConfigError(SECOND_STAGE)
-            reason, now = self._why_refused() or member.waiting_text, time.monotonic()
+            refusal = self._why_refused()
+            reason, now = refusal or member.waiting_text, time.monotonic()
             if reason != last_reason or now >= said_at + LONGEST_LOG_PAUSE:
-                log.warning("waiting to join the job: %s", reason)
+                say = log.warning if refusal else inform
+                say("waiting to join the job: %s", reason)
                 last_reason, said_at = reason, now
             if math.isfinite(member.waits_since):
                 began = member.waits_since

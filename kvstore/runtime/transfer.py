@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import sys
 from typing import NamedTuple
 
-log = logging.getLogger("kvstore")
+from kvstore.terminal import inform
 
 BAR_AFTER = 1.0
 REDRAW = 0.25
@@ -43,7 +42,7 @@ class TransferDisplay:
             if bar:
                 _write(f"\rgradkv: {text}\x1b[K\n")
             else:
-                log.warning("%s", text)
+                inform("%s", text)
         if self._mode == "off" or transfer is None or not transfer.share or now < self._next:
             return
         seconds = now - transfer.started
@@ -55,7 +54,7 @@ class TransferDisplay:
         if bar:
             _write(f"\rgradkv: {who}: {transfer.what} {_bar(share)} {state}\x1b[K")
         else:
-            log.warning("%s: %s: %s", who, transfer.what, state)
+            inform("%s: %s: %s", who, transfer.what, state)
 
 
 def _bar(share: float) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from kvstore.runtime.roster import SlotState
 from kvstore.server.scheduler.policy import Policy
 from kvstore.server.scheduler.roster import Slot, SlotTable
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore.server")
 
@@ -109,7 +110,7 @@ class Ending:
         minimum, timeout = self._policy.min_workers, self._policy.join_timeout
         if not self.waits_for_joiners:
             if self._has_explained and not self._is_below_minimum:
-                log.warning("the job has its minimum of workers again (--min-workers %d)", minimum)
+                inform("the job has its minimum of workers again (--min-workers %d)", minimum)
             self._short_since, self._has_explained = math.inf, False
             return ""
         shortage = (

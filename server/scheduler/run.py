@@ -23,6 +23,7 @@ from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memor
 from kvstore.server.scheduler.membership import Membership
 from kvstore.server.scheduler.start_watch import StartWatch
 from kvstore.shared_types import MUST_RESTART, Role
+from kvstore.terminal import inform
 
 if TYPE_CHECKING:
     from kvstore.server.gossip.journal import JournalFile
@@ -112,7 +113,7 @@ def _membership(config: Config, journal: Path | None) -> tuple[Membership, Journ
     scheduler = Coordinator(config, known.job if known else job)
     if known is not None:
         scheduler.resume(known, time.monotonic())
-        _log.warning("resuming job %s at round %d", known.job, known.round)
+        inform("resuming job %s at round %d", known.job, known.round)
     return scheduler, JournalFile(journal, scheduler.journal, lambda: scheduler.final)
 
 

@@ -6,14 +6,12 @@ commands are at that point. If they are too few to end a wait, a machine has not
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Sequence
 
 from kvstore.errors import listed_ranks
 from kvstore.runtime.peer_wait import LONGEST_LOG_PAUSE
-
-log = logging.getLogger("kvstore.server")
+from kvstore.terminal import inform
 
 FIRST_LOG = 20.0  # seconds; importing a framework takes less
 
@@ -37,4 +35,4 @@ class SlowStart:
         self.awaited = awaited
         if awaited and now >= self._log_at:
             self._log_at = now + LONGEST_LOG_PAUSE
-            log.warning("%s after %.0f s; the job waits without a time limit", self.text, now - self._since)
+            inform("%s after %.0f s; the job waits without a time limit", self.text, now - self._since)

@@ -24,6 +24,7 @@ from kvstore.network.messages import WriteSnapshot
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.member import Member, MemberState
 from kvstore.runtime.termination import PATIENCE, POLL, Stop
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 
@@ -86,4 +87,4 @@ class StopCheckpoint:
         if problem:
             log.warning("%s got SIGTERM, but the checkpoint of round %d is incomplete: %s", name, taken.number, problem)
         else:
-            log.warning("%s got SIGTERM, and has written its part of the checkpoint of round %d", name, taken.number)
+            inform("%s got SIGTERM, and has written its part of the checkpoint of round %d", name, taken.number)

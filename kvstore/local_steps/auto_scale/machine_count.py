@@ -77,9 +77,10 @@ class AutoScale(Piggyback):
                 return None
         elif current == self._reported:
             return None
+        begins_alone = self._reported is None and isinstance(current, Scaling) and current.machines == 1
         self._reported, self._changed_rounds = current, 0
         self.has_reported_division = divides
-        return _describe(current, accumulation)
+        return None if begins_alone else _describe(current, accumulation)
 
 
 def _differ_markedly(one: Scaling, other: Scaling) -> bool:
@@ -94,7 +95,9 @@ def _describe(scaling: Scaling | str, accumulation: tuple[int, int] | None) -> s
         return f"auto_scale is off, so added machines gain less: {scaling}"
     if scaling.machines == 1:
         return "auto_scale for 1 machine: the optimizer's settings apply unchanged"
-    heading = f"auto_scale for {scaling.machines:.3g} machines, counted by speed"
+    heading = f"auto_scale for {scaling.machines:.0f} machines, counted by speed"
+    if scaling.machines < 1.5 or round(scaling.machines, 1) % 1:
+        heading = f"auto_scale for unequal machines, together {scaling.machines:.3g} times as fast as the fastest"
     if accumulation is not None and accumulation[0] < accumulation[1]:
         return (
             f"{heading}: they divide the accumulation of {accumulation[1]} batches, and each takes an optimizer step "

@@ -13,6 +13,7 @@ from kvstore.local_steps.resume.step_count import record_round, recorded_step
 from kvstore.local_steps.rounds.fragment import Fragment, pull_targets
 from kvstore.local_steps.rounds.partition import Partition
 from kvstore.store import KVStore
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 
@@ -90,7 +91,7 @@ class CatchUp:
             log.warning(text, kv.rank, steps, new_steps)
         elif position is None or not position.final:
             kv.participation.first_step = new_steps
-            log.warning("worker %d begins to train at step %d", kv.rank, new_steps)
+            inform("worker %d begins to train at step %d", kv.rank, new_steps)
         keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
         is_final = position is not None and position.final
         return Entry(new_steps, is_final, keeps_step and not is_final)

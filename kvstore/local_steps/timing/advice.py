@@ -59,12 +59,11 @@ class Advisor:
     def after_round(self, workers: int) -> str | None:
         """Return what is due after a round of fragment 0, in a job that has so many workers now."""
         schedule, text = self._schedule, None
-        if schedule.length_adapts:
-            text = self._chosen_length(schedule.auto)
-        elif schedule.delay_adapts and schedule.max_delay:
-            text = self._long_exchange(schedule.auto)
-        elif schedule.max_delay == 0 and schedule.length > 1:
-            text = self._hint.after_round(schedule.time)
+        if not schedule.length_adapts:
+            if schedule.delay_adapts and schedule.max_delay:
+                text = self._long_exchange(schedule.auto)
+            elif schedule.max_delay == 0 and schedule.length > 1:
+                text = self._hint.after_round(schedule.time)
         if text is None and self.last_step is not None:
             text = self.too_few_rounds(self.last_step, workers)
         return text or self._held_by_straggler() or self._redundant_machines()
@@ -242,7 +241,7 @@ class Advisor:
             return None
         self._has_reported_redundancy = True
         return (
-            f"added machines hardly pay at this batch size: the updates of {machines:.3g} machines agree so much that "
+            f"added machines hardly pay at this batch size: the updates of {machines:.0f} machines agree so much that "
             f"they count as {1 + typical * (machines - 1):.1f}. Use a smaller batch per device and more gradient "
             f"accumulation, which the job can divide among its machines with {setting('divide_accumulation', True)}"
         )
@@ -261,26 +260,24 @@ class Advisor:
             f"{setting('sync_every', STALENESS_DIVISOR * max(durations))} or more would hide the rounds"
         )
 
-    def _chosen_length(self, auto: AutoLength) -> str | None:
-        """Report the first choice, and later ones that are at least twice or half as long as every earlier one."""
+    def chosen_length(self, workers: int) -> str | None:
+        """Report the first choice for several workers, and later ones that differ threefold from every earlier one."""
+        auto = self._schedule.auto
+        if not self._schedule.length_adapts or workers < 2 or not auto.costs:
+            return None
         length = auto.agreement.after
-        if not auto.costs or any(reported / 2 < length < 2 * reported for reported in self._reported_lengths):
+        if any(reported / 3 < length < 3 * reported for reported in self._reported_lengths):
             return None
         self._reported_lengths.add(length)
         fastest, load = min(auto.costs.values()), Load.of(list(auto.costs.values()))
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
-        exchange = "a fragment's exchange" if self._schedule.fragments > 1 else "an exchange"
-        reason = "to hide the exchange"
-        if auto.rule.is_cpu_bound(load) or not auto.rule.overlaps:
-            reason = "to limit the time that they take from training"
+        reason = f"an exchange takes {fastest.flight_seconds:.2f} s"
+        if auto.rule.is_cpu_bound(load):
+            reason = f"their CPU work takes {load.overhead + load.background:.1f} steps"
         if auto.has_straggler and auto.rule.is_too_long(length, load):
-            reason = "to fit the steps of a slower machine"
-        return (
-            f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}, {reason}: "
-            f"{exchange} takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and a round's CPU work "
-            f"{load.overhead + load.background:.1f} steps"
-        )
+            reason = "a slower machine needs that long"
+        return f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}: {reason}"
 
 
 class BlockingHint:

@@ -8,6 +8,7 @@ from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.store import KVStore
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 
@@ -19,7 +20,8 @@ class Reports:
         self._advisor = Advisor(schedule, settings)
 
     def after_step(self) -> None:
-        self.tell(self._advisor.scaling())
+        auto_scale = self._schedule.auto_scale
+        self.tell(self._advisor.scaling(), is_routine=auto_scale is not None and not auto_scale.obstacle)
 
     def after_round(self, last_step: int | None) -> None:
         kv, schedule, advisor = self._kv, self._schedule, self._advisor
@@ -27,9 +29,10 @@ class Reports:
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
+        self.tell(advisor.chosen_length(len(kv.workers)), is_routine=True)
         self.tell(advisor.after_round(len(kv.workers)))
         self.tell(advisor.division_obstacle())
-        self.tell(advisor.pinning_settings())
+        self.tell(advisor.pinning_settings(), is_routine=True)
         if slow_link := advisor.slow_link(kv.rank, speaker=kv.workers[0]):
             log.warning("%s", slow_link)
         if standby := advisor.standby(kv.rank):
@@ -37,9 +40,10 @@ class Reports:
 
     def after_finish(self, workers: int, last_step: int | None) -> None:
         self.tell(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
-        self.tell(self._advisor.pinning_settings(is_last_chance=True))
+        self.tell(self._advisor.pinning_settings(is_last_chance=True), is_routine=True)
 
-    def tell(self, advice: str | None) -> None:
+    def tell(self, advice: str | None, is_routine: bool = False) -> None:
         """One worker speaks for the job."""
         if advice and self._kv.num_workers > 1 and self._kv.rank == self._kv.workers[0]:
-            log.warning("%s", advice)
+            say = inform if is_routine else log.warning
+            say("%s", advice)

@@ -11,7 +11,7 @@ import pytest
 from kvstore.local_steps.launch_options import DEFAULTS, decode_options, encode_options
 from kvstore.wording import OPTION, settings
 
-START = "import logging.config, kvstore; from kvstore.terminal import always_show_messages, log\n"
+START = "import logging.config, kvstore; from kvstore.terminal import always_show_messages, inform, log\n"
 
 
 def screen(code: str) -> list[str]:
@@ -31,6 +31,21 @@ def test_a_message_appears_above_a_progress_bar():
 )
 def test_a_tool_neither_hides_nor_repeats_a_message(configure):
     assert screen(f"{configure}; always_show_messages('WARNING'); log.warning('heard')") == ["gradkv: heard"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("configure", "lines"),
+    [
+        ("pass", ["gradkv: 1 %"]),
+        ("logging.basicConfig()", ["INFO:kvstore:1 %"]),
+        ("logging.basicConfig(level='INFO')", ["INFO:kvstore:1 %"]),
+        ("log.setLevel('ERROR')", []),
+    ],
+)
+def test_a_routine_message_is_no_warning_and_has_its_own_line(configure, lines):
+    code = f"from tqdm import tqdm; {configure}; kvstore.create()\nwith tqdm(bar_format='bar'): inform('%d %%', 1)"
+    assert screen(code) == [*lines, "bar"]
 
 
 def test_a_script_s_own_handler_writes_alone():

@@ -95,9 +95,7 @@ def test_from_joining_to_leaving() -> None:
 def test_waiting_text_tells_what_is_missing() -> None:
     member = worker()
     member.join(0.0)
-    assert member.waiting_text == (
-        "no response yet from the scheduler at tcp://10.0.0.1:9000: it has not started, or has exited"
-    )
+    assert member.waiting_text == ("no response yet from the scheduler at tcp://10.0.0.1:9000")
     member.receive(Waiting(text="1 of 2 workers registered; missing: worker 0"), 1.0)
     assert member.waiting_text == "1 of 2 workers registered; missing: worker 0"
     member.receive(START, 2.0)

@@ -51,6 +51,7 @@ from kvstore.launchers.process_group import (
 from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, separate_job
 from kvstore.local_steps.resume.run_order import has_trained
 from kvstore.store import KVStore
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 
@@ -314,7 +315,7 @@ class Layout:
         if dist.get_rank() == 0:
             sizes = " or ".join(map(str, sorted(set(map(len, self._replicas)))))
             now = "each process trains on its own" if sizes == "1" else f"it all-reduces within replicas of {sizes}"
-            log.warning("LocalSteps took over from DDP, which spanned all %d processes: between rounds, %s", size, now)
+            inform("LocalSteps took over from DDP, which spanned all %d processes: between rounds, %s", size, now)
 
 
 def _job_exists(kvstore: Store, processes: int) -> bool:

@@ -54,7 +54,7 @@ def same_on_all_ranks(tensor):
 
 @contextlib.contextmanager
 def warnings_logged():
-    messages, handler = [], logging.Handler(logging.WARNING)
+    messages, handler = [], logging.Handler(logging.INFO)
     handler.emit = lambda record: messages.append(record.getMessage())
     logging.getLogger("kvstore").addHandler(handler)
     try:

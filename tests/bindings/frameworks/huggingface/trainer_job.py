@@ -353,7 +353,7 @@ def check_local_steps_resume_from_any_step():
         assert torch.equal(trained(local_steps(), resume=f"local/checkpoint-{step}", **options), whole), step
     with warnings_logged() as messages:
         other = trained(local_steps(), resume=without("local_steps*", "local/checkpoint-6"), **options)
-    assert not torch.equal(other, whole) and "has no state of local steps" in "".join(messages)
+    assert not torch.equal(other, whole) and "local steps begin with worker 0's model" in "".join(messages)
 
     options |= {"name": "stopped", "save_steps": 2, "save_total_limit": 1}
     trainer = trainer_for(local_steps(), At(7, stop_and_save), **options)

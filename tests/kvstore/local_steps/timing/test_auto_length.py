@@ -232,7 +232,8 @@ def test_the_first_choice_and_large_changes_are_reported():
     for seconds in [3.9] * 8 + [5.5] * 8 + [19.9] * 8:
         machine.up = seconds
         job.round()
-        said.append(advisor.after_round(2))
+        assert advisor.chosen_length(1) is None
+        said.append(advisor.chosen_length(2))
     first, second = filter(None, said)
     assert "rounds of 15 steps from step 12" in first and "rounds of 75 steps" in second
 
