@@ -134,7 +134,9 @@ class EventLoop:
         if process != SCHEDULER or self._link is not None:  # a replacement scheduler finds the others running
             return
         self._scheduler_port = int(port)
-        self._say(f"{self._plan.summary}; scheduler at {self._plan.host}:{port}")
+        # Behind a gateway, users need only the gateway's port.
+        where = f"; scheduler at {self._plan.host}:{port}" if self._gateway is None else ""
+        self._say(self._plan.summary + where)
         if self._gateway is not None and self._supervision.phase is Phase.STARTING:
             self._invite_remote_workers()
         self._start_others(endpoint)

@@ -246,7 +246,7 @@ class Plan:
         return worker | environment_of(root_uri=self.public.host)
 
     def invitation(self, inherited: Mapping[str, str], over_ssh: bool = False) -> str:
-        """Return the command that starts a worker on another machine, and how long the job waits for it.
+        """Return what a worker on another machine needs. The last line is its command, and nothing else.
 
         `over_ssh`: the launcher itself starts the workers that the job waits for.
         """
@@ -261,8 +261,8 @@ class Plan:
             text += f"Workers may join and leave at any time; the job holds up to {self.workers}. "
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
         return (
-            f"{text}Start each one with\n  gradkv join "
-            f"{option}{token} -- {shlex.join(self.command)}\n{self.public.advice(self.gossip)}"
+            f"{text}{self.public.advice(self.gossip)}.\nTo add a worker, run this on its machine:\n"
+            f"  gradkv join {option}{token} -- {shlex.join(self.command)}"
         )
 
     def remark(self, inherited: Mapping[str, str]) -> str:

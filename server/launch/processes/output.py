@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import select
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,9 +16,13 @@ LONGEST = 1 << 16
 """Bytes of a line; a longer one is shown in pieces of this size, each under its own prefix."""
 
 REDRAW = 1.0  # seconds between two shown states of a line that redraws itself by carriage returns (progress bars)
+REDRAW_IN_FILE = 30.0  # the same where each state takes a line
 
 _PATIENCE = 0.25  # seconds a slow reader gets at a time
 _ERASE, _NO_WRAP, _WRAP = b"\x1b[K", b"\x1b[?7l", b"\x1b[?7h"  # the first erases the rest of the line
+_UP = b"\x1b[A"
+_MOVE_DOWN = re.compile(rb"(\r(?: +|[^\r\n]*\x1b\[A|[^\r\n]* \d\d?%\|[^\r\n]*\] *))[\r\n]*\n")
+"""tqdm reaches a nested bar by newlines, and returns by `_UP`. They follow an erased, nested or unfinished bar."""
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
@@ -64,7 +69,7 @@ class Lines:
 
     def feed(self, data: bytes, now: float) -> bytes:
         """Return the lines that `data` completes, prefixed, each ending in a newline. `now`: seconds, monotonic."""
-        *complete, self._rest = (self._rest + data).split(b"\n")
+        *complete, self._rest = _MOVE_DOWN.sub(rb"\1\r", self._rest + data).split(b"\n")
         shown = [piece for line in complete for piece in self._line(line)]
         while len(self._rest) > LONGEST:
             shown.append(self._rest[:LONGEST])
@@ -82,30 +87,33 @@ class Lines:
 
     def _line(self, line: bytes) -> list[bytes]:
         # Of a line that redraws itself, keep only the final state.
-        line = line.rstrip(b"\r").rpartition(b"\r")[2]
+        line = _last_state(line)
         return [line[start : start + LONGEST] for start in range(0, len(line), LONGEST)] or [b""]
 
     def _in_place(self, now: float) -> bytes:
         """Return a bar's latest state, even if more of it may follow: the next one can be a long step away."""
         self._rest = self._rest[max(self._rest.rstrip(b"\r").rfind(b"\r"), 0) :]
-        if b"\r" not in self._rest or not self._rest.strip() or now - self._drawn < REDRAW:
+        state = _last_state(self._rest)
+        if b"\r" not in self._rest or not state.strip() or now - self._drawn < REDRAW:
             return b""
         self._drawn = now
-        return _NO_WRAP + self.prefix + self._rest.strip(b"\r") + _ERASE + _WRAP + b"\r"
+        return _NO_WRAP + self.prefix + state + _ERASE + _WRAP + b"\r"
 
     def _redrawn(self, now: float) -> list[bytes]:
-        # The last character stays: a carriage return there may be half of a line end.
-        drawn, _, rest = self._rest[:-1].rpartition(b"\r")
-        if not drawn:
-            return []
-        self._rest = rest + self._rest[-1:]
-        if now - self._drawn < REDRAW:
+        # Carriage returns at the end stay with their text: they may be part of a line end.
+        start = max(self._rest.rstrip(b"\r").rfind(b"\r"), 0)
+        state, self._rest = _last_state(self._rest[:start]), self._rest[start:]
+        if not state.strip() or now - self._drawn < REDRAW_IN_FILE:
             return []
         self._drawn = now
-        return [drawn.rpartition(b"\r")[2]]
+        return [state]
 
     def _prefixed(self, lines: list[bytes]) -> bytes:
         return b"".join(_ERASE * self.in_place + self.prefix + line + b"\n" for line in lines)
+
+
+def _last_state(line: bytes) -> bytes:
+    return line.replace(_UP, b"\r").rstrip(b"\r").rpartition(b"\r")[2]
 
 
 class Sink:

@@ -330,7 +330,8 @@ class _Join:
             leaves = self._await_departure()
         self._signal(number)
         deadline = time.monotonic() + self.config.signal_grace
-        explain_at = time.monotonic() + EXPLAIN_AFTER
+        # During an outage, even a prompt exit takes seconds: the worker tries to send its last messages.
+        explain_at = time.monotonic() + (UNEXPLAINED if self.outage_messages else EXPLAIN_AFTER)
         while self._runs and not self._hurries() and time.monotonic() < deadline:
             if time.monotonic() >= explain_at:
                 explain_at, seconds = math.inf, deadline - time.monotonic()

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec
-from types import ModuleType
+from types import ModuleType, TracebackType
 from typing import Any
 
 EXTENSIONS = {
@@ -60,6 +60,18 @@ class Loader:
         extension.install()
 
 
+def hide_interrupts() -> None:
+    """Ctrl-C reaches wrappers such as `trl` too, whose tracebacks say nothing. `launch` and `join` report the stop."""
+    usual = sys.excepthook
+
+    def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if kind is not KeyboardInterrupt:
+            usual(kind, error, trace)
+
+    if os.environ.get("KVSTORE_LOG", "").strip().lower() != "debug":
+        sys.excepthook = report
+
+
 def run_hidden_sitecustomize() -> None:
     """Python imports only the first module of this name. Debian has one, and so do some tracing tools."""
     here = os.path.dirname(__file__)  # noqa: PTH120  # importing pathlib would delay every process
@@ -72,4 +84,5 @@ def run_hidden_sitecustomize() -> None:
 if __name__ == "sitecustomize":
     if os.environ.get("KVSTORE_LOCAL_STEPS"):  # a job within a worker's command inherits the path, but not the variable
         sys.meta_path.insert(0, Finder())
+        hide_interrupts()
     run_hidden_sitecustomize()

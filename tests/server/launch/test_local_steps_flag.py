@@ -118,3 +118,14 @@ def test_a_script_that_uses_the_store_without_a_trainer_is_refused(make_job):
             store.init("w", np.zeros(1, np.float32))
 
     make_job(1, local_steps="{}").parallel(start)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "level", "is_shown"),
+    [("KeyboardInterrupt", "", False), ("KeyboardInterrupt", "debug", True), ("ValueError", "", True)],
+)
+def test_a_tool_prints_no_traceback_for_ctrl_c(error, level, is_shown):
+    environment = plan().environment(W0, 1, {"KVSTORE_LOG": level})
+    done = subprocess.run([sys.executable, "-c", f"raise {error}"], env=environment, capture_output=True, check=False)
+    assert done.returncode != 0 and (b"Traceback" in done.stderr) == is_shown

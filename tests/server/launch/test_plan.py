@@ -109,9 +109,9 @@ def test_remote_workers_belong_to_the_job_and_are_not_started_here() -> None:
     assert [str(process) for process in made.others] == ["server 0", "server 1", "worker 0", "worker 1"]
     assert made.summary == "starting 2 workers and 2 servers"
     assert plan(remote_workers=3).summary == "starting 2 servers"
-    first, second, _ = made.invitation({}).splitlines()
-    assert first == "waiting up to 900 s for 1 worker from other machines. Start each one with"
-    _, command, token, _, *program = shlex.split(second)
+    first, _, last = made.invitation({}).splitlines()
+    assert first.startswith("waiting up to 900 s for 1 worker from other machines. Only one TCP port")
+    _, command, token, _, *program = shlex.split(last)
     assert (command, program) == ("join", [sys.executable, "-c", "pass"])
     local = read_config(made.environment(Process(Role.WORKER, 0), 4711, {}))
     assert (local.root_uri, local.root_port, local.remote_workers) == ("127.0.0.1", 4711, 1)

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from kvstore.server.launch.processes.output import LONGEST, REDRAW, Lines, Process, Sink, prefix
+from kvstore.server.launch.processes.output import LONGEST, REDRAW_IN_FILE, Lines, Process, Sink, prefix
 from kvstore.shared_types import Role
 
 
@@ -79,9 +79,22 @@ def test_progress_bar_shows_now_and_then() -> None:
     lines = Lines(b"> ")
     assert lines.feed(b"\r10%", 0.0) == b""
     assert lines.feed(b"\r20%", 0.1) == b"> 10%\n"
-    assert lines.feed(b"\r30%\r40%", 0.2) == b""
-    assert lines.feed(b"\r50%", 0.1 + REDRAW) == b"> 40%\n"
-    assert lines.feed(b"\r100%\n", 0.2 + REDRAW) == b"> 100%\n"
+    assert lines.feed(b"\r30%\r40%", 10.0) == b""
+    assert lines.feed(b"\r50%", 0.2 + REDRAW_IN_FILE) == b"> 40%\n"
+    assert lines.feed(b"\r100%\n", 0.3 + REDRAW_IN_FILE) == b"> 100%\n"
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("size", [1, 7, 1000])
+def test_a_nested_bar_leaves_no_lines(in_place: bool, size: int) -> None:
+    """What tqdm writes for an evaluation, with a message in its middle."""
+    outer, inner, erased = b"\r 40%|# | 4/10 [00:01]", b"\n\r 50%|# | 1/2 [00:00]\x1b[A", b"\r    \n\r    \r\x1b[A\r"
+    text = outer + inner + inner + erased + b"heard\n\n" + outer + inner + b"\n\r   \x1b[A\r100%|##| 10/10 [00:02]\n"
+    lines = Lines(b"> ", in_place)
+    lines.feed(b"\rfirst\rsecond", 0.0)
+    shown = b"".join(lines.feed(text[start : start + size], 0.0) for start in range(0, len(text), size))
+    screen = [line.rpartition(b"\r")[2].removeprefix(b"\x1b[K") for line in shown.split(b"\n")]
+    assert screen == [b"> heard", b"> ", b"> 100%|##| 10/10 [00:02]", b""] and b"\x1b[A" not in shown
 
 
 def test_prefix() -> None:
