@@ -11,6 +11,8 @@ from typing import Any
 import msgspec
 
 from kvstore.bindings.huggingface.internals import callbacks_of, restore_callback, restore_trainer_state
+from kvstore.bindings.huggingface.publishing import own_worker
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 
@@ -61,8 +63,11 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
 def _forget_missing_best(state: Any) -> None:
     """The Trainer may have deleted it for a better model, in the steps that are about to be repeated."""
     if state.best_model_checkpoint is not None and not Path(state.best_model_checkpoint).is_dir():
-        text = "the best model so far, %s, is not on this machine: the next evaluations choose another"
-        log.warning(text, state.best_model_checkpoint)
+        if own_worker():
+            inform("the best model so far is on another machine; the job's first worker chooses the final one")
+        else:
+            text = "the best model so far, %s, is not on this machine: the next evaluations choose another"
+            log.warning(text, state.best_model_checkpoint)
         state.best_model_checkpoint = state.best_metric = state.best_global_step = None
 
 

@@ -273,7 +273,8 @@ def test_a_periodic_checkpoint_of_shared_data_has_the_buffers(sharing, tmp_path)
     assert train(0, resume=resume_text(latest_whole(tmp_path))) == 107
 
 
-def test_a_restored_state_has_plain_logs_and_no_best_model_that_is_gone(tmp_path, caplog):
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_restored_state_has_plain_logs_and_no_best_model_that_is_gone(tmp_path, caplog, monkeypatch, rank):
     from transformers import Trainer
 
     from kvstore.bindings.huggingface.state import load_state, save_state
@@ -281,10 +282,11 @@ def test_a_restored_state_has_plain_logs_and_no_best_model_that_is_gone(tmp_path
     saved, resumed = trainer_of(Trainer, tmp_path), trainer_of(Trainer, tmp_path)
     saved.state.log_history = [{"norm": torch.tensor(2.0), "file": tmp_path}]
     saved.state.best_model_checkpoint, saved.state.best_metric = str(tmp_path / "checkpoint-2"), 0.5
+    monkeypatch.setenv("DMLC_WORKER_ID", str(rank))
     load_state(resumed, save_state(saved))
     assert resumed.state.log_history == [{"norm": 2.0, "file": str(tmp_path)}]
     assert (resumed.state.best_model_checkpoint, resumed.state.best_metric) == (None, None)
-    assert "checkpoint-2, is not on this machine" in caplog.text
+    assert ("checkpoint-2, is not on this machine" in caplog.text) == (rank == 0)
 
 
 @pytest.fixture
