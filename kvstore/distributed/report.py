@@ -80,6 +80,7 @@ class Reporter:
             samples=self._participation.samples, first_step=self._participation.first_step, is_remote=self._is_remote,
             tally=self._participation.tally, has_finished=self._participation.has_finished,
             failed_checkpoints=self._failed_checkpoints(),
+            throughput=self._participation.throughput, overhead_seconds=self._participation.overhead_seconds,
         )  # fmt: skip
 
 

@@ -102,7 +102,7 @@ class LoopEngine(Engine):
         self._workers: tuple[int, ...] = ()
         self._may_be_overlooked = self._catch_up.is_behind
         self._forget_finish()
-        kv.participation.tally = None  # that of an earlier run
+        kv.participation.tally = kv.participation.throughput = None  # those of an earlier run
         _TRAINED_KEYS.setdefault(kv, set()).update(self._partition.templates)
         self._follow_loop()
 
@@ -242,6 +242,8 @@ class LoopEngine(Engine):
         self.note_training()
         steps, time, balancer = self.steps, self.schedule.time, self.schedule.balancer
         self._checks.note_step(steps, optimizer_settings)
+        if self._ledger is not None:
+            self._ledger.time_step(self.clock())
         if balancer is not None:
             job_seconds = time.training_seconds + time.blocked_seconds
             self._checks.note_duration(time.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds)
@@ -327,6 +329,8 @@ class LoopEngine(Engine):
         self._finishes, self._has_asked = self._finishes + 1, False
         self._facts.clear(Fact.STOP)
         ledger = self._ledger
+        if ledger is not None:
+            ledger.time_finish(self.clock())
         self.kvstore.participation.tally = tally = ledger.tally() if ledger else None
         self._checks.after_finish(tally, ledger.samples_per_step() if ledger else 0.0)
         return arrays

@@ -8,6 +8,7 @@ from __future__ import annotations
 from kvstore.shared_types import Count, Entry
 from kvstore.values.magnitude import LeftOut
 from kvstore.values.tally import Tally
+from kvstore.values.throughput import Throughput
 
 
 class KeyGroup(Entry, frozen=True):
@@ -47,6 +48,7 @@ class Report(Entry, frozen=True):
     `server_link_suffices`: a faster link at the servers would gain its local steps little. `samples`, `tally`,
     `has_finished`, `first_step` and `straggler_seconds`: see `Participation`. `is_remote`: its store is synchronous,
     and reaches a server over a network. `failed_checkpoints`: how many of the latest have failed, and the last cause.
+    `throughput` and `overhead_seconds`: see `Participation` too.
     """
 
     seconds: float = 0.0
@@ -75,6 +77,8 @@ class Report(Entry, frozen=True):
     tally: Tally | None = None
     has_finished: bool = False
     failed_checkpoints: tuple[Count, str] = (0, "")
+    throughput: Throughput | None = None
+    overhead_seconds: float = 0.0
 
     @property
     def sent_bytes(self) -> int:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from kvstore.shared_types import Key
 from kvstore.values.tally import Tally
+from kvstore.values.throughput import Throughput
 
 
 class Entered(NamedTuple):
@@ -31,6 +32,10 @@ class Participation:
     """How many samples of shared data it has trained on, or batches if those are shared whole. Its reports say so."""
     tally: Tally | None = None
     """The job's, as of the last round, if it shares its data. Its reports say so."""
+    throughput: Throughput | None = None
+    """As of the last round, if the job shares its data and knows its end. Its reports say so."""
+    overhead_seconds = 0.0
+    """How long the CPU work of rounds has blocked its local steps, encoding included. Its reports say so."""
     has_finished = False
     """Whether its local steps have called `finish`, and taken no step since. Its reports say so."""
     first_step: int | None = None

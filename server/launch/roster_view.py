@@ -10,6 +10,7 @@ from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.processes.output import Process
 from kvstore.shared_types import Role
 from kvstore.values.tally import Tally
+from kvstore.values.throughput import Throughput
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,20 @@ class RosterView:
         reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
         reports.sort(key=lambda report: not (report.tally and report.tally.is_at_limit))
         return max(reports, key=lambda report: report.round).tally if reports else None
+
+    @property
+    def throughputs(self) -> list[Throughput]:
+        """What the workers have measured, including those that were lost or replaced."""
+        latest = [slot.report.throughput for slot in self.slots if slot.report is not None]
+        return [one for one in (*latest, *(slot.earlier_throughput for slot in self.slots)) if one is not None]
+
+    @property
+    def first_step(self) -> int | None:
+        """The step at which this launch began to train, if a worker that began with it has said so."""
+        for slot in self.slots:
+            if (report := slot.report) and report.throughput and report.first_step is None:
+                return min(one.first_step for one in self.throughputs)
+        return None
 
     @property
     def failed_checkpoints(self) -> tuple[int, str]:

@@ -26,7 +26,7 @@ from kvstore.runtime.roster import SlotState
 from kvstore.server.grace import EXPLAIN_AFTER
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.processes.exits import Exit, describe_loss, shell_code
-from kvstore.server.launch.processes.output import Process
+from kvstore.server.launch.processes.output import Process, counted
 from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.launch.restart_policy import (
     ALL_LOST,
@@ -46,6 +46,7 @@ from kvstore.server.launch.roster_view import RosterView
 from kvstore.server.observe.shares import shares_text
 from kvstore.server.process import STOPPED
 from kvstore.shared_types import Role
+from kvstore.values.throughput import multiple_of_fastest
 
 SCHEDULER = Process(Role.SCHEDULER, 0)
 AWAITS_OUTCOME = 30.0
@@ -366,15 +367,31 @@ class Supervision:
             return ""
         # If all scripts still run on other machines, none is known to have saved the model.
         text = "the job has succeeded" if known else "the training has finished"
-        details = [str(self.roster.tally)] if self.roster.tally else []
-        if shares := shares_text(self.roster.slots):
-            since = "since the resume, " if self.plan.env.get(ENVIRONMENT["resume"]) else ""
-            details.append(since + shares)
+        details = self._describe_training()
         text += f": {'; '.join(details)}" if details else ""
         count, cause = self.roster.failed_checkpoints
         if count:
             text += f". But its last {f'{count} checkpoints have' if count > 1 else 'checkpoint has'} failed: {cause}"
         return text
+
+    def _describe_training(self) -> list[str]:
+        roster, details = self.roster, []
+        is_resumed = bool(roster.first_step or self.plan.env.get(ENVIRONMENT["resume"]))
+        if tally := roster.tally:
+            details.append(str(tally))
+            notes = ["after any packing"] if self.plan.local_steps and tally.unit == "samples" else []
+            if is_resumed:
+                earlier = counted(roster.first_step, "step") if roster.first_step else "steps"
+                notes.append(f"with the {earlier} before the resume")
+            if notes:
+                details.append(f"counted {', and '.join(notes)}")
+        if shares := shares_text(roster.slots):
+            details.append(f"since the resume, {shares}" if is_resumed else shares)
+        if len(roster.throughputs) > 1 and (measured := multiple_of_fastest(roster.throughputs)):
+            multiple, step = measured
+            since = "" if step == roster.first_step else f" from step {step}"
+            details.append(f"the throughput{since} was {multiple:.1f} times that of the fastest machine alone")
+        return details
 
     # --- exits -------------------------------------------------------------------------------------------------------
 

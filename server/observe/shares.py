@@ -42,7 +42,9 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
         if first is None or last.seconds <= first.seconds:
             continue
         seconds = last.seconds - first.seconds
-        encoded = min((last.encode_seconds - first.encode_seconds) / seconds, 1.0)
+        # Local steps also copy and apply the weights, which `gradkv/communication_fraction` counts too.
+        working = max(last.encode_seconds - first.encode_seconds, last.overhead_seconds - first.overhead_seconds)
+        encoded = min(working / seconds, 1.0)
         waited = min((last.wait_seconds - first.wait_seconds) / seconds, 1.0 - encoded)
         pushed = min((last.push_seconds - first.push_seconds) / seconds, waited)
         waits[rank] = encoded, waited, pushed

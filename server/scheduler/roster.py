@@ -17,6 +17,7 @@ from kvstore.network.report import Report
 from kvstore.runtime.roster import SlotState
 from kvstore.server.scheduler.process import Identity, Process
 from kvstore.shared_types import Role
+from kvstore.values.throughput import Throughput, fastest
 
 
 class Event(Enum):
@@ -82,6 +83,7 @@ class Slot:
     has_entered: bool = False
     report: Report | None = None
     earlier_samples: int = 0
+    earlier_throughput: Throughput | None = None
     activity: Activity = Activity.BUSY
     silence: float = 0.0
     exit_code: int | None = None
@@ -157,7 +159,7 @@ class Slot:
         age = max(0.0, now - self.last_seen)
         return ProcessStatus(
             self.role, self.rank, str(state), age, self.endpoint, identity.host, identity.pid, self.report, self.failed,
-            self.samples,
+            self.samples, self.earlier_throughput,
         )  # fmt: skip
 
 
@@ -207,6 +209,8 @@ class SlotTable:
             slot.incarnation += 1
             slot.has_entered = False
             slot.earlier_samples = slot.samples
+            if slot.report is not None:
+                slot.earlier_throughput = fastest([slot.earlier_throughput, slot.report.throughput])
             slot.report = None
             slot.activity = Activity.BUSY
             slot.failed = False

@@ -27,6 +27,7 @@ from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import LEDGER
 from kvstore.values.tally import Tally
+from kvstore.values.throughput import ThroughputMeter
 from kvstore.wording import remedy
 
 log = logging.getLogger("kvstore")
@@ -131,6 +132,8 @@ class LedgerPiggyback(Piggyback):
         """Those of the rounds that only workers on standby have completed, because the others were lost."""
         self._unsent = self._in_flight = 0
         """This worker's samples that no round has counted yet."""
+        self._meter = ThroughputMeter()
+        self._is_alone = False
 
     @property
     def plan(self) -> Plan | None:
@@ -205,6 +208,7 @@ class LedgerPiggyback(Piggyback):
         if self._planner is None:
             return
         self._own_steps, self._first_step = 0, self.step
+        self._meter, self._is_alone = ThroughputMeter(), len(self._initial_throughputs) == 1
         self.start_division()
         planner, reports = self._planner, {}
         if self.divides:
@@ -240,6 +244,16 @@ class LedgerPiggyback(Piggyback):
             participation.tally = None
         elif participation.tally is not None:  # the script may exit before the next round
             participation.tally = msgspec.structs.replace(participation.tally, is_at_limit=self._is_at_limit(step))
+
+    def time_step(self, now: float) -> None:
+        """Call it once the script has trained a step, before the step is counted."""
+        if self._planner is not None:
+            samples, seconds = self._divided_throughput / self._planner.period, self.schedule.time.seconds_in_step(now)
+            self._meter.note_step(self.schedule.steps, samples, seconds, self._is_alone, now)
+
+    def time_finish(self, now: float) -> None:
+        self._meter.note_finish(self._trained, now)
+        self._kv.participation.throughput = self._meter.read()
 
     def _is_at_limit(self, step: int) -> bool:
         """Whether one of the `limits` would explain it if the script ended its loop at this step."""
@@ -299,7 +313,12 @@ class LedgerPiggyback(Piggyback):
     def after_round(self) -> None:
         super().after_round()
         if reports := self._reports_in(self.table):
-            self._trained = max(one.trained_before for one in reports) + sum(one.trained for one in reports)
+            trained_before = max(one.trained_before for one in reports)
+            self._trained = trained_before + sum(one.trained for one in reports)
+            self._is_alone = len(reports) == 1
+            if self._in_flight:
+                self._meter.note_round(trained_before)
+                self._kv.participation.throughput = self._meter.read()
             step = max(one.step for one in reports)
             if self._last_round is not None and not any(one.trained or one.throughput for one in reports):
                 self._idle_steps += step - self._last_round
@@ -327,6 +346,7 @@ class LedgerPiggyback(Piggyback):
 
     def after_reset(self) -> None:
         self._unsent = self._in_flight = 0
+        self._meter.note_discard()
         self.reader.discard_progress()
 
     def state(self, round_arrived: bool) -> str:
@@ -338,7 +358,7 @@ class LedgerPiggyback(Piggyback):
     def load_state(self, state: str | None) -> None:
         kv, own = self._kv, self.reader.ledger
         self._trained = self._unsent = self._in_flight = self._idle_steps = 0
-        self._last_round = None
+        self._last_round, self._meter = None, ThroughputMeter()
         saved = _decode(state or str(kv.checkpoints.user_state.get(LEDGER, "")))
         if saved is not None and self._counted_samples(saved.ledger):
             log.warning(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 
 from kvstore.local_steps.settings import Settings
+from kvstore.local_steps.time_split import LapTimer
 from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.store import KVStore
@@ -18,6 +19,7 @@ class Reports:
         self._kv = kv
         self._schedule = schedule
         self._advisor = Advisor(schedule, settings)
+        self._laps: LapTimer | None = None
 
     def after_step(self) -> None:
         auto_scale = self._schedule.auto_scale
@@ -26,6 +28,7 @@ class Reports:
     def after_round(self, last_step: int | None) -> None:
         kv, schedule, advisor = self._kv, self._schedule, self._advisor
         advisor.last_step = last_step
+        self._count_overhead()
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
@@ -37,6 +40,13 @@ class Reports:
             log.warning("%s", slow_link)
         if standby := advisor.standby(kv.rank):
             log.warning("%s", standby)
+
+    def _count_overhead(self) -> None:
+        """From the first round on, since the set-up blocks too. The scheduler compares it with real time."""
+        self._laps = self._laps or LapTimer(self._schedule.time)
+        lap, timings = self._laps.take(), self._kv.timings
+        if timings.step is None:
+            self._kv.participation.overhead_seconds += (lap.blocked_seconds - lap.waited_seconds) / timings.scale
 
     def after_finish(self, workers: int, last_step: int | None) -> None:
         self.tell(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))

@@ -15,6 +15,7 @@ from kvstore.shared_types import (
     Role,
     Tagged,
 )
+from kvstore.values.throughput import Throughput
 
 
 class Ack(Tagged, frozen=True, kw_only=True, tag="ack"):
@@ -50,7 +51,8 @@ class AskStatus(Tagged, frozen=True, kw_only=True, tag="ask_status"):
 class ProcessStatus(Entry, frozen=True):
     """What the scheduler knows of one process. `state`: joining, active, lost or left; of a gossip worker
     that is active, its phase. `report`: its latest. `failed`: it is lost because it reported an error of its own.
-    `samples`: the sum of `Report.samples` over all processes that have had its slot."""
+    `samples`: the sum of `Report.samples` over all processes that have had its slot. `earlier_throughput`: that
+    of the fastest among the earlier ones."""
 
     role: Role
     rank: Rank
@@ -62,6 +64,7 @@ class ProcessStatus(Entry, frozen=True):
     report: Report | None = None
     failed: bool = False
     samples: Count = 0
+    earlier_throughput: Throughput | None = None
 
 
 class Status(Tagged, frozen=True, kw_only=True, tag="status"):

@@ -8,6 +8,7 @@ from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.processes.exits import Exit
 from kvstore.server.launch.supervision import Phase
 from kvstore.values.tally import Tally
+from kvstore.values.throughput import Throughput
 from tests.server.launch.jobs import S0, SCHED, W0, W1, status, supervised
 
 
@@ -53,3 +54,29 @@ def test_a_job_fails_if_any_worker_has_stopped_it_at_a_limit_from_the_loaders_le
         job.exited(Exit(process, 0), 1.0)
     assert (job.exit_code, job.describe_success()) == (1, "")
     assert "`if loader.is_done: break`" in job.closing_message
+
+
+@pytest.mark.parametrize(
+    ("first", "ending"),
+    [
+        (Throughput(0, 10.0, 0.0, 300, 20.0), "; the throughput was 1.5 times that of the fastest machine alone"),
+        (Throughput(0, 10.0), "; the throughput from step 30 was 0.8 times that of the fastest machine alone"),
+        (
+            Throughput(20, 10.0, 0.0, 300, 20.0),
+            "; counted with the 20 steps before the resume; "
+            "the throughput was 1.5 times that of the fastest machine alone",
+        ),
+        (None, ""),
+    ],
+    ids=["a join", "the fastest is lost", "a resume", "alone"],
+)
+def test_the_last_line_compares_the_throughput_with_the_fastest_machines(first, ending):
+    job = supervised(Plan(command=("true",), workers=2, servers=1))
+    answer = status("left", "left", servers=["left"], is_final=True)
+    own = Report(tally=Tally("steps", 40, 40, 0, False), throughput=first)
+    for rank, report in enumerate([own, Report(first_step=30, throughput=Throughput(30, 5.0, 0.0, 80, 10.0))]):
+        answer.processes[rank] = structs.replace(answer.processes[rank], report=report)
+    job.update_roster(answer)
+    for process in (W0, W1, S0, SCHED):
+        job.exited(Exit(process, 0), 1.0)
+    assert job.describe_success() == f"the job has succeeded: 40 steps trained, 40 asked for{ending}"

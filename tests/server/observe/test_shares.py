@@ -74,3 +74,9 @@ def test_a_worker_that_has_just_come_has_no_shares_yet() -> None:
 def test_shares_of_the_samples(samples, text):
     workers = [structs.replace(worker(rank, None), samples=count) for rank, count in enumerate(samples)]
     assert shares_text(workers) == text
+
+
+def test_all_cpu_work_of_a_round_counts_as_communication() -> None:
+    before, after = reports((1, 2, 2))
+    after = {0: structs.replace(after[0], overhead_seconds=3.0)}
+    assert spent(before, after)[0] == pytest.approx(Spent(0.5, 0.3, 0.2, 0.0))

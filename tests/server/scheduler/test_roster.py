@@ -12,6 +12,7 @@ from kvstore.runtime.roster import RosterCopy, SlotState
 from kvstore.server.scheduler.process import Process
 from kvstore.server.scheduler.roster import TRANSITIONS, Event, SlotTable, TransitionError
 from kvstore.shared_types import Role
+from kvstore.values.throughput import Throughput
 
 # The events that lead a new slot to each state.
 PATHS = {
@@ -48,9 +49,10 @@ def test_a_slot_counts_the_samples_of_all_its_workers() -> None:
     slot = table.workers[0]
     for node, samples in ("a", 5), ("b", 7), ("c", 1):
         table.occupy(slot, Event.REPLACE, process(node, 0, 0.0), 0.0)
-        slot.report = Report(samples=samples)
+        slot.report = Report(samples=samples, throughput=Throughput(rate=1 / samples))
         table.apply(slot, Event.VACATE, 0.0)
     assert slot.status(0.0).samples == 13
+    assert slot.status(0.0).earlier_throughput == Throughput(rate=1 / 5)
 
 
 @pytest.mark.parametrize(("state", "event"), list(product(PATHS, Event)))

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
+from kvstore.values.throughput import multiple_of_fastest
 from tests.bindings.torch.local_steps.data.test_share_stream import Numbers
 from tests.bindings.torch.local_steps.optim.test_auto_scale import by_hand, resumed, run
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch
@@ -77,6 +78,9 @@ def test_the_accumulation_follows_the_machines_agreement(make_job, caplog, noise
     assert ("divide_accumulation=True" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
     assert [loop.batches for loop in loops] == [batches] * 4
     assert loops[0].loader.initial_steps == SIZE / 8
+    seconds_alone = sum(len(step) for loop in loops for step in loop.steps) / 8
+    measured = [loop.local.kvstore.participation.throughput for loop in loops]
+    assert multiple_of_fastest(measured) == (pytest.approx(seconds_alone / loops[0].local.stats()["seconds"]), 0)
     assert_one_epoch(loops)
     assert caplog.text.count("they divide the accumulation of 4 batches, and each takes an optimizer step after 1") == 1
 

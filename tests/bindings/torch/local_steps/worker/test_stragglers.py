@@ -12,6 +12,7 @@ from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError
+from kvstore.values.throughput import multiple_of_fastest
 from tests.kvstore.conftest import LARGE_SIZE, LARGE_STEP, wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -75,6 +76,14 @@ def throughput(machines, begin, end):
     return sum(begin < at <= end for machine in machines for at in machine.times.values()) / (end - begin)
 
 
+def assert_reports_multiple(machines, first_step=0, lost_samples=0):
+    """The fastest machine takes one sample in a second."""
+    samples = sum(len(machine.seen) for machine in machines) - lost_samples
+    seconds = max(getattr(machine, "ended", 0) for machine in machines)
+    measured = [machine.local.kvstore.participation.throughput for machine in machines]
+    assert multiple_of_fastest(measured) == (pytest.approx(samples / seconds, rel=0.005), first_step)
+
+
 def assert_complete(machines, size=600, epochs=1):
     seen = Counter(index for machine in machines for index in machine.seen)
     assert len(seen) == size and min(seen.values()) >= epochs
@@ -92,6 +101,7 @@ def test_a_slow_second_machine_adds_to_the_throughput(make_job, caplog, slow_ran
     assert fast.machines[200] == pytest.approx(1 + own_steps / length)
     assert throughput(machines, 150, 330) == pytest.approx(1 + own_steps / length, rel=0.01)
     assert fast.ended < 600 / 0.95, "including the first rounds, in which no speeds are known"
+    assert_reports_multiple(machines)
     assert_complete(machines)
     assert "ended its loop" not in caplog.text and "standby" not in caplog.text
 
@@ -153,6 +163,7 @@ def test_a_machine_on_standby_takes_over_when_the_fast_one_is_lost(make_job):
     slow, fast = make_job(2, 1, min_workers=1, timings=timings([10, 1])).parallel(train)
     assert not set(range(10, 100)) & set(slow.times) and set(range(106, 180)) <= set(slow.times)
     assert len({*slow.seen, *fast.seen[:99]}) == 200
+    assert_reports_multiple([slow, fast], lost_samples=1)
 
 
 def test_a_machine_that_was_slow_only_for_a_while_trains_again(make_job):
@@ -186,6 +197,7 @@ def test_a_first_machine_on_standby_writes_the_checkpoints(make_job, tmp_path):
     machines = job.parallel(lambda store: Machine(store, size=200, **SHORT_ROUNDS).train())
     assert [min(machine.times) for machine in machines] == [91, 91]
     assert 100 <= sum(len(machine.seen) for machine in machines) <= 115
+    assert_reports_multiple(machines, first_step=90)
 
 
 @pytest.mark.gate

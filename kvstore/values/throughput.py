@@ -1,0 +1,122 @@
+"""A job's throughput as a multiple of its fastest machine's. Workers measure, and `launch` compares. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+
+from kvstore.shared_types import Count, Entry
+
+FEWEST_STEPS = 4
+"""Fewer steps of one kind give no rate."""
+BINS_PER_DOUBLING = 4
+PAUSE_BINS = 4
+"""A step this far above the median, so over twice as long, includes a pause such as an evaluation."""
+
+
+class Throughput(Entry, frozen=True):
+    """What one worker has measured since its `first_step`.
+
+    Attributes:
+        rate: its samples per second in usual steps, without rounds and waits; 0 if unknown.
+        pause_seconds: by how much its other steps took longer.
+        job_samples, job_seconds: the samples of all workers, and the elapsed time; 0 until it has finished.
+    """
+
+    first_step: Count = 0
+    rate: float = 0.0
+    pause_seconds: float = 0.0
+    job_samples: Count = 0
+    job_seconds: float = 0.0
+
+
+def fastest(measured: Iterable[Throughput | None]) -> Throughput | None:
+    return max(filter(None, measured), key=lambda one: one.rate, default=None)
+
+
+def multiple_of_fastest(measured: Sequence[Throughput]) -> tuple[float, int] | None:
+    """Return the multiple and the step from which it was measured, or None if it is unknown.
+
+    The machines' clocks cannot be compared, so the job's time is that of the worker which has seen most of it.
+    """
+    best, finished = fastest(measured), [one for one in measured if one.job_samples and one.job_seconds > 0]
+    if best is None or best.rate <= 0 or not finished:
+        return None
+    witness = max(finished, key=lambda one: (one.job_samples, one.job_seconds))
+    # Each machine takes all evaluations, so those do not grow with its share of the samples.
+    seconds_alone = witness.job_samples / best.rate + min(best.pause_seconds, witness.pause_seconds)
+    return seconds_alone / witness.job_seconds, witness.first_step
+
+
+class _Durations:
+    """A histogram, whose size does not grow with the length of the run."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[int] = Counter()
+        self.sums: defaultdict[int, float] = defaultdict(float)
+
+    def add(self, seconds: float) -> None:
+        index = math.floor(BINS_PER_DOUBLING * math.log2(seconds))
+        self.counts[index] += 1
+        self.sums[index] += seconds
+
+    def usual(self) -> float:
+        """Return the mean of the steps without a pause."""
+        above_median = self.counts.total() / 2
+        for median in sorted(self.counts):
+            above_median -= self.counts[median]
+            if above_median <= 0:
+                break
+        usual = [index for index in self.counts if index <= median + PAUSE_BINS]
+        return sum(self.sums[index] for index in usual) / sum(self.counts[index] for index in usual)
+
+
+class ThroughputMeter:
+    """A divided accumulation, or another worker on the same processor, slows a machine. Its best rate counts."""
+
+    def __init__(self) -> None:
+        self._kinds: defaultdict[tuple[float, bool], _Durations] = defaultdict(_Durations)
+        self._first_step = 0
+        self._first_samples = 0.0
+        self._began: float | None = None
+        self._trained_before: int | None = None
+        self._job_samples, self._job_seconds = 0, 0.0
+
+    def note_step(self, step: int, samples: float, seconds: float, is_alone: bool, now: float) -> None:
+        """`seconds` excludes rounds. The first step includes the start-up, so it counts as a usual one."""
+        self._job_samples = 0
+        if self._began is None:
+            self._began, self._first_step, self._first_samples = now, step, samples
+        elif seconds > 0:
+            self._kinds[samples, is_alone].add(seconds)
+
+    def note_round(self, trained_before: int) -> None:
+        """Call it for a round that has this worker's steps, with the job's samples before that round."""
+        if self._trained_before is None:
+            self._trained_before = trained_before
+
+    def note_discard(self) -> None:
+        """The steps since the last round are discarded. A joiner's measurement begins after that."""
+        if self._trained_before is None:
+            self._began = None
+
+    def note_finish(self, trained: int, now: float) -> None:
+        if self._began is not None and self._trained_before is not None:
+            samples = trained - self._trained_before
+            if samples > self._job_samples:  # a script may call `finish` again much later
+                self._job_samples, self._job_seconds = samples, now - self._began
+
+    def read(self) -> Throughput | None:
+        if self._began is None:
+            return None
+        rate = pauses = 0.0
+        for (samples, _), durations in self._kinds.items():
+            if (count := durations.counts.total()) >= FEWEST_STEPS:
+                usual = durations.usual()
+                rate = max(rate, samples / usual)
+                pauses += sum(durations.sums.values()) - count * usual
+        if not (rate and self._job_samples):
+            return Throughput(self._first_step, rate, pauses)
+        seconds = self._job_seconds + self._first_samples / rate
+        return Throughput(self._first_step, rate, pauses, self._job_samples, seconds)
