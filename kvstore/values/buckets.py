@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,6 +20,8 @@ from kvstore.values.arrays import is_out_of_memory
 T = TypeVar("T")
 
 BUCKET_BYTES = 1 << 24
+_ALIGNMENT = 64
+"""The rounding of a product may depend on the address of its operands."""
 
 
 def buckets(items: Iterable[tuple[T, Hashable, int]]) -> Iterator[list[T]]:
@@ -35,6 +38,17 @@ def buckets(items: Iterable[tuple[T, Hashable, int]]) -> Iterator[list[T]]:
         filling.setdefault(kind, []).append(item)
         sizes[kind] += size
     yield from filling.values()
+
+
+def scratch(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return an uninitialized 1-d tensor for brief use.
+
+    glibc reuses PyTorch's aligned blocks so poorly that one for each bucket would grow the heap by the model's size.
+    """
+    if device.type != "cpu" or not size:
+        return torch.empty(size, dtype=dtype, device=device)
+    memory = np.empty(size * dtype.itemsize + _ALIGNMENT, np.uint8)
+    return torch.frombuffer(memory, dtype=dtype, count=size, offset=-memory.ctypes.data % _ALIGNMENT)
 
 
 def pack(tensors: Sequence[Tensor], pinned: bool = False) -> Tensor:

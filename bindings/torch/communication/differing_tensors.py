@@ -14,6 +14,7 @@ from kvstore.bindings.torch.model.parameters import as_stored, has_elements, is_
 from kvstore.errors import MismatchError, PeerLostError
 from kvstore.group.group import Gathered, Group
 from kvstore.shared_types import Role
+from kvstore.values.buckets import scratch
 from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
@@ -190,6 +191,6 @@ def _batches(sizes: Mapping[str, int]) -> Iterator[list[str]]:
 
 def _as_bytes(tensor: Tensor) -> Tensor:
     # The copy also resolves conjugate and negative views, and odd strides of dimensions of one element.
-    copy = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+    copy = scratch(tensor.numel(), tensor.dtype, torch.device("cpu"))
     copy.view(tensor.shape).copy_(tensor)
     return copy.view(torch.uint8)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
-from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprint, norms, start_norms
+from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprints, norms, start_norms
 from kvstore.bindings.torch.edits.max_norm import renormalized_tables
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored, refused
 from kvstore.torch_internals import for_each
@@ -70,9 +70,8 @@ class Edits:
     def accept(self, names: Iterable[str]) -> None:
         """Take the current values of these parameters as known; call it after writing to them."""
         self._judge()
-        tensors = self._parameters.tensors
-        for name in names if self._enabled else ():
-            current, track = fingerprint(tensors[name]), self._tracks.get(name)
+        for name, current in self._read(names).items() if self._enabled else ():
+            track = self._tracks.get(name)
             if track is not None and are_comparable(track.fingerprint, current):
                 track.fingerprint = current
             else:
@@ -126,23 +125,28 @@ class Edits:
         names = self._parameters.names_in(optimizer)
         if not names or not self._enabled:
             return
-        found = [fingerprint(self._parameters.tensors[name]) for name in names]
+        by_name = self._read(names)
+        found = [*by_name.values()]
         self._judge()
         self._since_whole += 1
-        tracks = [self._tracks[name] for name in names]
+        tracks = [self._tracks[name] for name in by_name]
         steps = for_each("sub", found, [track.fingerprint for track in tracks])
         windows = for_each("add", [track.window for track in tracks], steps)
         for track, current, step, window in zip(tracks, found, steps, windows, strict=True):
             track.fingerprint, track.step, track.window = current, step, window
             track.steps += 1
 
+    def _read(self, names: Iterable[str]) -> dict[str, Tensor]:
+        """Return fingerprints in the model's order, so that the same names give the same buckets, and equal bits."""
+        wanted = set(names)
+        return fingerprints({name: tensor for name, tensor in self._parameters.tensors.items() if name in wanted})
+
     def _compare(self, names: Iterable[str]) -> None:
         """Begin to compare these parameters with their known values. It does not wait for the device."""
         self._judge()
         if not self._enabled:
             return
-        tensors = self._parameters.tensors
-        found = {name: fingerprint(tensors[name]) for name in names}
+        found = self._read(names)
         for name, current in list(found.items()):
             track = self._tracks.get(name)
             if track is None or not self._parameters.fits(name):  # a change of structure, which the binding handles

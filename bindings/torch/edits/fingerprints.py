@@ -7,14 +7,14 @@ distance between two fingerprints estimates that between the tensors.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from functools import cache
 
 import torch
 from kvstore.bindings.torch.model.parameters import as_stored
 from kvstore.compression.batched.transfers import host_like
 from kvstore.torch_internals import for_each
-from kvstore.values.buckets import on_host
+from kvstore.values.buckets import buckets, on_host, scratch
 from torch import Tensor
 
 ROUNDING = 1e-6
@@ -23,6 +23,9 @@ BLOCK = 256
 """Elements of a large tensor to each element of its fingerprint."""
 _CONVERTED = 1 << 16
 """Blocks that are projected at once. It bounds the memory for converting half precision."""
+_SMALL = 16 * BLOCK
+_LARGE, _LARGE_ON_HOST = 1 << 22, 1 << 18
+"""From so many elements on, copying a tensor into a bucket costs more than the operations that it saves."""
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
@@ -30,7 +33,7 @@ def fingerprint(tensor: Tensor) -> Tensor:
     flat = as_stored(tensor).reshape(-1)
     dtype = torch.float64 if flat.dtype == torch.float64 else torch.float32
     size = flat.numel()
-    if size <= 16 * BLOCK:
+    if size <= _SMALL:
         return flat.to(dtype, copy=True)
     whole, probe = size - size % BLOCK, _probe(dtype, flat.device)
     if whole == size <= _CONVERTED * BLOCK:  # for an adapter, the slicing below takes longer than the product
@@ -42,6 +45,45 @@ def fingerprint(tensor: Tensor) -> Tensor:
     if len(rest):
         result[len(blocks) :] = rest
     return result
+
+
+def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a fingerprint of each, with three operations per bucket. LoRA has hundreds of small tensors.
+
+    Compare them only with other results of this function. Within `ROUNDING`, they depend on the rest of their bucket.
+    """
+    flats = {name: as_stored(tensor).reshape(-1) for name, tensor in tensors.items()}
+    kinds = {name: _bucket_kind(flat) for name, flat in flats.items()}
+    found = {name: fingerprint(flats[name]) for name, kind in kinds.items() if kind is None}
+    # A GPU's buckets are four times as large, since its allocator reuses their memory.
+    sizes = {name: flat.numel() * (4 if flat.is_cpu else 1) for name, flat in flats.items() if name not in found}
+    for names in buckets((name, kinds[name], size) for name, size in sizes.items()):
+        found.update(zip(names, _of_bucket([flats[name] for name in names]), strict=True))
+    return {name: found[name] for name in tensors}
+
+
+def _bucket_kind(flat: Tensor) -> Hashable:
+    size = flat.numel()
+    # Only whole blocks have the same fingerprint in a bucket and alone, which a move to another device requires.
+    if size >= (_LARGE_ON_HOST if flat.is_cpu and size % BLOCK == 0 else _LARGE) or type(flat) is not Tensor:
+        return None
+    return flat.device, flat.dtype, size <= _SMALL
+
+
+def _of_bucket(flats: Sequence[Tensor]) -> Sequence[Tensor]:
+    first, sizes = flats[0], [flat.numel() for flat in flats]
+    dtype = torch.float64 if first.dtype == torch.float64 else torch.float32
+    block = 1 if sizes[0] <= _SMALL else BLOCK
+    lengths = [-(-size // block) for size in sizes]
+    pieces = []
+    for flat, size in zip(flats, sizes, strict=True):
+        pieces += [flat, _padding(first.dtype, first.device)[size % block :]] if size % block else [flat]
+    values = torch.cat(pieces, out=scratch(sum(lengths) * block, first.dtype, first.device))
+    if values.dtype != dtype:
+        values = scratch(len(values), dtype, first.device).copy_(values)
+    if block > 1:
+        values = torch.mv(values.view(-1, BLOCK), _probe(dtype, first.device), out=values.new_empty(sum(lengths)))
+    return list(values.split(lengths))
 
 
 def checksum(tensor: Tensor) -> int:
@@ -83,6 +125,11 @@ def start_norms(tensors: Sequence[Tensor]) -> Callable[[], list[float]]:
 
 def are_comparable(first: Tensor, second: Tensor) -> bool:
     return bool((first.shape, first.dtype, first.device) == (second.shape, second.dtype, second.device))
+
+
+@cache
+def _padding(dtype: torch.dtype, device: torch.device) -> Tensor:
+    return torch.zeros(BLOCK, dtype=dtype, device=device)
 
 
 @cache

@@ -64,14 +64,15 @@ class Exclusion:
                 raise refused("exclude", f"{item!r}, which matches nothing", f"names or patterns such as {near}")
             raise refused("exclude", f"a {type(item).__name__} that is not in the model", "parts of the model")
 
-    def select(self, source: Source) -> set[int]:
-        """Return the `id` of each excluded tensor of `source`."""
-        named = _all_names(source)
+    def select(self, source: Source, named: list[tuple[str, Tensor]] | None = None) -> set[int]:
+        """Return the `id` of each excluded tensor of `source`. Its `named_tensors` save a walk in every step."""
         ignored = {
             f"{path}.{name}" if path else name
             for path, module in (source.named_modules() if isinstance(source, nn.Module) else ())
             for name in names_that_ddp_ignores(module)
         }
+        if named is None or ignored or self._items:
+            named = _all_names(source)
         found = {id(tensor) for name, tensor in named if name in ignored or is_ignored_by_ddp(tensor)}
         return found.union(*(_selected(item, named) for item in self._items))
 
@@ -116,9 +117,10 @@ class Parameters:
         tensors: dict[str, Tensor] = {}
         frozen: dict[str, Tensor] = {}
         model = source if self._model is None else self._model
-        seen = self._exclusion.select(model)
+        named = named_tensors(source)
+        seen = self._exclusion.select(model, named if model is source else None)
         excluded = {name: tensor for name, tensor in named_tensors(model) if id(tensor) in seen} if seen else {}
-        for name, tensor in named_tensors(source):
+        for name, tensor in named:
             if id(tensor) in seen:
                 continue
             if name in tensors or name in frozen:

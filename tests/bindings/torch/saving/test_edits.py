@@ -207,8 +207,8 @@ def test_buffers_can_be_resized_after_they_were_broadcast(make_job):
 
 @pytest.mark.parametrize("optimizer", [None, torch.optim.SGD, "sgd"])
 def test_without_edit_detection_no_weight_is_fingerprinted(make_job, monkeypatch, optimizer):
-    for module in ("detector", "frozen"):
-        monkeypatch.setattr(f"kvstore.bindings.torch.edits.{module}.fingerprint", None)
+    for function in ("detector.fingerprints", "frozen.fingerprint"):
+        monkeypatch.setattr(f"kvstore.bindings.torch.edits.{function}", None)
 
     def train(store):
         run = Run(frozen=[3])

@@ -110,8 +110,8 @@ def test_max_norm_is_training_and_no_edit(make_job, frozen, caplog):
 def test_without_edit_detection_a_step_reads_no_weights(make_job, monkeypatch):
     def work(store):
         run = Run(store, detect_edits=False)
-        for module in ("detector", "frozen"):
-            monkeypatch.setattr(f"kvstore.bindings.torch.edits.{module}.fingerprint", None)
+        for function in ("detector.fingerprints", "frozen.fingerprint"):
+            monkeypatch.setattr(f"kvstore.bindings.torch.edits.{function}", None)
         return run.train(9).local.stats()["rounds"]
 
     assert make_job(1, 1).parallel(work) == [2]
