@@ -108,7 +108,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     smoothness: the Lipschitz constant L of the loss's gradient, used to check the learning rate.
     rate_limit: a bandwidth limit per worker, in MB/s in each direction.
     snapshot_dir, snapshot_every: the checkpoint directory, '' for none, and the rounds between checkpoints; 0 for one
-        every 2 to 30 seconds, depending on the size of the model. A job resumes from this directory if it holds a
+        every 2 s to 15 min, depending on the size of the model. A job resumes from this directory if it holds a
         checkpoint.
     checkpoint_upload_rate: the MB/s at which the checkpoint directory uploads files in the background, or 0 if it has
         stored a file once that is closed. Default: 5 on a FUSE mount that may have a write cache, else 0.

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import itertools
 import os
 import secrets
@@ -385,12 +386,14 @@ class _OpenFile:
         return array
 
 
-def _read_array(file: BinaryIO, start: int, size: int, tensor: Mapping[str, Any]) -> Array:
+def _read_array(file: io.BufferedReader, start: int, size: int, tensor: Mapping[str, Any]) -> Array:
     first, end = tensor["data_offsets"]
     if not 0 <= first <= end <= size - start:
         raise ValueError("it is corrupt: a tensor extends beyond the end of the file")
     file.seek(start + first)
-    data = bytearray(file.read(end - first))
+    data = bytearray(end - first)
+    if file.readinto(data) != len(data):
+        raise ValueError("it was truncated while it was being read")
     return np.ndarray(tuple(tensor["shape"]), TYPES[tensor["dtype"]], buffer=data)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.placement import Placement
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.checkpoint.steps import StepCheckpoints
 from kvstore.compat.consensus import Exchange, agreement_exchange
@@ -58,6 +59,9 @@ class Checkpoints:
     def workers_replaceable(self) -> bool:
         """Whether the job replaces lost workers. A replacement takes no part in broadcasts, `save` or `load`."""
         return False
+
+    def placement(self) -> Placement:
+        return Placement()
 
     def register(self, name: str, entry: Entry) -> NDArray | None:
         """Include an object in checkpoints for as long as the caller holds `entry`.

@@ -37,6 +37,8 @@ KEPT_ROUNDS = KEPT + 1
 """The job resumes from one of its `KEPT` complete checkpoints, and a worker may have written its file of the next."""
 KEPT_COPIES = 1
 """A copy replaces the last one only once it is whole on the disk."""
+MOST_COPIES = KEPT_COPIES + 3
+"""With the one that is being written, and the temporary files of two rounds, which a large model has."""
 HOUR = 3600.0
 KEPT_SECONDS = 14 * 24 * HOUR
 KEPT_TRAININGS = 3
@@ -58,7 +60,7 @@ def state_directory(environment: Mapping[str, str]) -> Path | None:
 
 
 class LocalDisk:
-    """One worker's view of the state directory, which the workers of a machine share. Only `claim` raises."""
+    """One worker's view of the state directory, which the workers of a machine share. Writing never raises."""
 
     def __init__(
         self, directory: str, job: str, earlier_jobs: Sequence[str], resumed: PeriodicCheckpoint | None
@@ -74,6 +76,11 @@ class LocalDisk:
         # Trainings that began with the same file of `save` have the same run, but not the same directory.
         self._name = "training-" + short_name(ascii([run, directory]))
         self._has_written = self._has_warned = False
+
+    @property
+    def folder(self) -> Path | None:
+        """That of this training. It need not exist."""
+        return self._root / self._name if self._root else None
 
     def files(self) -> list[WorkerFile]:
         """Return the files of this job, the latest first, then those nearest to the checkpoint that it began with.
@@ -107,7 +114,7 @@ class LocalDisk:
             is_switching |= bool(recorded) and recorded[0] in jobs[1:] and recorded[0] != jobs[0]
         if is_switching:
             with suppress(OSError, CheckpointError):
-                continuations.record(self._made_folder(), self._earlier_jobs)
+                continuations.record(self.made_folder(), self._earlier_jobs)
 
     def resumed_files(self) -> dict[int, WorkerFile]:
         """Return the files of the checkpoint that the job began with, by the rank that wrote them."""
@@ -120,6 +127,7 @@ class LocalDisk:
         content: Checkpoint | None,
         strays: Collection[Path] = (),
         copy: Checkpoint | None = None,
+        pauses: float = PAUSE_BUDGET,
     ) -> None:
         """Write a worker's file of round `number`, and a `copy` of the servers' part. Remove old files.
 
@@ -127,11 +135,11 @@ class LocalDisk:
         """
         loss = "its own state, such as its optimizer's, on this machine, and would resume without it"
         try:
-            folder = self._made_folder()
+            folder = self.made_folder()
             if not self._has_written:
                 self._remove_other_trainings()
             checkpoint = PeriodicCheckpoint(folder, number, self._job, 1)
-            budget = PAUSE_BUDGET / (1 if copy is None else 2)
+            budget = pauses / (1 if copy is None else 2)
             if content is not None:
                 write_checkpoint(checkpoint.worker_file(rank), content, budget)
             if copy is not None:
@@ -161,7 +169,8 @@ class LocalDisk:
         if self._root is not None:
             _remove_training(self._root / self._name)
 
-    def _made_folder(self) -> Path:
+    def made_folder(self) -> Path:
+        """Raises OSError or CheckpointError."""
         if self._root is None:
             raise CheckpointError("this user has no home directory")
         # The default directory also holds this user's secret, which is refused if others can write there.
@@ -228,7 +237,7 @@ def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
 
 
 def _describe_copy(own: int, copy: int) -> str:
-    most = (KEPT_ROUNDS + 1) * own + (KEPT_COPIES + 1) * copy
+    most = (KEPT_ROUNDS + 1) * own + MOST_COPIES * copy
     return (
         f", with a copy of the job's checkpoint from which this machine can take over. The copy has {_as_size(copy)}, "
         f"and all files take up to {_as_size(most)}. `gradkv join --no-local-checkpoints` keeps no copy"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import weakref
 
 import numpy as np
@@ -11,7 +10,6 @@ from kvstore.values.dtypes import NDArray
 
 _SPARE_BYTES = 4096
 """The header of serialized state varies in length."""
-_WORTH_A_THREAD = 1 << 24
 
 
 class ReusedMemory:
@@ -33,9 +31,3 @@ class ReusedMemory:
         taken = np.asarray(buffer.data[:size])
         self._buffers.append((buffer, weakref.ref(taken)))
         return taken
-
-    def prepare_second(self, first: NDArray) -> None:
-        """Fault in the pages of a second buffer in the background, if `first` will still be in use at the next copy."""
-        if len(self._buffers) == 1 and len(first) >= _WORTH_A_THREAD:
-            # The thread refers to the buffer, so it is not taken before that has ended.
-            threading.Thread(target=self.take(len(first)).fill, args=(0,), name="kvstore-pages", daemon=True).start()

@@ -33,6 +33,7 @@ class Entry:
         restore: loads a state, given a description of its source. None leaves that to an `after_load` method.
         serialize_periodic: returns its state for a periodic checkpoint; None leaves it out of those. For a replicated
             object it may reuse memory, since it is not called again before its last result is written.
+        is_optimizer: its state of the next round serves too, so that a large one need not be in memory twice.
     """
 
     label: str
@@ -40,6 +41,7 @@ class Entry:
     serialize: Callable[[], NDArray | None]
     restore: Callable[[NDArray, str], None] | None = None
     serialize_periodic: Callable[[], NDArray | None] | None = None
+    is_optimizer: bool = False
 
 
 class Registry:
@@ -62,6 +64,9 @@ class Registry:
 
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
         self._listeners.append(WeakMethod(method))
+
+    def optimizers(self) -> list[str]:
+        return [name for name, entry in list(self._entries.items()) if entry.is_optimizer]
 
     def states(
         self, replicated: bool, periodic: bool = False, names: Collection[str] | None = None

@@ -9,6 +9,7 @@
 | `loop_engine` | the engine that PyTorch's worker holds, and its state after each call |
 | `ownership`, `arrays` | configure the store; read and write the user's arrays |
 | `time_split` | how a worker's time divides into training and rounds |
+| `footprint` | the memory and disk space that a machine needs |
 | `rounds/` | the fragments of the model, their pseudo-gradients, and the life cycle of a round |
 | `outer/` | the outer optimizer, and its merges |
 | `timing/` | when rounds begin and end, for `sync_every`, `delay` and `balance` |

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
@@ -15,6 +16,7 @@ from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.footprint import Footprint
 from kvstore.local_steps.ownership import check_owner, check_store, is_owner, keep_auto_scale, outer_obstacle, take_over
 from kvstore.local_steps.resume.catch_up import CatchUp
 from kvstore.local_steps.resume.periodic_checkpoint import PeriodicSteps
@@ -30,9 +32,11 @@ from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.source import Stopwatch, source_for
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import held
+from kvstore.runtime.resources import free_memory
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.validation import wrong_parameter
+from kvstore.values.arrays import describe
 from kvstore.values.progress import SCHEDULE
 
 log = logging.getLogger("kvstore")
@@ -75,6 +79,7 @@ class Engine:
         self.kvstore = kv
         self.settings = settings
         self._compare_settings(keys)
+        self._warn_unless_it_fits(flatten(arrays))
 
         self.frozen: Container[Key] = ()
         self.catch_ups = 0
@@ -94,6 +99,17 @@ class Engine:
     def _compare_settings(self, keys: list[Key]) -> None:
         timings = msgspec.to_builtins(self.kvstore.timings) or "measured"
         self.kvstore.group.check_settings("LocalSteps", self.settings.compared(keys) | {"timings": timings})
+
+    def _warn_unless_it_fits(self, named: Mapping[Key, Any]) -> None:
+        """It only warns: the optimizer's state may be smaller than assumed, and the machine may have swap."""
+        settings, placement = self.settings, self.kvstore.checkpoints.placement()
+        templates = [describe(array, key) for key, array in named.items()]
+        parameters = sum(math.prod(one.shape) for one in templates)
+        itemsize = sum(math.prod(one.shape) * one.dtype.itemsize for one in templates) / max(parameters, 1)
+        has_fragments = settings.may_split or (settings.fragments or 1) > 1
+        needs = Footprint(parameters, itemsize, placement, settings.delay != 0, has_fragments)
+        for text in filter(None, [needs.memory_warning(free_memory()), needs.disk_warning(placement.room_on_disk())]):
+            log.warning("%s", text)
 
     def _begin(self, arrays: Arrays) -> None:
         kv, settings, named = self.kvstore, self.settings, flatten(arrays)

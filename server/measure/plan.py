@@ -15,15 +15,18 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from pathlib import Path
 
 import numpy as np
 
+from kvstore.checkpoint.placement import Placement
 from kvstore.compression.codec import Params
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import codec_fields, make_codec
 from kvstore.compression.two_stages import encodes_twice
 from kvstore.distributed.session.lane import FAR_MESSAGES
 from kvstore.local_steps.auto_scale.division import Division, next_division
+from kvstore.local_steps.footprint import Footprint, describe_size
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule
 from kvstore.network.bandwidth import FAR
@@ -284,6 +287,17 @@ def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
     if name != DEFAULT_CODEC:  # no other was timed, and error feedback turns the scaling off
         return f"{text} The speed-up is estimated only for the default codec, {DEFAULT_CODEC}."
     return f"{text}\n\n{describe_speedup(job.machines, length, job.parts)}"
+
+
+def describe_needs(job: Job) -> str:
+    """Say how much host memory and disk space a job of `gradkv launch --local-steps --checkpoint-dir` takes."""
+    places = Placement(folder=Path()), Placement(servers=0, folder=Path(), has_joined=True, keeps_copy=True)
+    first, joined = (Footprint(round(job.elements), 4, place, has_fragments=True) for place in places)
+    return (
+        f"With a checkpoint directory and AdamW in float32, local steps need up to {describe_size(first.memory)} of "
+        f"host memory and {describe_size(first.disk)} of disk space on the first machine, beyond the training itself. "
+        f"A joined machine needs up to {describe_size(joined.memory)} and {describe_size(joined.disk)}."
+    )
 
 
 def launched_length(job: Job, exchange_seconds: float) -> int:

@@ -163,6 +163,7 @@ class RegisteredState:
     ) -> None:
         store, name, restore = self._store, self._entry_name(name), partial(deserialize_into, stateful)
         entry = Entry(label, replicated, partial(serialize, stateful), restore)
+        entry.is_optimizer = optimizer_in(represented(stateful)) is not None
         if self._checkpoints.periodic:  # otherwise avoid the reference cycle, which would delay freeing a model
             entry.serialize_periodic = periodic
         self._entries.append(entry)
@@ -268,10 +269,7 @@ class RegisteredState:
 
     def _serialize_periodic(self, index: int) -> NDArray:
         self._warn_of_forgotten_scheduler()
-        state = serialize(self.objects[index], self._memory[index])
-        if not self._replicated:  # it stays in reserve until the next round's copy is complete
-            self._memory[index].prepare_second(state)
-        return state
+        return serialize(self.objects[index], self._memory[index])
 
     def _warn_of_forgotten_scheduler(self) -> None:
         groups = [group for stateful in self.objects for group in getattr(stateful, "param_groups", ())]

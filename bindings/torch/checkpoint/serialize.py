@@ -25,13 +25,12 @@ from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import load
 
 import torch
 from kvstore.bindings.torch.checkpoint.classes import find_class, is_traceable, name_of, safe_classes
 from kvstore.bindings.torch.checkpoint.optimizer_kind import is_other_kind, kind_of, looks_like_other_kind, optimizer_in
 from kvstore.bindings.torch.checkpoint.paged import load_state_dict
-from kvstore.bindings.torch.checkpoint.tensor_bytes import safetensors_bytes
+from kvstore.bindings.torch.checkpoint.tensor_bytes import safetensors_bytes, tensors_in
 from kvstore.bindings.torch.checkpoint.tensor_kinds import rebuild, take_apart
 from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.model.parameters import (
@@ -109,12 +108,11 @@ def deserialize(data: NDArray | bytes | None, source: str = "the serialized stat
 
 def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
     """Load the serialized state of an object of the same class. Raises CheckpointError, which names `source`."""
-    data = data if isinstance(data, bytes) else data.tobytes()
     try:
         metadata = _header(data)["__metadata__"]
         if metadata["format"] not in _TAGS:
             raise CheckpointError(f"{source} does not contain the state of a torch optimizer", path=source)
-        plain, tensors = json.loads(metadata["plain"]), load(data)
+        plain, tensors = json.loads(metadata["plain"]), tensors_in(data, _header(data), _moves_state(stateful))
     except (SafetensorError, ValueError, KeyError, TypeError) as error:
         raise CheckpointError(f"{source} cannot be read: {error}", path=source) from error
     name, kind = type(stateful).__name__, "optimizer" if isinstance(stateful, torch.optim.Optimizer) else "object"
@@ -138,6 +136,12 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
             group.update(settings)
     except (KeyError, ValueError, TypeError, AttributeError, RuntimeError) as error:
         raise CheckpointError(f"{source} does not match this {kind}'s parameters: {error}", path=source) from error
+
+
+def _moves_state(stateful: Any) -> bool:
+    """Whether it is an optimizer that copies the state which it loads to a device."""
+    groups = stateful.param_groups if isinstance(stateful, torch.optim.Optimizer) else ()
+    return bool(groups) and not any(tensor.is_cpu for group in groups for tensor in group["params"])
 
 
 def other_optimizer(stateful: Any, data: NDArray) -> str | None:

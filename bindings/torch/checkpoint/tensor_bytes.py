@@ -1,17 +1,21 @@
-"""Copies arrays, and tensors on any device, into the bytes of a safetensors file."""
+"""Copies arrays, and tensors on any device, into the bytes of a safetensors file, and reads them back."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
+from safetensors.torch import load
 
-from kvstore.checkpoint.format import safetensors_layout
+from kvstore.checkpoint.format import TYPES, safetensors_layout
 from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.values.arrays import describe, torch_tensor
 from kvstore.values.buckets import copy_all
 from kvstore.values.dtypes import NDArray
 from torch import Tensor
+
+_LARGE_FILE, _LARGE_TENSOR = 1 << 24, 1 << 16
 
 
 def safetensors_bytes(
@@ -41,6 +45,22 @@ def safetensors_bytes(
     for target, source in host_copies:
         target[...] = source
     return data
+
+
+def tensors_in(data: NDArray | bytes, header: Mapping[str, Any], may_share: bool) -> dict[str, Tensor]:
+    """With `may_share`, large tensors may be views of `data`. A small one, such as a step count, would keep it alive.
+
+    `safetensors` takes only bytes, and copies them again. A job that fits would run out of memory when it resumes.
+    """
+    entries = {name: entry for name, entry in header.items() if name != "__metadata__"}
+    if isinstance(data, bytes) or len(data) < _LARGE_FILE or any(one["dtype"] not in TYPES for one in entries.values()):
+        return dict(load(bytes(data)))
+    body, tensors = data[8 + int.from_bytes(bytes(data[:8]), "little") :], {}
+    for name, entry in entries.items():
+        array = body[slice(*entry["data_offsets"])].view(TYPES[entry["dtype"]]).reshape(entry["shape"])
+        is_shared = may_share and array.nbytes >= _LARGE_TENSOR and array.flags.writeable
+        tensors[name] = torch_tensor(array if is_shared else array.copy())
+    return tensors
 
 
 def _form(value: NDArray | Tensor, name: str) -> NDArray:

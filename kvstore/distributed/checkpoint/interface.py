@@ -13,6 +13,7 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.interface import Checkpoints
 from kvstore.checkpoint.layouts import source_of
 from kvstore.checkpoint.periodic import resumed
+from kvstore.checkpoint.placement import Placement
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
 from kvstore.distributed.calls import Calls
@@ -34,6 +35,7 @@ from kvstore.errors import (
     PeerLeftError,
     PeerLostError,
 )
+from kvstore.network.addresses import is_on_another_host
 from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.termination import Watch
 from kvstore.shared_types import Key, Role
@@ -101,6 +103,21 @@ class DistCheckpoints(Checkpoints):
     @property
     def workers_replaceable(self) -> bool:
         return self._member.min_workers > 0
+
+    def placement(self) -> Placement:
+        """A worker knows only of the lower local ranks, so the last one on a machine counts them all."""
+        config, servers = self._config, self._member.servers
+        workers, near = 1, 0
+        if not self._member.incarnation:  # a late worker finds the others' memory in use already
+            workers = (config.local_rank or 0) + 1
+            near = sum(not is_on_another_host(server, config) for server in servers)
+        if not self._writer.enabled:
+            return Placement(workers, near / len(servers))
+        folder = Path(config.snapshot_dir)
+        if config.gateway or not os.path.isdir(folder):  # noqa: PTH112  # `Path.is_dir` may raise
+            keeps_copy = self._writer.local_copy is not None
+            return Placement(workers, near / len(servers), self._own_files.local_disk.folder, True, keeps_copy)
+        return Placement(workers, near / len(servers), folder)
 
     def register(self, name: str, entry: Entry) -> NDArray | None:
         if self.elastic and entry.replicated:

@@ -6,28 +6,35 @@ the outer momentum, and the float32 remainder of 16-bit weights.
 
 from __future__ import annotations
 
+import os
 import secrets
+import tempfile
+import weakref
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
 
 from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.local_disk import LocalDisk
 from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.checkpoint.periodic import HeldChunk, jobs_resumed, part_of, short_name
+from kvstore.distributed.checkpoint.copies import LARGE_BYTES
 from kvstore.distributed.settings import JobSettings
-from kvstore.errors import KVStoreError
+from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.shared_types import Key
-from kvstore.values.dtypes import NDArray
+from kvstore.values.dtypes import NDArray, as_bytes_view
 from kvstore.values.progress import UserState
 from kvstore.values.state import VALUE
+from kvstore.values.streamed import Streamed
 
 
 class LocalCopy:
-    def __init__(self, settings: JobSettings, job: str, resume: str) -> None:
-        self._settings, self._job = settings, short_name(job)
+    def __init__(self, settings: JobSettings, job: str, resume: str, disk: LocalDisk) -> None:
+        self._settings, self._job, self._disk = settings, short_name(job), disk
         # A job that resumes from the copy is a new run; see `kvstore.checkpoint.continuations`.
         self._earlier_jobs = [short_name(secrets.token_hex()), *jobs_resumed(resume)]
         self._optimizer: dict[str, Any] | None = None
@@ -45,10 +52,41 @@ class LocalCopy:
     def of(self, global_weights: Mapping[Key, NDArray], user_state: UserState) -> Checkpoint | None:
         if self._optimizer is None or not global_weights:
             return None
-        self._memory = {key: self._memory.get(key) or ReusedMemory() for key in global_weights}
-        chunks = []
-        for key, weights in global_weights.items():
-            value = self._memory[key].take(weights.nbytes).view(weights.dtype)
-            np.copyto(value.reshape(weights.shape), weights)
-            chunks.append(HeldChunk(key, weights.shape, 0, 0, {VALUE: value}))  # the outer optimizer starts at step 0
+        chunks = [
+            HeldChunk(key, global_weights[key].shape, 0, 0, {VALUE: value})  # the outer optimizer starts at step 0
+            for key, value in self._copies_of(global_weights).items()
+        ]
         return part_of(self._job, chunks, self._optimizer, dict(user_state), self._earlier_jobs)
+
+    def _copies_of(self, arrays: Mapping[Key, NDArray]) -> dict[Key, Any]:
+        """Return flat copies. They wait in reserve for a whole round, so large ones do that in a file."""
+        if 2 * sum(array.nbytes for array in arrays.values()) >= LARGE_BYTES:
+            with suppress(OSError, CheckpointError):  # writing the checkpoint reports a full disk
+                file = _TemporaryFile(self._disk.made_folder())
+                return {key: file.add(array) for key, array in arrays.items()}
+        self._memory = {key: self._memory.get(key) or ReusedMemory() for key in arrays}
+        copies = {key: self._memory[key].take(array.nbytes).view(array.dtype) for key, array in arrays.items()}
+        for key, array in arrays.items():
+            np.copyto(copies[key].reshape(array.shape), array)
+        return copies
+
+
+class _TemporaryFile:
+    """It has no name, and lives as long as its arrays. If that is brief, it never leaves the page cache."""
+
+    def __init__(self, folder: Path) -> None:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            self._handle = os.dup(file.fileno())
+        weakref.finalize(self, os.close, self._handle).atexit = False  # a checkpoint may be written at exit
+
+    def add(self, array: NDArray) -> Streamed:
+        dtype = array.dtype
+        with open(self._handle, "ab", closefd=False) as file:
+            offset = file.tell()
+            file.write(as_bytes_view(np.ravel(array)))
+
+        def read(start: int, stop: int) -> NDArray:
+            data = os.pread(self._handle, (stop - start) * dtype.itemsize, offset + start * dtype.itemsize)
+            return np.frombuffer(data, dtype, stop - start)
+
+        return Streamed((array.size,), dtype, read)

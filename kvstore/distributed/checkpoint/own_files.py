@@ -49,31 +49,37 @@ class OwnFiles:
         """The files that this worker has written to the directory without seeing any of the servers' there."""
         self._is_local = False
 
-    def write(self, checkpoint: PeriodicCheckpoint, content: Checkpoint | None, copy: Checkpoint | None = None) -> None:
+    def write(
+        self,
+        checkpoint: PeriodicCheckpoint,
+        content: Checkpoint | None,
+        copy: Checkpoint | None = None,
+        pauses: float = PAUSE_BUDGET,
+    ) -> None:
         """Raises CheckpointError if the checkpoint directory is shared, but cannot be written.
 
         With a `copy` of the servers' part, the local disk gets all files. A shared directory may vanish with the first
-        machine.
+        machine. `pauses` is the budget of `write_checkpoint`.
         """
         if content is not None:
             content.extra[INCARNATION] = self._member.incarnation
         if copy is not None:
-            self.local_disk.write(checkpoint.round, self._rank, content, copy=copy)
+            self.local_disk.write(checkpoint.round, self._rank, content, copy=copy, pauses=pauses)
         if content is None:
             return
         if self._is_confirmed_as_shared():
             self._unconfirmed, self._is_local = [], False
-            write_checkpoint(checkpoint.worker_file(self._rank), content, PAUSE_BUDGET)
+            write_checkpoint(checkpoint.worker_file(self._rank), content, pauses)
             return
         if self._config.gateway and not self._is_local and len(self._unconfirmed) < KEPT:
             # The servers may still be writing their first files. A directory of the same name proves nothing.
             with suppress(CheckpointError):
-                write_checkpoint(checkpoint.worker_file(self._rank), content, PAUSE_BUDGET)
+                write_checkpoint(checkpoint.worker_file(self._rank), content, pauses)
                 self._unconfirmed.append(checkpoint.worker_file(self._rank))
                 return
         strays, self._unconfirmed, self._is_local = self._unconfirmed, [], True
         if copy is None:
-            self.local_disk.write(checkpoint.round, self._rank, content, strays)
+            self.local_disk.write(checkpoint.round, self._rank, content, strays, pauses=pauses)
         else:
             discard(strays)
 

@@ -17,14 +17,14 @@ import logging
 import math
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.format import Checkpoint, in_a_hurry
 from kvstore.checkpoint.late_uploads import upload_rate, upload_seconds
 from kvstore.checkpoint.pending import Pending
 from kvstore.checkpoint.periodic import (
@@ -37,6 +37,7 @@ from kvstore.checkpoint.periodic import (
 )
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
+from kvstore.distributed.checkpoint.copies import Copy
 from kvstore.distributed.checkpoint.failures import Failures, Stage
 from kvstore.distributed.checkpoint.local_copy import LocalCopy
 from kvstore.distributed.checkpoint.own_files import OwnFiles
@@ -50,41 +51,28 @@ from kvstore.errors import ClosedError, ConfigError, KVStoreError
 from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteFinal, WriteSnapshot
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
-from kvstore.runtime.termination import is_ending
+from kvstore.runtime.termination import PATIENCE, is_ending
 from kvstore.shared_types import Key
-from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 from kvstore.values.state import VALUE
 
 log = logging.getLogger("kvstore")
 T = TypeVar("T")
 
-SHORTEST_INTERVAL, LONGEST_INTERVAL = 2.0, 30.0
-"""Seconds between two checkpoints, unless the user sets a number of rounds. Within these bounds, it is one second per
-megabyte of values: a failure costs the rounds since the last checkpoint, and a small model is cheap to write."""
+SHORTEST_INTERVAL, USUAL_INTERVAL, LONGEST_INTERVAL = 2.0, 30.0, 900.0
+SECONDS_PER_GB = 60.0
 WRITE_TIMEOUT = 600.0
 """Seconds beyond the usual timeout that servers have to write their files."""
 
 
-@dataclass
-class Copy:
-    """One worker's copy of the state that changes between pushes, for the checkpoint of round `number`.
+def interval_for(size: int) -> float:
+    """Return the seconds between two checkpoints of so many bytes, unless the user sets a number of rounds.
 
-    Attributes:
-        leads: whether this worker tells the servers to write.
-        model: the replicated registered state, if it leads.
-        own: its own registered state. None: it writes no file of its own.
-        in_reserve: no checkpoint is due.
-        servers_part: that of a `LocalCopy`, if this machine keeps one.
+    A failure costs the rounds since the last one. A small model is cheap to write, and a large one would keep the disk
+    busy all the time.
     """
-
-    number: int
-    leads: bool
-    user_state: UserState
-    model: dict[str, NDArray] = field(default_factory=dict)
-    own: dict[str, NDArray] | None = field(default_factory=dict)
-    in_reserve: bool = False
-    servers_part: Checkpoint | None = None
+    seconds = max(SHORTEST_INTERVAL, min(size / 1e6, USUAL_INTERVAL), size / 1e9 * SECONDS_PER_GB)
+    return min(seconds, LONGEST_INTERVAL)
 
 
 class PeriodicWriter:
@@ -114,7 +102,7 @@ class PeriodicWriter:
         self.own_files = own_files
         self.local_copy = None
         if config.gateway and config.local_checkpoints:
-            self.local_copy = LocalCopy(worker.settings, state_machine.member.job, config.resume)
+            self.local_copy = LocalCopy(worker.settings, state_machine.member.job, config.resume, own_files.local_disk)
         self._folder = Path(config.snapshot_dir)
         self._num_servers = config.num_servers
         self._earlier_jobs = jobs_resumed(config.resume)
@@ -138,6 +126,8 @@ class PeriodicWriter:
         self._writing: Handle | None = None
         self._writers: list[Taken] = []
         self.latest: Taken | None = None
+        self._latest_copy: Callable[[], Copy | None] = lambda: None
+        """A weak reference to the content of `latest`, which lives until it is written."""
         self.pending = Pending()
         self.has_stopped = False
         self.is_urgent = False
@@ -215,7 +205,8 @@ class PeriodicWriter:
         busy, now = self._is_busy(), time.monotonic()
         if not self._is_time(number, now, busy or has_just_led):
             return
-        if busy and not (has_just_led or self._every) and now - self._last_time < LONGEST_INTERVAL + PAUSE_BUDGET:
+        is_late = now - self._last_time >= self._interval(busy=True) + PAUSE_BUDGET
+        if busy and not (has_just_led or self._every or is_late):
             return  # the writer pauses on purpose, so it is not late yet
         self._last_round, self._last_time, self._has_been_due = number, now, True
         member = self._state_machine.member
@@ -234,7 +225,7 @@ class PeriodicWriter:
 
     def _warn_of_endless_step(self, key: Key) -> None:
         """Warn if pushes continue while the highest round does not advance: a round has one checkpoint at most."""
-        if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * LONGEST_INTERVAL:
+        if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * USUAL_INTERVAL:
             self._step_began = math.inf
             log.warning(
                 "no checkpoints are written while kv.round does not advance: key %r has completed fewer rounds than "
@@ -268,6 +259,16 @@ class PeriodicWriter:
         return self._filled(Copy(number, member.roster.is_leader(self._rank), user_state, in_reserve=True))
 
     def _filled(self, copy: Copy) -> Copy | None:
+        previous = None if self.follows_pushes or self.latest is None else self._latest_copy()
+        if previous is not None and previous.is_large:
+            if in_a_hurry.is_set() or not copy.in_reserve:  # the other workers write this round
+                self.join(PATIENCE)
+            if any(writer.is_being_written for writer in self._writers):
+                if not copy.in_reserve:
+                    text = "worker %d skips the checkpoint of round %d: it is still writing the previous one"
+                    log.warning(text, self._rank, copy.number)
+                return None
+            copy.previous = previous
         if copy.leads:
             serialize = partial(self._worker.registry.states, replicated=True, periodic=True)
             model = self._serialized("copy of the model", copy, serialize)
@@ -282,8 +283,8 @@ class PeriodicWriter:
         """Put the current state of this worker's own entries into `copy`: of all, or of those with these names."""
         if copy.own is not None:
             serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
-            states = self._serialized("own copy", copy, serialize)
-            copy.own = None if states is None else copy.own | states
+            optimizers = [name for name in self._worker.registry.optimizers() if names is None or name in names]
+            copy.update_own(partial(self._serialized, "own copy", copy, serialize), optimizers)
 
     def _serialized(self, stage: Stage, copy: Copy, serialize: Callable[[], T]) -> T | None:
         action = serialize if copy.in_reserve else self.failures.watching(stage, copy.number, serialize)
@@ -313,14 +314,15 @@ class PeriodicWriter:
             self._folder, number, short_name(self._state_machine.member.job), self._num_servers + 1
         )
 
-        servers_part = copy.servers_part
+        # The next round needs the memory of a large copy.
+        pauses = 0.0 if copy.is_large and not self.follows_pushes else PAUSE_BUDGET
 
         def write() -> None:
-            own = copy.own  # it may have been corrected while it was in reserve
+            own = copy.own_to_write()  # it may have been corrected while it was in reserve
             content = None
             if has_own_file and own is not None:
                 content = Checkpoint(arrays | {name: {VALUE: state} for name, state in own.items()})
-            self.own_files.write(checkpoint, content, servers_part)
+            self.own_files.write(checkpoint, content, copy.servers_part, pauses)
             if model:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
                 write_part(
@@ -328,7 +330,8 @@ class PeriodicWriter:
                 )
 
         watched = self.failures.watching("own files", number, write)
-        self.latest = taken = Taken(number, watched if has_own_file or model or servers_part else None)
+        self.latest = taken = Taken(number, watched if has_own_file or model or copy.servers_part else None)
+        self._latest_copy, copy.previous = weakref.ref(copy), None
         if not in_reserve or number in self._wanted_rounds:
             taken.start()
         self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]
@@ -365,11 +368,11 @@ class PeriodicWriter:
         if self._every:
             return rounds // self._every > self._last_round // self._every
         seconds = now - self._last_time
-        if seconds >= LONGEST_INTERVAL:
-            return True
-        if busy or seconds < SHORTEST_INTERVAL:
-            return False
-        return seconds >= max(sum(key.nbytes for key in self._worker.keys.values()), self._copied_bytes) / 1e6
+        return seconds >= SHORTEST_INTERVAL and seconds >= self._interval(busy)
+
+    def _interval(self, busy: bool) -> float:
+        seconds = interval_for(max(sum(key.nbytes for key in self._worker.keys.values()), self._copied_bytes))
+        return max(seconds, USUAL_INTERVAL) if busy else seconds
 
     def _upload_seconds(self) -> float:
         """The servers are assumed to write three arrays of float32 per key, as with Adam."""

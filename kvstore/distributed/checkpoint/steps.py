@@ -9,8 +9,9 @@ from functools import partial
 
 from kvstore.checkpoint.pending import Event, State
 from kvstore.checkpoint.steps import GlobalWeights, StepCheckpoints
+from kvstore.distributed.checkpoint.copies import Copy
 from kvstore.distributed.checkpoint.own_files import OwnFiles
-from kvstore.distributed.checkpoint.periodic import Copy, PeriodicWriter
+from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.runtime.thread import AtExit
 from kvstore.shared_types import Key
@@ -109,6 +110,8 @@ class DistStepCheckpoints(StepCheckpoints):
             self._hand_over(Event.WRITE, self._copy.in_reserve)
 
     def discard(self, own_only: bool = False) -> None:
+        if self._copy is not None:
+            self._copy.distrust()
         if not own_only:
             self._last_round = -1
             self._advance(Event.DISCARD)

@@ -1,6 +1,5 @@
 """`ReusedMemory` hands out memory again only when nothing refers to it."""
 
-import threading
 import weakref
 
 import numpy as np
@@ -19,21 +18,6 @@ def test_memory_is_reused_after_its_last_view_is_gone(keep):
     assert not np.shares_memory(second, buffer)
     del kept
     assert np.shares_memory(memory.take(80), buffer)
-
-
-def test_a_second_buffer_is_prepared_once_and_taken_only_when_it_is_ready(monkeypatch):
-    threads, memory = [], ReusedMemory()
-    monkeypatch.setattr(threading.Thread, "start", lambda thread: threads.append(thread))
-    first = memory.take(1 << 24)
-    memory.prepare_second(first)
-    memory.prepare_second(first)
-    early = memory.take(len(first))
-    first[:], early[:] = 1, 2
-    (thread,) = threads
-    thread.run()
-    assert first.min() == 1 and early.min() == 2
-    monkeypatch.setattr(np, "empty", None)
-    assert not memory.take(len(first)).any()
 
 
 def test_only_buffers_that_are_too_small_are_freed():

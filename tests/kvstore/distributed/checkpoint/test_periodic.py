@@ -71,7 +71,8 @@ def test_a_model_is_not_serialized_again_while_it_is_being_written(start, monkey
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_slow_writer_is_reported_only_beyond_its_pauses(make_job, tmp_path, monkeypatch, caplog, is_late):
     module, may_write = "kvstore.distributed.checkpoint.periodic", threading.Event()
-    monkeypatch.setattr(f"{module}.LONGEST_INTERVAL", 0.0)
+    for bound in ("SHORTEST", "USUAL", "LONGEST"):
+        monkeypatch.setattr(f"{module}.{bound}_INTERVAL", 0.0)
     monkeypatch.setattr(f"{module}.PAUSE_BUDGET", 0.0 if is_late else 600.0)
     monkeypatch.setattr(f"{module}.write_part", lambda *_: may_write.wait(30))
     (kv,) = make_job(1, checkpoint_dir=str(tmp_path)).stores

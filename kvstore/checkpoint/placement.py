@@ -1,0 +1,34 @@
+"""`Placement`: the part of a job that takes memory and disk space on one machine."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvstore.runtime.resources import free_disk
+
+
+@dataclass(frozen=True)
+class Placement:
+    """Attributes:
+        workers: those that are starting on this machine.
+        servers: the share of the job's servers that are starting here, from 0 to 1.
+        folder: where this machine's periodic checkpoints go; None if the job has none.
+        has_joined: whether that is its state directory, and not the job's checkpoint directory.
+        keeps_copy: whether it has a copy of the global weights there, from which it can take over.
+    """  # fmt: skip
+
+    workers: int = 1
+    servers: float = 1.0
+    folder: Path | None = None
+    has_joined: bool = False
+    keeps_copy: bool = False
+
+    def room_on_disk(self) -> int | None:
+        """Return the free bytes, and those of earlier checkpoints, which the job replaces."""
+        if self.folder is None or (room := free_disk(self.folder)) is None:
+            return None
+        with suppress(OSError):
+            room += sum(path.stat().st_size for path in self.folder.glob("round-*"))
+        return room

@@ -1,0 +1,59 @@
+"""The memory and disk space that this process can still use. None means that the system does not tell."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+_CGROUP_FILES = {
+    "": ("memory.max", "memory.current", ""),
+    "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+}
+"""By controller, for cgroups v2 and v1: the limit, the usage, and the prefix of the entries in memory.stat."""
+
+
+class FreeMemory(NamedTuple):
+    size: int
+    is_container_limit: bool
+
+
+def free_memory(root: Path = Path("/")) -> FreeMemory | None:
+    """In a container, /proc/meminfo describes the host, which may have many times the container's limit."""
+    found = []
+    with suppress(OSError, ValueError, KeyError):
+        found.append(FreeMemory(1024 * _numbers(root / "proc/meminfo")["MemAvailable:"], False))
+    with suppress(OSError, ValueError):
+        found += [FreeMemory(size, True) for size in _left_in_cgroups(root)]
+    return min(found, default=None)
+
+
+def free_disk(folder: Path) -> int | None:
+    """The folder need not exist yet. Some mounted buckets report a size of zero."""
+    with suppress(OSError, StopIteration):
+        usage = shutil.disk_usage(next(path for path in (folder, *folder.absolute().parents) if path.exists()))
+        return usage.free if usage.total else None
+    return None
+
+
+def _left_in_cgroups(root: Path) -> Iterator[int]:
+    """Any ancestor may set a limit. In a container, the mount begins at its own group, and deeper paths may lack."""
+    for line in (root / "proc/self/cgroup").read_text().splitlines():
+        _, controller, path = line.split(":", 2)
+        if controller not in _CGROUP_FILES:
+            continue
+        limit, usage, prefix = _CGROUP_FILES[controller]
+        own = Path(path.lstrip("/"))
+        for group in (own, *own.parents):
+            folder = root / "sys/fs/cgroup" / controller / group
+            with suppress(OSError, ValueError):  # a group without a limit says "max"
+                left = int((folder / limit).read_text()) - int((folder / usage).read_text())
+                stat = _numbers(folder / "memory.stat")
+                # The usage includes the page cache, which the kernel frees when it has to.
+                yield max(left + stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0), 0)
+
+
+def _numbers(path: Path) -> dict[str, int]:
+    return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
