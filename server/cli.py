@@ -266,7 +266,7 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 )  # fmt: skip
 @_renamed(
     "--checkpoint-every", "--snapshot-every", metavar="N",
-    help="Rounds between checkpoints [KVSTORE_CHECKPOINT_EVERY].  [default: every 2 to 30 s, by model size]",
+    help="Rounds between checkpoints [KVSTORE_CHECKPOINT_EVERY].  [default: every 2 s to 15 min, by model size]",
 )  # fmt: skip
 @click.option(
     "--resume", metavar="PATH",
