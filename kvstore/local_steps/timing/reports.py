@@ -35,7 +35,8 @@ class Reports:
         self.tell(advisor.chosen_length(len(kv.workers)), is_routine=True)
         self.tell(advisor.after_round(len(kv.workers)))
         self.tell(advisor.division_obstacle())
-        self.tell(advisor.pinning_settings(), is_routine=True)
+        if len(kv.workers) > 1:  # one machine's choice would not suit the job once others have joined
+            self.tell(advisor.pinning_settings(), is_routine=True)
         if slow_link := advisor.slow_link(kv.rank, speaker=kv.workers[0]):
             log.warning("%s", slow_link)
         if standby := advisor.standby(kv.rank):
