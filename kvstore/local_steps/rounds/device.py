@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from itertools import chain, islice
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.profiler import record_function
@@ -175,16 +176,19 @@ def _compare(copies: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray]) -> No
         sides = (side.reshape(-1).split(BUCKET_BYTES // copy.itemsize) for side in (copy, torch_tensor(on_host[key])))
         pieces += [(pair, (copy.device, copy.dtype), pair[0].nbytes) for pair in zip(*sides, strict=True)]
     groups = list(buckets(pieces))
-    found = [_checksum([piece for piece, _ in group]) for group in groups]
-    expected = [_checksum([piece for _, piece in group]) for group in groups]  # while the device works
-    for on_device, arrived, right in zip(found, to_host(found), expected, strict=True):
-        if not torch.equal(arrived, right):
-            raise _WrongCopyError(f"the global weights on {on_device.device} differ from the host's")
+    found = [_checksum(pack([piece for piece, _ in group])) for group in groups]
+    # A new host tensor for each bucket would fragment the heap, which then grows by the model's size in each call.
+    memory = torch.from_numpy(np.empty(BUCKET_BYTES, np.uint8))
+    for group, sums in zip(groups, to_host(found), strict=True):
+        own, right = zip(*group, strict=True)
+        flat = memory[: sum(piece.nbytes for piece in right)].view(right[0].dtype)
+        if not torch.equal(sums, _checksum(torch.cat(right, out=flat))):
+            raise _WrongCopyError(f"the global weights on {own[0].device} differ from the host's")
 
 
-def _checksum(tensors: Sequence[Tensor]) -> Tensor:
-    """Sum the elements' bits in columns. Integers wrap around, so the order of the additions does not matter."""
-    flat = pack(tensors).add_(0.0)  # turns -0.0 into 0.0, as `apply_updates` may have done
+def _checksum(flat: Tensor) -> Tensor:
+    """Sum the bits of a scratch tensor in columns. Integers wrap around, so the order of additions does not matter."""
+    flat.add_(0.0)  # turns -0.0 into 0.0, as `apply_updates` may have done
     bits = flat.view(torch.int32 if flat.itemsize == 4 else torch.int16)
     rows, rest = divmod(len(bits), _COLUMNS)
     sums = bits[rest:].view(rows, _COLUMNS).sum(0, dtype=bits.dtype)
