@@ -144,6 +144,26 @@ def check(timeout: float, **root: Any) -> int:
 
 
 @click.command()
+@click.option(
+    "--timeout", type=Amount(SECONDS, "duration", positive=True), default="5min", show_default=True,
+    help="Time after which a test job counts as failed.",
+)  # fmt: skip
+def doctor(timeout: float) -> int:
+    """Test fine-tuning on this machine, and print a report.
+
+    Two workers train a tiny adapter with local steps. If there is a GPU, they share it, and its rounds are compared
+    with the host's. This takes about a minute, downloads nothing, and needs PyTorch, transformers, accelerate and PEFT.
+
+    Exits with 0 if the test passed, with 1 if it failed, and with 3 if a package is missing or a GPU was not used.
+    """
+    from kvstore.server.doctor import diagnose
+
+    verdict, report = diagnose(timeout, lambda text: click.echo(text, err=True))
+    click.echo(report)
+    return verdict.value
+
+
+@click.command()
 @click.argument("checkpoint_dir", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.argument("output_dir", type=click.Path(file_okay=False, path_type=Path))
 def export(checkpoint_dir: Path, output_dir: Path) -> int:
@@ -309,6 +329,7 @@ def plan(
         planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
     for name, codings in codecs.items():
         console().print(planning.launch_verdict(job, name, *codings))
+    console().print(f"\n{planning.describe_needs(job)}")
     return 0
 
 
@@ -370,4 +391,4 @@ def simulate_gossip(
     return 0
 
 
-COMMANDS = (status, check, export, codecs, bench_codec, plan, simulate_gossip, demo)
+COMMANDS = (status, check, doctor, export, codecs, bench_codec, plan, simulate_gossip, demo)

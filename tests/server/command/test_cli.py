@@ -358,7 +358,7 @@ def test_the_version_is_told() -> None:
 
 def test_every_command_has_help() -> None:
     assert sorted(name for name, command in cli.commands.items() if not command.hidden) == [
-        *("bench-codec", "check", "codecs", "export", "join", "launch", "plan", "scheduler", "server"),
+        *("bench-codec", "check", "codecs", "doctor", "export", "join", "launch", "plan", "scheduler", "server"),
         *("simulate-gossip", "status"),
     ]
     for name, command in cli.commands.items():

@@ -1,0 +1,103 @@
+"""The training script of `gradkv doctor`: LoRA on a tiny random Llama, to which `launch --local-steps` attaches.
+
+It writes the fields of `server.doctor.WorkerReport` to worker-RANK.json, and its adapter to adapter-RANK.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from pathlib import Path
+from typing import Any
+
+import peft
+import torch
+import transformers
+
+from kvstore.bindings.huggingface.automatic import job_settings
+from kvstore.bindings.huggingface.publishing import own_worker
+
+ROUNDS, TIMED_ROUNDS = 6, 2
+BATCH, TOKENS, VOCABULARY = 4, 16, 64
+
+
+class RoundTimer(transformers.TrainerCallback):
+    """Profiles rounds in the middle of the run, since the first ones also compile kernels and upload weights."""
+
+    def __init__(self, sync_every: int) -> None:
+        self._first_step = 3 * sync_every - 1
+        self._last_step = self._first_step + TIMED_ROUNDS * sync_every
+        self._profiler = torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU])
+        self.milliseconds: dict[str, float] = {}
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if state.global_step == self._first_step:
+            self._profiler.start()
+        elif state.global_step == self._last_step:
+            self._profiler.stop()
+            for event in self._profiler.key_averages():
+                if event.key.startswith("gradkv::"):
+                    self.milliseconds[event.key.removeprefix("gradkv::")] = event.cpu_time_total / 1e3 / TIMED_ROUNDS
+
+
+def describe_device() -> str:
+    build = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
+    if torch.cuda.is_available():
+        gpu = torch.cuda.get_device_properties(0)
+        return f"{gpu.name}, capability {gpu.major}.{gpu.minor}, {gpu.total_memory / 1e9:.0f} GB, {build}"
+    if torch.backends.mps.is_available():
+        return "MPS, whose rounds always run on the host"
+    return f"CPU; PyTorch is built for {build if torch.version.hip or torch.version.cuda else 'CPUs only'}"
+
+
+def new_model() -> Any:
+    """The adapter's matrices are large enough to be compressed. Eager attention is deterministic on a GPU."""
+    transformers.set_seed(0)
+    sizes = {"vocab_size": VOCABULARY, "hidden_size": 256, "intermediate_size": 256}
+    config = transformers.AutoConfig.for_model("llama", num_hidden_layers=1, num_attention_heads=4, **sizes)
+    models: Any = transformers.AutoModelForCausalLM
+    model = models.from_config(config, attn_implementation="eager")
+    return peft.get_peft_model(model, peft.LoraConfig(r=64, target_modules="all-linear", task_type="CAUSAL_LM"))
+
+
+def train(rank: int) -> dict[str, Any]:
+    sync_every, model = job_settings()["sync_every"], new_model()
+    rows = (torch.arange(2 * ROUNDS * sync_every * BATCH)[:, None] + torch.arange(TOKENS)) % VOCABULARY  # counting
+    dataset: Any = [{"input_ids": row, "labels": row} for row in rows]
+    arguments = transformers.TrainingArguments(
+        output_dir=f"adapter-{rank}", per_device_train_batch_size=BATCH, num_train_epochs=1, learning_rate=3e-3,
+        save_strategy="no", report_to="none", disable_tqdm=True, dataloader_pin_memory=torch.cuda.is_available(),
+    )  # fmt: skip
+    timer = RoundTimer(sync_every)
+    trainer = transformers.Trainer(model=model, args=arguments, train_dataset=dataset, callbacks=[timer])
+
+    def loss() -> float:
+        batch = rows[:VOCABULARY].to(arguments.device)
+        with torch.no_grad():
+            return float(model(input_ids=batch, labels=batch).loss.nan_to_num(1e9, 1e9))  # JSON has no NaN
+
+    before = loss()
+    trainer.train()
+    trainer.save_model()
+    return {"losses": [before, loss()], "milliseconds": timer.milliseconds}
+
+
+def main() -> None:
+    rank = own_worker()
+    path = Path(f"worker-{rank}.json")
+    report: dict[str, Any] = {"device": describe_device(), "has_gpu": torch.cuda.is_available()}
+    path.write_text(json.dumps(report))  # in case training crashes
+
+    def note(record: logging.LogRecord) -> bool:
+        if kind := getattr(record, "device_problem", None):
+            report[kind] = record.getMessage()
+        return True
+
+    logging.getLogger("kvstore").addFilter(note)
+    torch.set_num_threads(1)
+    report |= train(rank)
+    path.write_text(json.dumps(report))
+
+
+if __name__ == "__main__":
+    main()

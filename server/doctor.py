@@ -1,0 +1,228 @@
+"""`gradkv doctor`: runs a tiny fine-tuning job on this machine, and judges it.
+
+With a GPU it runs the job twice, with rounds on the device and on the host. Both train on the GPU, so their adapters
+differ only if the rounds do. PyTorch is imported only by the workers, so a crash of the driver still leaves a report.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from importlib import metadata
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load_file
+
+from kvstore import __version__
+from kvstore.compression.kernels.choose import SETTING as KERNELS
+from kvstore.config import STATE_DIR
+from kvstore.errors import KVStoreError
+from kvstore.server.export import export
+from kvstore.server.launch.processes.gpus import CUDA, Gpus, find_gpus
+from kvstore.values.dtypes import NDArray
+
+NEEDED = ("torch", "transformers", "accelerate", "peft")
+WORKER = (sys.executable, "-m", "kvstore.bindings.huggingface.doctor_worker")
+TOLERANCE = 0.01
+"""Of what training has changed. A GPU adds in another order, which in rare cases changes an encoded value."""
+_LISTED = (*NEEDED, "trl", "unsloth", "bitsandbytes", "numpy", "numba", "pyzmq")
+_PARTS = ("round", "send", "wait", "apply", "checkpoint", "check_device")
+_KEPT = (KERNELS, "KVSTORE_THREADS")
+_OF_OTHER_JOBS = (
+    "KVSTORE_", "DMLC_", "ACCELERATE_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE", "LOCAL_RANK",
+    "LOCAL_WORLD_SIZE", "SLURM_", "OMPI_", "PMI_",
+)  # fmt: skip
+_LAST_LINES = 40
+_STOP_SECONDS = 30
+
+
+class Verdict(IntEnum):
+    """The exit code. 2 is that of a wrong command line."""
+
+    PASSED = 0
+    FAILED = 1
+    INCOMPLETE = 3
+
+
+class WorkerReport(msgspec.Struct):
+    """`fault` and `no_room` are the warnings with which rounds have left the GPU. `milliseconds` are per round."""
+
+    device: str
+    has_gpu: bool
+    losses: tuple[float, float] = (0.0, 0.0)
+    milliseconds: dict[str, float] = {}
+    fault: str = ""
+    no_room: str = ""
+
+    @property
+    def used_device(self) -> bool:
+        return "check_device" in self.milliseconds
+
+
+@dataclass
+class Job:
+    """`adapters`: that of each worker, then that of the checkpoint directory."""
+
+    workers: list[WorkerReport] = field(default_factory=list)
+    adapters: list[dict[str, NDArray]] = field(default_factory=list)
+    error: str = ""
+    output: str = ""
+
+
+def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, str]:
+    """Return the verdict, and the report as Markdown."""
+    began, versions, gpus = time.monotonic(), _versions(), find_gpus(os.environ)
+    jobs: list[Job] = []
+    if missing := [name for name in NEEDED if name not in versions]:
+        verdict = Verdict.INCOMPLETE
+        reason = f"nothing was run, because packages are missing: pip install {' '.join(missing)}"
+    else:
+        environment = job_environment(os.environ, gpus)
+        progress("Two workers train a tiny adapter. The first run also compiles kernels, which takes longer.")
+        jobs.append(run_job(environment, timeout, cpu_offload=False))
+        if not _failure(jobs[0]) and all(worker.used_device for worker in jobs[0].workers):
+            progress("They train it again, with rounds on the host.")
+            jobs.append(run_job(environment, timeout, cpu_offload=True))
+        verdict, reason = judge(jobs, len(gpus.ids), os.environ.get(KERNELS, ""))
+    lines = [
+        f"gradkv {__version__}, Python {platform.python_version()}, {platform.platform()}",
+        ", ".join(f"{name} {version}" for name, version in versions.items()),
+        *(f"{name}={os.environ[name]}" for name in _KEPT if name in os.environ),
+        f"CPUs: {os.cpu_count()}, GPUs listed by the system: {len(gpus.ids)}",
+        *_results(jobs),
+        "",
+        f"{verdict.name} after {time.monotonic() - began:.0f} s: {reason}",
+    ]
+    return verdict, "\n".join(["```text", *lines, "```"])
+
+
+def judge(jobs: Sequence[Job], visible_gpus: int, kernels: str) -> tuple[Verdict, str]:
+    """`jobs`: one with the default settings, and one with `cpu_offload` if the rounds of the first ran on a GPU."""
+    for job in jobs:
+        if failure := _failure(job):
+            return Verdict.FAILED, failure
+    workers = jobs[0].workers
+    if len(jobs) == 2:
+        difference = _difference(jobs[0].adapters[0], jobs[1].adapters[0])
+        result = f"adapters that differ by {100 * difference:.3g}%" if difference else "identical adapters"
+        text = f"rounds on the GPU and on the host give {result}"
+        if difference <= TOLERANCE:
+            return Verdict.PASSED, text
+        return Verdict.FAILED, f"{text}. Please report this, and train with --local-steps-option cpu_offload=true"
+    if not any(worker.has_gpu for worker in workers):
+        if not visible_gpus:
+            return Verdict.PASSED, "the job works with rounds on the host. There is no CUDA or ROCm GPU to compare with"
+        cause = "PyTorch cannot use it. Install a build of PyTorch that suits the GPU's driver"
+    elif kernels.strip().lower() not in ("", "auto"):
+        cause = f"{KERNELS}={kernels} keeps rounds on the host. Unset it"
+    else:
+        cause = max(worker.no_room for worker in workers) or "the cause is unknown. Please report this"
+    return Verdict.INCOMPLETE, f"the job works, but its rounds did not run on the GPU: {cause}"
+
+
+def _failure(job: Job) -> str:
+    if job.error:
+        return job.error
+    for rank, worker in enumerate(job.workers):
+        before, after = worker.losses
+        if worker.fault:
+            return worker.fault
+        if "round" not in worker.milliseconds:
+            return f"worker {rank} trained without rounds"
+        if not after < 0.9 * before:
+            return f"worker {rank} did not learn: its loss went from {before:.2f} to {after:.2f}"
+    for owner, adapter in zip(("worker 1", "the checkpoint directory"), job.adapters[1:], strict=True):
+        if _difference(adapter, job.adapters[0]):
+            return f"{owner} has another adapter than worker 0"
+    return ""
+
+
+def _difference(adapter: Mapping[str, NDArray], reference: Mapping[str, NDArray]) -> float:
+    """Return their distance, relative to the B matrices. Those begin at zero, so they hold only what was learned."""
+    if adapter.keys() != reference.keys():
+        return np.inf
+    distance = np.linalg.norm([np.linalg.norm(adapter[name] - array) for name, array in reference.items()])
+    learned = np.linalg.norm([np.linalg.norm(array) for name, array in reference.items() if "lora_B" in name])
+    return float(distance / learned)
+
+
+def job_environment(environment: Mapping[str, str], gpus: Gpus) -> dict[str, str]:
+    """Both workers see only the first GPU, and nothing of a job that this shell belongs to, such as its secret."""
+    own = {name: value for name, value in environment.items() if name in _KEPT or not name.startswith(_OF_OTHER_JOBS)}
+    first_gpu = replace(gpus, per_worker=1).of_worker(0) if gpus.ids else {}
+    return {CUDA: "0", **own, **first_gpu, "HF_HUB_OFFLINE": "1", "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+
+
+def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -> Job:
+    """The rounds are fixed, so that the job repeats bit for bit."""
+    settings = ("sync_every=4", "delay=1", f"cpu_offload={str(cpu_offload).lower()}")
+    command = [
+        sys.executable, "-m", "kvstore.server", "launch", "--local-steps", "-n", "2", "--dashboard", "off",
+        "--grace", "5", "--checkpoint-dir", "saved", "--checkpoint-every", "2",
+        *(f"--local-steps-option={setting}" for setting in settings), "--", *WORKER,
+    ]  # fmt: skip
+    with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
+        folder = Path(name)
+        job = Job(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
+        job.output = (folder / "output").read_text(errors="replace")
+        try:
+            for path in sorted(folder.glob("worker-*.json")):
+                job.workers.append(msgspec.json.decode(path.read_bytes(), type=WorkerReport))
+            if not job.error:
+                export(folder / "saved", folder / "exported")
+                saved = ("adapter-0", "adapter-1", "exported")
+                job.adapters = [load_file(folder / one / "adapter_model.safetensors") for one in saved]
+        except (OSError, KVStoreError, SafetensorError, msgspec.DecodeError) as error:
+            job.error = job.error or f"the job's results cannot be read: {error}"
+    return job
+
+
+def _run(command: Sequence[str], environment: Mapping[str, str], folder: Path, timeout: float) -> str:
+    """Return why the launcher failed, or ''."""
+    with (folder / "output").open("wb") as output:
+        launcher = subprocess.Popen(
+            command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output
+        )
+    try:
+        code = launcher.wait(timeout)
+    except subprocess.TimeoutExpired:
+        return f"the job did not end within {timeout:g} s. On a slow or busy machine, raise --timeout"
+    finally:
+        launcher.terminate()  # it ends its processes
+        with suppress(subprocess.TimeoutExpired):
+            launcher.wait(_STOP_SECONDS)
+        launcher.kill()
+    return f"the job exited with code {code}" if code else ""
+
+
+def _versions() -> dict[str, str]:
+    versions = {}
+    for name in _LISTED:
+        with suppress(metadata.PackageNotFoundError):
+            versions[name] = metadata.version(name)
+    return versions
+
+
+def _results(jobs: Sequence[Job]) -> list[str]:
+    lines = sorted({f"Device: {worker.device}" for job in jobs for worker in job.workers})
+    timed = [(rank, worker) for job in jobs for rank, worker in enumerate(job.workers) if worker.milliseconds]
+    if timed:
+        lines += ["", f"{'ms per round':14}{''.join(f'    {part}' for part in _PARTS)}    loss"]
+    for rank, worker in timed:
+        name = f"worker {rank}, {'GPU' if worker.used_device else 'host'}"
+        times = "".join(f"{worker.milliseconds.get(part, 0):{len(part) + 4}.1f}" for part in _PARTS)
+        lines.append(f"{name:14}{times}    {worker.losses[0]:.2f} to {worker.losses[1]:.2f}")
+    if jobs and jobs[-1].error:
+        lines += ["", "The end of the job's output:", *jobs[-1].output.splitlines()[-_LAST_LINES:]]
+    return lines

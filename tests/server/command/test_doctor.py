@@ -1,0 +1,95 @@
+"""`gradkv doctor`: its verdicts, and its real jobs. tests/cuda/test_doctor.py has those on a GPU."""
+
+import re
+import sys
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from kvstore.server import doctor
+from kvstore.server.cli import cli
+from kvstore.server.doctor import Job, Verdict, WorkerReport
+from kvstore.server.launch.processes.gpus import find_gpus
+
+ON_HOST = {"round": 5.0}
+
+
+def run_doctor(*options):
+    result = CliRunner().invoke(cli, ["doctor", *options], standalone_mode=False, catch_exceptions=False)
+    return result.return_value or result.exit_code, result.stdout
+
+
+def job(values=(1, 1, 1), **fields):
+    usual = {"has_gpu": True, "losses": (4, 3), "milliseconds": ON_HOST | {"check_device": 1.0}}
+    adapters = [{"lora_A": np.full(4, 100.0), "lora_B": np.full(4, float(value))} for value in values]
+    return Job([WorkerReport("a device", **usual | fields)] * 2, adapters)
+
+
+@pytest.mark.parametrize(
+    ("jobs", "gpus", "kernels", "verdict", "text"),
+    [
+        ([job(), job()], 1, "", "PASSED", "identical adapters"),
+        ([job([1.001] * 3), job()], 1, "", "PASSED", "differ by 0.1%"),
+        ([job([1.02] * 3), job()], 1, "", "FAILED", "differ by 2%"),
+        ([job([np.nan] * 3), job()], 1, "", "FAILED", "another adapter"),
+        ([job(), Job(error="it crashed")], 1, "", "FAILED", "it crashed"),
+        ([job([1, 1.001, 1])], 1, "", "FAILED", "worker 1 has another adapter"),
+        ([job([1, 1, 1.001])], 1, "", "FAILED", "the checkpoint directory has another adapter"),
+        ([job(losses=(4, 3.9))], 1, "", "FAILED", "did not learn"),
+        ([job(milliseconds={})], 1, "", "FAILED", "without rounds"),
+        ([job(fault="a wrong copy")], 1, "", "FAILED", "a wrong copy"),
+        ([job(milliseconds=ON_HOST, has_gpu=False)], 0, "", "PASSED", "no CUDA or ROCm GPU"),
+        ([job(milliseconds=ON_HOST, has_gpu=False)], 1, "", "INCOMPLETE", "PyTorch cannot use it"),
+        ([job(milliseconds=ON_HOST)], 0, "numpy", "INCOMPLETE", "KVSTORE_KERNELS=numpy"),
+        ([job(milliseconds=ON_HOST, no_room="it is full")], 1, "auto", "INCOMPLETE", "it is full"),
+    ],
+)
+def test_verdicts(jobs, gpus, kernels, verdict, text):
+    found, reason = doctor.judge(jobs, gpus, kernels)
+    assert found is Verdict[verdict]
+    assert text in reason
+
+
+def test_the_job_gets_one_gpu_and_nothing_of_another_job():
+    given = {"CUDA_VISIBLE_DEVICES": "3,5", "KVSTORE_KERNELS": "numpy", "PATH": "/bin"}
+    others = dict.fromkeys(["KVSTORE_SECRET", "KVSTORE_TOKEN", "KVSTORE_RESUME", "DMLC_PS_ROOT_URI", "RANK"], "1")
+    found = doctor.job_environment(given | others, find_gpus(given))
+    assert {name: found[name] for name in given | others if name in found} == given | {"CUDA_VISIBLE_DEVICES": "3"}
+
+
+def test_a_missing_package_is_named(monkeypatch):
+    monkeypatch.setattr(doctor, "NEEDED", ("numpy", "absent"))
+    code, report = run_doctor()
+    assert code == 3
+    assert "packages are missing: pip install absent\n" in report
+    assert f"numpy {np.__version__}" in report
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("program", "timeout", "texts"),
+    [
+        ("raise SystemExit('no' + ' driver')", "5min", ["no driver", "the job exited with code 1"]),
+        ("import signal; signal.pause()", "2s", ["did not end within 2 s"]),
+    ],
+)
+def test_a_job_that_crashes_or_hangs_fails(program, timeout, texts, monkeypatch):
+    monkeypatch.setattr(doctor, "NEEDED", ())
+    monkeypatch.setattr(doctor, "WORKER", (sys.executable, "-c", program))
+    code, report = run_doctor("--timeout", timeout)
+    assert code == 1
+    assert all(text in report for text in texts), report
+
+
+@pytest.mark.slow
+@pytest.mark.fresh_processes  # a forked worker would not run the `sitecustomize` of --local-steps
+def test_a_machine_without_a_gpu_passes(monkeypatch, tmp_path):
+    pytest.importorskip("peft")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.chdir(tmp_path)
+    code, report = run_doctor()
+    assert code == 0, report
+    rows = re.findall(r"^worker \d, host(.*) to ", report, re.MULTILINE)
+    assert [[float(cell) > 0 for cell in row.split()[:6]] for row in rows] == [[True] * 5 + [False]] * 2, report
+    assert list(tmp_path.iterdir()) == []
