@@ -21,7 +21,7 @@ ROUNDS, TIMED_ROUNDS = 6, 2
 BATCH, TOKENS, VOCABULARY = 4, 16, 64
 
 
-class RoundTimer(transformers.TrainerCallback):
+class RoundTimer(transformers.TrainerCallback):  # type: ignore[misc,unused-ignore]
     """Profiles rounds in the middle of the run, since the first ones also compile kernels and upload weights."""
 
     def __init__(self, sync_every: int) -> None:
