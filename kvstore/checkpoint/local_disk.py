@@ -30,6 +30,7 @@ from kvstore.checkpoint.periodic import (
 )
 from kvstore.config import STATE_DIR
 from kvstore.errors import CheckpointError, ConfigError
+from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 
@@ -158,7 +159,7 @@ class LocalDisk:
             more = (
                 "" if copy is None else _describe_copy(_size(checkpoint.worker_file(rank)), _size(checkpoint.part(0)))
             )
-            log.warning("worker %d keeps its own state in %s, on this machine's disk%s", rank, folder, more)
+            inform("worker %d keeps its own state in %s, on this machine's disk%s", rank, folder, more)
         for path in strays:
             with suppress(OSError):
                 shutil.move(path, folder / path.name)

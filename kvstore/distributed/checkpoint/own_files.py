@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import groupby
@@ -29,8 +28,7 @@ from kvstore.config import Config
 from kvstore.errors import CheckpointError
 from kvstore.group.group import Group
 from kvstore.runtime.member import Member
-
-log = logging.getLogger("kvstore")
+from kvstore.terminal import inform
 
 INCARNATION = "incarnation"
 """In the `extra` of a worker's file: that of its writer."""
@@ -104,9 +102,7 @@ class OwnFiles:
         if self._rank not in matched:
             return None
         if matched[self._rank] != self._rank:
-            log.warning(
-                "worker %d loads the state that this machine has saved as worker %d", self._rank, matched[self._rank]
-            )
+            inform("this machine was worker %d, and continues as worker %d", matched[self._rank], self._rank)
         return visible[matched[self._rank]]
 
     def latest(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:

@@ -93,7 +93,7 @@ def test_the_job_chooses_the_round(start, tmp_path):
 def test_a_worker_finds_its_state_under_another_rank(start, caplog):
     start(4, {2, 3}).parallel(lambda store: train(store, 5))
     assert start(3, {1, 2}).parallel(lambda store: train(store, 0)) == [(4, [0, 4]), (4, [3, 4]), (4, [2, 4])]
-    assert caplog.text.count("loads the state that this machine has saved") == 1
+    assert caplog.text.count(", and continues as worker") == 1
 
 
 @pytest.mark.slow
