@@ -42,7 +42,8 @@ def require_version(package: str, oldest: str, use: str) -> None:
     """Raise NotSupportedError if an imported package is older than the version that this use needs."""
     if (found := TorchVersion(sys.modules[package].__version__)) < oldest:
         raise NotSupportedError(
-            f"gradkv needs {package} {oldest} or later for {use}, but {found} is installed: pip install -U {package}"
+            f"gradkv needs {package} {oldest} or later for {use}, but {found} is installed: upgrade {package} to a "
+            "version that your other packages allow"
         )
 
 

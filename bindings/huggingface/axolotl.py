@@ -6,6 +6,7 @@ from typing import Any
 
 from axolotl.integrations.base import BasePlugin, PluginManager
 
+from kvstore.bindings.frameworks.patches import require_version
 from kvstore.bindings.huggingface.automatic import job_settings
 
 _DEFAULT_SEED = 42  # that of the Trainer
@@ -32,4 +33,5 @@ class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read
 
 def install() -> None:
     if job_settings()["share_data"]:
+        require_version("transformers", "5.3", "Axolotl")  # 4.x would take the warm-up's share for a number of steps
         PluginManager.get_instance().register(f"{__name__}.{SharedDataPlugin.__name__}", required=True)

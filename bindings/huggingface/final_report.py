@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from kvstore.bindings.frameworks.local_training import LocalTraining
-from kvstore.bindings.huggingface.internals import TrainerRun, loss_sum, save_without_upload
+from kvstore.bindings.huggingface.internals import TrainerRun, save_without_upload, track_loss_sum
 from kvstore.bindings.huggingface.state import own_counters
 
 BEST_MODEL = "best-model"
@@ -39,6 +39,8 @@ class FinalReport:
         self._trainer = run.trainer
         self._cycle = cycle
         self._steps = 0
+        self._loss_sum = track_loss_sum(run)
+        run.before_best_model(self._conclude)
         self._notes: dict[int, _Note] = {}
         self._evaluated_own = self._evaluated_merged = self._saved_merged = False
 
@@ -59,14 +61,9 @@ class FinalReport:
         self._notes = {worker: msgspec.convert(note, _Note) for worker, note in self._cycle.notes.items() if note}
 
     def complete_summary(self, logs: dict[str, Any]) -> None:
-        """Call it after `finish`, before the Trainer logs its summary and loads its best model."""
+        """Call it after `finish`, before the Trainer logs its summary."""
         state = self._trainer.state
-        saved_as_best = self._saved_merged and state.best_global_step == state.global_step
-        self._run.skip_to(self._cycle.local.steps)  # the others have trained on after this worker stopped
-        if self._cycle.loader is not None:
-            state.epoch = self._cycle.loader.epoch
-        if any(note.has_stale_evaluation for note in self._notes.values()):
-            self._evaluate_merged(saved_as_best)
+        self._conclude()
         others = [note for worker, note in self._notes.items() if worker != self._cycle.local.replica]
         if not others or self.added:
             return
@@ -91,6 +88,16 @@ class FinalReport:
         state.best_model_checkpoint = str(self._run.output_dir / BEST_MODEL)
         save_without_upload(self._trainer, state.best_model_checkpoint)
 
+    def _conclude(self) -> None:
+        """Call it while the Trainer has the merged model. A second call changes nothing."""
+        state = self._trainer.state
+        saved_as_best = self._saved_merged and state.best_global_step == state.global_step
+        self._run.skip_to(self._cycle.local.steps)  # the others have trained on after this worker stopped
+        if self._cycle.loader is not None:
+            state.epoch = self._cycle.loader.epoch
+        if any(note.has_stale_evaluation for note in self._notes.values()):
+            self._evaluate_merged(saved_as_best)
+
     def _evaluate_merged(self, saved_as_best: bool) -> None:
         """The evaluation that stopped the job has seen one replica's weights, which the last round has replaced."""
         args = self._trainer.args
@@ -103,8 +110,8 @@ class FinalReport:
     def _own_note(self) -> _Note:
         args, state = self._trainer.args, self._trainer.state
         mean_loss = loaded_best = None
-        if self._steps and (losses := loss_sum(self._trainer)) is not None:
-            mean_loss = losses / self._steps
+        if self._steps:
+            mean_loss = self._loss_sum() / self._steps
         if args.load_best_model_at_end and state.best_model_checkpoint is not None:
             loaded_best = float(state.best_metric), state.best_global_step
         return _Note(

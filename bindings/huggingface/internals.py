@@ -5,6 +5,8 @@
 | `_inner_training_loop` | wrapped | no event says which checkpoint or trial a run starts from |
 | `train` | wrapped on the class, by `launch --local-steps` | transformers has no entry point for callbacks |
 | `_len_across_ranks` of Axolotl's sampler | raised, if it exists | it depends on the machine's number of GPUs |
+| `_run_epoch` | looked for | a loop without it reads `max_steps` again in each epoch |
+| `_load_best_model` | wrapped, in such a loop | no event comes between the last checkpoint and it |
 | `_get_output_dir` | called | a hyperparameter search has a directory for each trial |
 | `_save_checkpoint` | wrapped | `on_save` runs after older checkpoints are deleted |
 | `_globalstep_last_logged`, `_initial_global_step` | moved, if they exist | losses are averaged over the steps since |
@@ -35,6 +37,7 @@ from __future__ import annotations
 import copy
 import functools
 import logging
+import re
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
@@ -83,11 +86,42 @@ def save_without_upload(trainer: Any, directory: str) -> None:
     trainer.save_model(directory, _internal_call=True)
 
 
-def loss_sum(trainer: Any) -> float | None:
-    """Return the sum of the losses of this run's steps. None if the training loop keeps it in a local variable."""
-    if not hasattr(trainer, "_tr_loss"):
-        return None
-    return float(trainer._total_loss_scalar) + float(trainer._tr_loss)
+def track_loss_sum(run: TrainerRun) -> Callable[[], float]:
+    """Return a function that gives the sum of the losses of this run's steps."""
+    trainer, total = run.trainer, 0.0
+    if hasattr(trainer, "_tr_loss"):
+        return lambda: float(trainer._total_loss_scalar) + float(trainer._tr_loss)
+
+    def training_step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        nonlocal total
+        loss = method(*args, **kwargs)
+        total = total + loss.detach().float()
+        return loss
+
+    run.around_training_step(training_step)  # older training loops keep their sum in a local variable
+    return lambda: float(total)
+
+
+def _has_old_loop(trainer: Any) -> bool:
+    """Before transformers 5.3, the training loop was a single method."""
+    return not hasattr(trainer, "_run_epoch")
+
+
+def keep_epoch_length(patches: Patches, trainer: Any, steps: int) -> None:
+    """Let epochs last up to so many steps, although callbacks and files get the user's unset `max_steps`.
+
+    The old loop computes `max_steps * gradient_accumulation_steps` for each epoch, and no hook precedes that.
+    """
+
+    class Unset(int):
+        def __mul__(self, batches: int) -> int:
+            return steps * batches
+
+        def __reduce__(self) -> tuple[Any, ...]:
+            return int, (int(self),)
+
+    if _has_old_loop(trainer):
+        override_arguments(patches, trainer, max_steps=Unset(trainer.args.max_steps))
 
 
 def keep_all_packed_batches(loader: Any) -> None:
@@ -137,14 +171,12 @@ def around_batches_of_step(patches: Patches, trainer: Any, wrapper: Callable[...
 
 
 def replace_log_lines(patches: Patches, replacements: Callable[[], Mapping[str, str]]) -> None:
-    """Give the Trainer's log lines 'NAME = VALUE' these values, or drop those whose value is ''."""
+    """Give the fields 'NAME = NUMBER' in the Trainer's log these values, or drop those whose value is ''."""
 
     def replace(record: logging.LogRecord) -> bool:
-        name, separator, _ = str(record.msg).partition(" = ")
-        if separator and (value := replacements().get(name.strip())) is not None:
-            record.msg = f"{name} = {value}"
-            return bool(value)
-        return True
+        for name, value in replacements().items():  # Unsloth puts several on a line, with bars between them
+            record.msg = re.sub(rf"{name} = [\d,]+( \| )?", rf"{name} = {value}\1" if value else "", str(record.msg))
+        return bool(str(record.msg).strip())
 
     logger = logging.getLogger("transformers.trainer")
     logger.addFilter(replace)
@@ -302,6 +334,16 @@ class TrainerRun(Patches):
             return method(*args, **kwargs)
 
         self._extend("_save_checkpoint", save_checkpoint)
+
+    def before_best_model(self, callback: Callable[[], None]) -> None:
+        """Call `callback` before the Trainer loads its best model, if it does that before it logs its summary."""
+
+        def load_best_model(method: Callable[[], None]) -> None:
+            callback()
+            method()
+
+        if _has_old_loop(self.trainer):
+            self._extend("_load_best_model", load_best_model)
 
     def save_first_replica(self) -> None:
         """Under FSDP2, keep the Trainer's sharded state dicts from mixing replicas that differ."""

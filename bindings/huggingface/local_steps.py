@@ -45,7 +45,7 @@ from kvstore.local_steps.settings import FixedSettings, Interface, Interval, set
 
 log = logging.getLogger("kvstore")
 
-_HYPERPARAMETERS = ("lr_scheduler_type", "warmup_steps", "max_grad_norm", "label_smoothing_factor")
+_HYPERPARAMETERS = ("lr_scheduler_type", "warmup_steps", "warmup_ratio", "max_grad_norm", "label_smoothing_factor")
 _OF_OPTIMIZER = ("learning_rate", "weight_decay", "adam_beta1", "adam_beta2")
 """These are compared too, since the optimizer may have the values of the Trainer's checkpoint already."""
 

@@ -17,6 +17,7 @@ from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches, require_version
+from kvstore.bindings.frameworks.step_limit import explain_step_limit
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.huggingface.accumulation import JobAccumulation, may_divide
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
@@ -39,7 +40,7 @@ class SharedData:
     def __init__(self, trainer: Any, of_run: Patches, divides: bool | None) -> None:
         """Call it before the training loop. Raises ConfigError or ParameterError if the data cannot be shared."""
         args = trainer.args
-        require_version("transformers", "5.3", "shared data")  # older ones end their loop without a step
+        require_version("transformers", "4.56.2", "shared data")
         check_shared_data(trainer.accelerator)
         self._trainer = trainer
         self._of_run, self._divides = of_run, divides
@@ -64,8 +65,11 @@ class SharedData:
 
     def before_callbacks(self) -> None:
         """The Trainer has set up its loop. Trackers are about to record its arguments, so it gets the user's back."""
-        self.close()
         args, state = self._trainer.args, self._trainer.state
+        longest = args.max_steps
+        self.close()
+        if self._epochs is not None:
+            internals.keep_epoch_length(self._of_run, self._trainer, longest)
         if self._epochs is not None and isinstance(getattr(self._original, "dataset", None), Sized):
             # Until the job is known, callbacks see the length of the run without other workers.
             per_epoch = math.ceil(len(self._original) / (args.world_size * args.gradient_accumulation_steps))
@@ -78,14 +82,16 @@ class SharedData:
         seed = args.seed
         if args.data_seed is not None:
             seed = args.data_seed
+        divides = may_divide(self._trainer, self._original, self._divides)
         self.loader = cycle.share_data(
             self._original,
             epochs=self._epochs,
             steps=self._steps,
             accumulation_steps=args.gradient_accumulation_steps,
             seed=seed,
-            divide_accumulation=may_divide(self._trainer, self._original, self._divides),
+            divide_accumulation=divides,
         )
+        explain_step_limit(cycle, args.max_steps, divides is not False and not _is_layer_wise(self._trainer))
         self.dataset = self.loader.dataset
         sampler = self._original.sampler
         is_plain = type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(self.dataset)
@@ -142,7 +148,7 @@ class SharedData:
         dataset = getattr(getattr(self, "_original", None), "dataset", None)
         lines = {"Num Epochs": "" if self._epochs is None else f"{self._epochs:g}", "Num update steps per epoch": ""}
         if self._epochs is not None:
-            lines["Total optimization steps"] = "depends on the job's machines"
+            lines["Total optimization steps"] = lines["Total steps"] = "depends on the job's machines"
         if isinstance(dataset, Sized):
             lines["Num examples"] = f"{len(dataset):,}"
         return lines
@@ -182,8 +188,12 @@ def _check_own_scheduler(trainer: Any) -> None:
         )
 
 
+def _is_layer_wise(trainer: Any) -> bool:
+    return bool(internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"))
+
+
 def _check_single_scheduler(trainer: Any) -> None:
-    if internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"):
+    if _is_layer_wise(trainer):
         raise ConfigError(
             "with shared data the schedule of a layer-wise optimizer cannot follow num_train_epochs: set max_steps, "
             "without divide_accumulation"

@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from kvstore.bindings.frameworks.intervals import counted_from
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.frameworks.step_limit import explain_step_limit
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
@@ -91,6 +92,7 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
         end = {"steps": math.ceil(trainer.max_steps / batch_steps)}
     accumulation = trainer.accumulate_grad_batches
     shared = cycle.share_data(loader, accumulation_steps=accumulation, divide_accumulation=divides, **end)
+    explain_step_limit(cycle, trainer.max_steps)
     patches.callback(internals.set_accumulation, trainer, accumulation)  # the fetcher may change it
     internals.replace_fetcher(patches, trainer, Fetcher(shared, trainer))
     if isinstance(trainer.val_check_interval, float):

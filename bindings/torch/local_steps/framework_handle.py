@@ -27,6 +27,7 @@ class FrameworkHandle:
 
     Attributes:
         replica_group: collectives among the processes of this replica.
+        job_per_shard: whether each of those exchanges its own shard of the model.
         schedules: keeps the learning-rate schedulers at the job's step.
     """
 
@@ -39,6 +40,7 @@ class FrameworkHandle:
         group_spans_replicas: bool,
     ) -> None:
         self.replica_group = layout.replica
+        self.job_per_shard = layout.job_per_shard
         self.schedules = steps.schedules
         self._link = link
         self._steps = steps

@@ -85,3 +85,17 @@ def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path
         assert events["validate"].pop() == 2 * sum(steps)
     for event, samples in alone.items():  # a step has up to 36 samples, and the plan learns of new parts a step late
         assert [3 * own for own in events[event]] == pytest.approx(samples, abs=2 * 36), event
+
+
+def test_a_job_with_max_steps_says_once_that_it_ends_no_sooner(pl, make_job, tmp_path, monkeypatch, caplog):  # noqa: F811
+    from kvstore.bindings.lightning import LocalStepsCallback
+
+    def machine(store):
+        callback = LocalStepsCallback("auto", share_data=True)
+        callback._cycle.settings = dataclasses.replace(callback._cycle.settings, kvstore=store)
+        return fit(pl, tmp_path / str(store.rank), callback, {"max_steps": 4})[0]
+
+    stores = make_job(2, timings={"step": 1}).stores
+    monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")
+    assert list(in_threads(machine, stores)) == [[6] * 4] * 2
+    assert caplog.text.count("end no sooner. To end sooner, pass divide_accumulation=True") == 1

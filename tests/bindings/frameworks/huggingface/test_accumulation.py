@@ -48,6 +48,9 @@ class Steps(Events):
         super().__init__()
         self.batches, self.rates, self.begun = [], {}, 0
 
+    def on_init_end(self, args, state, control, **others):
+        self.accumulation = args.gradient_accumulation_steps
+
     def on_step_begin(self, args, state, control, model, **others):
         assert not model.batches
         self.begun += 1
@@ -61,7 +64,7 @@ class Steps(Events):
         self.rates[state.epoch or 0] = optimizer.param_groups[0]["lr"]
 
     def on_step_end(self, args, state, control, **others):
-        assert args.gradient_accumulation_steps == 6
+        assert args.gradient_accumulation_steps == self.accumulation
         super().on_step_end(args, state, control)
 
 

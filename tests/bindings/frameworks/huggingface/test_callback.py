@@ -198,7 +198,8 @@ def test_a_scheduler_that_scales_the_present_rate_reaches_its_peak(callback, mak
 
 def test_a_preempted_machine_completes_its_just_in_time_checkpoint(callback, make_job, tmp_path, monkeypatch):
     from transformers import Trainer, TrainerCallback
-    from transformers.trainer_jit_checkpoint import CheckpointManager
+
+    jit = pytest.importorskip("transformers.trainer_jit_checkpoint", reason="it is new in transformers 5")
 
     def has_left(*arguments, **options):
         raise PeerLostError("this worker has left the job")
@@ -207,7 +208,7 @@ def test_a_preempted_machine_completes_its_just_in_time_checkpoint(callback, mak
         def on_step_end(self, args, state, control, **others):
             monkeypatch.setattr(store, "pushpull_async", has_left)
             control.should_training_stop = True
-            CheckpointManager(trainer).execute_jit_checkpoint()
+            jit.CheckpointManager(trainer).execute_jit_checkpoint()
 
     trainer, (store,) = trainer_of(Trainer, tmp_path, max_steps=8), make_job().stores
     callback(4, kvstore=store, compression_params=None).attach(trainer)

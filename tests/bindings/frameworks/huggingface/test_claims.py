@@ -69,7 +69,7 @@ def test_a_machine_whose_own_data_has_ended_does_not_end_the_others(make_job, tm
 
 
 @pytest.mark.parametrize(
-    ("package", "version", "needed"), [("transformers", "4.57.1", "5.3"), ("accelerate", "1.2", "1.11")]
+    ("package", "version", "needed"), [("transformers", "4.55.4", "4.56.2"), ("accelerate", "1.2", "1.11")]
 )
 def test_an_old_library_is_refused_before_the_job_is_joined(make_job, tmp_path, monkeypatch, package, version, needed):
     [store] = make_job(1).stores
@@ -125,6 +125,22 @@ def test_the_log_has_the_real_numbers_of_examples_and_epochs(make_job, tmp_path,
     finally:
         logger.removeHandler(caplog.handler)
     assert {"  Num examples = 160", "  Num Epochs = 2"} <= set(caplog.messages)
+
+
+def test_several_numbers_on_one_line_of_the_log_are_corrected(make_job, tmp_path, caplog, monkeypatch):
+    """Unsloth's loop has such a line."""
+    trainer = trainer_of(tmp_path, make_job(1).stores[0], Stop(), **QUIET)
+    logger, create_optimizer = logging.getLogger("transformers.trainer"), trainer.create_optimizer
+
+    def log_and_create(*args):
+        logger.warning("/| Num examples = 644 | Num Epochs = 9,223,372 | Total steps = 161\nGPUs = 1")
+        return create_optimizer(*args)
+
+    trainer.create_optimizer = log_and_create
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
+    trainer.train()
+    expected = "/| Num examples = 160 | Num Epochs = 2 | Total steps = depends on the job's machines\nGPUs = 1"
+    assert expected in caplog.messages
 
 
 @pytest.mark.parametrize("launcher", ["gradkv", "srun"])

@@ -1,7 +1,9 @@
 """A Trainer's intervals, epochs and progress bar in a job whose other worker leaves, against a plain Trainer."""
 
+import copy
 import re
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,7 +11,9 @@ transformers = pytest.importorskip("transformers", reason="pip install '.[huggin
 
 import torch  # noqa: E402
 
+from kvstore.bindings.frameworks.patches import Patches  # noqa: E402
 from kvstore.bindings.huggingface import LocalStepsCallback  # noqa: E402
+from kvstore.bindings.huggingface.internals import keep_epoch_length  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -90,3 +94,12 @@ def test_a_resumed_bar_begins_at_its_step(make_job, tmp_path, capsys):
     trainer_of(tmp_path, make_job(1).stores[0], save_steps=70, disable_tqdm=True).train()
     trainer_of(tmp_path, make_job(1).stores[0], disable_tqdm=False).train(str(tmp_path / "checkpoint-70"))
     assert first_bar(capsys) == "70/80"
+
+
+def test_the_loop_before_transformers_5_3_gets_a_length_for_its_epochs():
+    trainer = SimpleNamespace(args=SimpleNamespace(max_steps=-1))
+    with Patches() as patches:
+        keep_epoch_length(patches, trainer, 50)
+        assert (trainer.args.max_steps, trainer.args.max_steps * 4) == (-1, 200)
+        assert copy.deepcopy(trainer.args).max_steps * 4 == -4  # as in a checkpoint
+    assert trainer.args.max_steps * 4 == -4

@@ -1,0 +1,30 @@
+"""Tells the user of a framework that more machines do not shorten a job with `max_steps`, and what does."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torch.utils.data import IterableDataset
+
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.terminal import inform
+from kvstore.wording import setting
+
+
+def explain_step_limit(cycle: LocalTraining, max_steps: int, may_divide: bool = True) -> None:
+    """Call it after `share_data`. `may_divide`: the framework would accept `divide_accumulation=True`."""
+    local, loader = cycle.local, cycle.loader
+    if loader is None or loader.ends_by_data or cycle.settings.divide_accumulation is False:  # the user has chosen
+        return
+    speaks_for_job = local.replica == 0 and cycle.handle.replica_group.position == 0 and not local.kvstore.replaces
+    if local.num_replicas == 1 or not speaks_for_job:
+        return
+    remedy = "lower max_steps"
+    if (
+        may_divide
+        and replace(cycle.settings, divide_accumulation=True).follows_diversity
+        and not (cycle.handle.job_per_shard or isinstance(loader.dataset, IterableDataset))
+    ):
+        remedy = f"pass {setting('divide_accumulation', True)}"
+    text = "with max_steps=%d, more machines train on more data and end no sooner. To end sooner, %s"
+    inform(text, max_steps, remedy)
