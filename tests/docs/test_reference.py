@@ -28,3 +28,15 @@ def test_the_declared_minimums_are_the_oldest_tested_versions():
     declared = dict(line.split(">=") for extra in frameworks for line in extras[extra])
     tested = re.findall(r"^\| (\w+) \| ([\d.]+) \|", (ROOT / "docs/reference/versions.md").read_text(), re.MULTILINE)
     assert declared == dict(tested)
+
+
+def test_installing_gradkv_replaces_no_framework_that_it_accepts():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    declared = [line.split(">=") for extra in ("huggingface", "trl") for line in extras[extra]]
+    assert not dict(declared).keys() & {line.split(">=")[0] for line in project["dependencies"]}
+    assert "environment with `pip install .`" in (ROOT / "docs/how_to/tools.md").read_text()
+    for binding, package in (("huggingface", "transformers"), ("accelerate", "accelerate")):
+        source = (ROOT / "bindings" / binding / "shared_data.py").read_text()
+        [accepted] = re.findall(rf'require_version\("{package}", "([\d.]+)"', source)
+        assert {version.removesuffix(".0") for name, version in declared if name == package} == {accepted}

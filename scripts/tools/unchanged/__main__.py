@@ -25,7 +25,7 @@ def install(tool: Tool, environment: Path) -> Path:
     uv("pip", "install", "--quiet", "--python", python, *tool.packages)
     freeze = ("pip", "freeze", "--python", python, "--exclude-editable")
     before = set(uv(*freeze).splitlines())
-    uv("pip", "install", "--quiet", "--python", python, "--editable", f"{ROOT}[huggingface]")
+    uv("pip", "install", "--quiet", "--python", python, "--editable", ROOT)
     if changed := before - set(uv(*freeze).splitlines()):
         raise click.ClickException(f"installing gradkv has replaced {', '.join(sorted(changed))}")
     print(*sorted(line for line in before if line.startswith(("torch=", "transformers=", "accelerate="))))

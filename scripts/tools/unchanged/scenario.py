@@ -28,7 +28,9 @@ STUCK = 300.0
 MOST_REPEATED = 0.25
 """The share of extra samples: steps after the last checkpoint, a joiner's first step, and those that fill the end."""
 _JOINED = "gradkv: worker 1 begins to train"
-_NO_TELEMETRY = dict.fromkeys(("HF_HUB_DISABLE_TELEMETRY", "AXOLOTL_DO_NOT_TRACK", "DO_NOT_TRACK"), "1")
+_NO_TELEMETRY = dict.fromkeys(
+    ("HF_HUB_DISABLE_TELEMETRY", "AXOLOTL_DO_NOT_TRACK", "UNSLOTH_DISABLE_STATISTICS", "DO_NOT_TRACK"), "1"
+)
 
 
 class Machine:
@@ -43,6 +45,7 @@ class Machine:
             "HF_DATASETS_CACHE": str(folder / "datasets"),
             "HF_UPDATE_DOWNLOAD_COUNTS": "0",
             "OMP_NUM_THREADS": "1",
+            **tool.variables,
         }
         folder.mkdir()
         for name, text in {**tool.files, "output.txt": "", "steps.jsonl": ""}.items():
@@ -119,7 +122,7 @@ def _train(tool: Tool, first: Machine, other: Machine) -> None:
         (first.folder / "gate").replace(first.folder.with_name("gate"))
 
     options = f"-n 1 --max-workers 8 --host 127.0.0.1:{free_port()} --checkpoint-dir saved"
-    launch = f"gradkv launch --local-steps {options} -- {tool.train}"
+    launch = f"gradkv launch --local-steps {options} {tool.launch_options} -- {tool.train}"
     hold_at(JOIN_AT)
     first.start(launch)
     token = wait(lambda: re.search(r"gradkv join (\S+) --", first.output), first)[1]
@@ -155,7 +158,11 @@ def _check(tool: Tool, first: Machine, other: Machine) -> str:
     reports = [machine.output.count("gradkv: attached LocalStepsCallback") for machine in (first, other)]
     story = rf"{_JOINED}.*gradkv: the job has succeeded[^\n]* of the samples, worker 1 on"
     is_told = all(re.search(story, machine.output, re.DOTALL) for machine in (first, other))
+    # The first step of the resumed run is recorded before it trains, so its optimizer state is the checkpoint's.
+    probed = [first.runs[1][0], first.runs[1][-1], other.runs[1][-1]]
+    quantized = [(step["has_4bit_weights"], step["has_8bit_state"]) for step in probed]
     for is_wrong, text in (
+        (tool.is_quantized and not all(map(all, quantized)), f"4-bit weights and 8-bit optimizer state: {quantized}"),
         (not is_told, "a machine did not report the joiner's start, or the shares of the samples"),
         (len(models) > 1, "the machines saved different models"),
         (fewest < EPOCHS, f"a record was seen only {fewest} times"),

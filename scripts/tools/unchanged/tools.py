@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -23,6 +23,14 @@ class Tool:
     prepare: str = "true"
     weights: str = "adapter_model.safetensors"
     python: str = "3.11"
+    variables: Mapping[str, str] = field(default_factory=dict)
+    launch_options: str = ""
+    is_quantized: bool = False
+    """Whether it must train a 4-bit model with an 8-bit optimizer. On a CPU, tools may fall back to full precision."""
+
+
+def _scripts(*names: str) -> dict[str, str]:
+    return {name: Path(__file__).with_name(name).read_text() for name in names}
 
 
 def _jsonl(rows: Iterable[Mapping[str, str]]) -> str:
@@ -50,8 +58,31 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 AutoModelForCausalLM.from_pretrained("{PYTHIA}", dtype="float32").save_pretrained("base")
 AutoTokenizer.from_pretrained("{PYTHIA}").save_pretrained("base")
 """
+_EQUAL_SPEEDS = {"KVSTORE_TIMINGS": '{"step": 1, "exchange": 1}'}
+"""A first step that loads kernels would make the joiner a straggler for most of its few rounds."""
+_QLORA_ON_CPU = dict.fromkeys(("UNSLOTH_CPU_LOAD_IN_4BIT", "UNSLOTH_CPU_8BIT_OPTIMIZER", "TORCHDYNAMO_DISABLE"), "1")
+_UNSLOTH_ITSELF = ("unsloth==2026.10.9", "unsloth_zoo==2026.12.13", "torch==2.13.0")
+_UNSLOTH = Tool(
+    packages=_UNSLOTH_ITSELF,
+    files={
+        **_scripts("tiny_llama.py", "notebook.py", "gpu_trainer.py"),
+        "train.jsonl": _jsonl({"text": question + answer} for question, answer in _PAIRS),
+    },
+    prepare="python tiny_llama.py",
+    train="python notebook.py",
+    load="""python -c 'import unsloth; unsloth.FastLanguageModel.from_pretrained("out", load_in_4bit=True)'""",
+    variables=_QLORA_ON_CPU | _EQUAL_SPEEDS,
+    launch_options="--local-steps-option divide_accumulation=true",  # its `max_steps` are two epochs of one machine
+    is_quantized=True,
+)
+_UNSLOTH_PINNED = replace(_UNSLOTH, packages=(*_UNSLOTH_ITSELF, "transformers==4.56.2", "trl==0.22.2"))
+"""Most of its notebooks pin such versions."""
 
 TOOLS = {
+    "unsloth": _UNSLOTH,
+    "unsloth-pinned": _UNSLOTH_PINNED,
+    "unsloth-gpu-trainer": replace(_UNSLOTH, train="python gpu_trainer.py"),
+    "unsloth-pinned-gpu-trainer": replace(_UNSLOTH_PINNED, train="python gpu_trainer.py"),
     "trl-sft": Tool(
         packages=("trl[peft]==1.20.0",),
         files={
@@ -110,7 +141,7 @@ TOOLS = {
     "sentence-transformers": Tool(
         packages=("sentence-transformers[train]==6.3.0",),
         files={
-            "embed.py": Path(__file__).with_name("embed.py").read_text(),
+            **_scripts("embed.py"),
             "pairs.jsonl": _jsonl({"anchor": question, "positive": answer} for question, answer in _PAIRS),
         },
         train=f"python embed.py {MINILM}",
@@ -151,3 +182,10 @@ TOOLS = {
         load="axolotl merge-lora lora.yaml",
     ),
 }
+TOOLS["trl-qlora"] = replace(
+    TOOLS["trl-sft"],
+    packages=("trl[peft]==1.21.0", "bitsandbytes==0.51.0"),
+    train=f"{TOOLS['trl-sft'].train} --load_in_4bit --optim adamw_8bit",
+    variables=_EQUAL_SPEEDS,
+    is_quantized=True,
+)
