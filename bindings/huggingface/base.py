@@ -109,6 +109,8 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         run.before_save(self._before_save)
         run.callback(shutil.rmtree, self._staging_dir(run), ignore_errors=True)
         run.before_log(partial(self._add_metrics, IntervalMetrics(self._cycle, time.monotonic())))
+        if not log.isEnabledFor(logging.INFO):
+            run.hide_from_console("gradkv/")
 
     def _before_save(self) -> None:
         """All processes call it.

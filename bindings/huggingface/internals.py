@@ -11,6 +11,7 @@
 | `_save_checkpoint` | wrapped | `on_save` runs after older checkpoints are deleted |
 | `_globalstep_last_logged`, `_initial_global_step` | moved, if they exist | losses are averaged over the steps since |
 | `log` | wrapped | `on_log` runs after the loggers |
+| `on_log` of `ProgressCallback` and `PrinterCallback` | wrapped | they print every value that the loggers get |
 | `_track_num_input_tokens` | wrapped, if it exists; else a warning | it gathers from all machines in every step |
 | `training_step`, and the accelerator's collectives, such as `gather` | wrapped | they take no process group |
 | TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
@@ -358,6 +359,19 @@ class TrainerRun(Patches):
             return method(logs, *args, **kwargs)
 
         self._extend("log", log)
+
+    def hide_from_console(self, prefix: str) -> None:
+        """Keep the values whose names have this prefix out of the lines that the Trainer prints itself."""
+
+        def on_log(method: Callable[..., Any], *args: Any, logs: Any = None, **others: Any) -> Any:
+            shown = logs and {name: value for name, value in logs.items() if not str(name).startswith(prefix)}
+            return method(*args, logs=shown, **others)
+
+        transformers = sys.modules["transformers"]
+        for kind in (transformers.ProgressCallback, transformers.PrinterCallback):
+            for callback in callbacks_of(self.trainer, kind):
+                if type(callback).on_log is kind.on_log:  # a script's own method may read them
+                    self.wrap(callback, "on_log", on_log)
 
     def around_training_step(self, wrapper: Callable[..., Any]) -> None:
         """Turn the forward and backward pass of each batch into `wrapper(method, *args, **kwargs)`."""

@@ -19,6 +19,6 @@ def test_the_trainers_script_trains_and_saves(tmp_path, preloaded):
     write_language_model(tmp_path / "tiny")
     line = "gradkv launch -n 1 --max-workers 8 --host 127.0.0.1 --checkpoint-dir saved -- python train.py"
     output = run_program(line, tmp_path / "train.py", preloaded, folder=tmp_path, **TIMINGS)
-    assert "gradkv join" in output and "gradkv/sent_bytes" in output
+    assert "gradkv join" in output and "samples trained" in output and "gradkv/sent_bytes" not in output
     old, new = (load_file(tmp_path / folder / "model.safetensors") for folder in ("tiny", "finetuned"))
     assert 0 < np.abs(new["transformer.wte.weight"] - old["wte.weight"]).max() < 0.1

@@ -330,3 +330,20 @@ def test_compression_without_a_trainer_is_refused():
 
     with pytest.raises(ConfigError, match="needs a Trainer: in a loop of your own, use codec_hook"):
         CompressionCallback().on_train_begin(ALONE, SimpleNamespace(), None)
+
+
+def test_our_metrics_reach_the_history_and_callbacks_but_not_the_console(callback, make_job, tmp_path, capsys):
+    from transformers import PrinterCallback, ProgressCallback, Trainer
+
+    class Own(PrinterCallback):
+        def on_log(self, args, state, control, logs, **others):
+            names.update(logs)
+
+    names, trainer = set(), trainer_of(Trainer, tmp_path, max_steps=2, logging_steps=2)
+    trainer.add_callback(ProgressCallback)
+    trainer.add_callback(Own)
+    callback(2, kvstore=make_job().stores[0], compression_params=None).attach(trainer)
+    trainer.train()
+    printed = capsys.readouterr().out
+    assert printed.count("{'loss'") == 2 and "gradkv/" not in printed
+    assert "gradkv/sent_bytes" in names and trainer.state.log_history[0]["gradkv/sent_bytes"] > 0
