@@ -5,6 +5,7 @@ The figures assume AdamW, whose state is twice the weights, and outer momentum. 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from kvstore.checkpoint.local_disk import KEPT_ROUNDS, MOST_COPIES
@@ -80,7 +81,7 @@ class Footprint:
         }
         return self._warning("disk space", self.disk, f"{place.folder} has room for {describe_size(free)}", remedies)
 
-    def _warning(self, resource: str, needed: float, free: str, remedies: dict[str, object]) -> str:
+    def _warning(self, resource: str, needed: float, free: str, remedies: Mapping[str, object]) -> str:
         advice = ", ".join(text for text, applies in remedies.items() if applies)
         return (
             f"this machine may run out of {resource}: for {self.parameters:,} trained parameters with AdamW, local "
