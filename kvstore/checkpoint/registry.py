@@ -10,6 +10,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
+from typing import Any
 from weakref import WeakMethod, WeakValueDictionary
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
@@ -20,6 +21,11 @@ log = logging.getLogger("kvstore")
 
 UNSENT_PROGRESS = "kept state of unsent progress/"
 """Begins the names of arrays that `LocalSteps` adds to a worker's periodic checkpoint. They belong to no entry."""
+
+WithSettings = Callable[[NDArray], Any]
+"""Returns a newer state with the settings of an older one, as an array or `Streamed`; None if the two do not fit."""
+KeepSettings = Callable[[NDArray], WithSettings]
+"""Takes the older state, and keeps no reference to its memory."""
 
 
 @dataclass
@@ -33,7 +39,7 @@ class Entry:
         restore: loads a state, given a description of its source. None leaves that to an `after_load` method.
         serialize_periodic: returns its state for a periodic checkpoint; None leaves it out of those. For a replicated
             object it may reuse memory, since it is not called again before its last result is written.
-        is_optimizer: its state of the next round serves too, so that a large one need not be in memory twice.
+        keep_settings: for an optimizer, whose moments of the next round serve too. A large one is in memory once.
     """
 
     label: str
@@ -41,7 +47,7 @@ class Entry:
     serialize: Callable[[], NDArray | None]
     restore: Callable[[NDArray, str], None] | None = None
     serialize_periodic: Callable[[], NDArray | None] | None = None
-    is_optimizer: bool = False
+    keep_settings: KeepSettings | None = None
 
 
 class Registry:
@@ -65,8 +71,8 @@ class Registry:
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
         self._listeners.append(WeakMethod(method))
 
-    def optimizers(self) -> list[str]:
-        return [name for name, entry in list(self._entries.items()) if entry.is_optimizer]
+    def optimizers(self) -> dict[str, KeepSettings]:
+        return {name: entry.keep_settings for name, entry in list(self._entries.items()) if entry.keep_settings}
 
     def states(
         self, replicated: bool, periodic: bool = False, names: Collection[str] | None = None

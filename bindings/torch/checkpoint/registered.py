@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
+from kvstore.bindings.torch.checkpoint.older_settings import OlderSettings
 from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of, optimizer_in
 from kvstore.bindings.torch.checkpoint.serialize import (
     deserialize,
@@ -163,7 +164,7 @@ class RegisteredState:
     ) -> None:
         store, name, restore = self._store, self._entry_name(name), partial(deserialize_into, stateful)
         entry = Entry(label, replicated, partial(serialize, stateful), restore)
-        entry.is_optimizer = optimizer_in(represented(stateful)) is not None
+        entry.keep_settings = OlderSettings if isinstance(stateful, torch.optim.Optimizer) else None
         if self._checkpoints.periodic:  # otherwise avoid the reference cycle, which would delay freeing a model
             entry.serialize_periodic = periodic
         self._entries.append(entry)

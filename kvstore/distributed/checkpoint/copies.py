@@ -1,19 +1,19 @@
 """`Copy`: one worker's part of a periodic checkpoint, while it is in memory.
 
 `LocalSteps` makes a round's copy while the previous one is still in reserve. Two copies of AdamW's state would take
-four times the model's memory. So a large copy gives its memory to the next one, and then shares that one's optimizer
-state, which is a round newer than its weights. It is resumed from only if the newer round never completes.
+four times the model's memory. So a large copy gives its memory to the next one, and then shares that one's
+moments, which are a round newer than its weights. It is resumed from only if the newer round never completes.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 from kvstore.checkpoint.format import Checkpoint
-from kvstore.checkpoint.registry import UNSENT_PROGRESS
+from kvstore.checkpoint.registry import UNSENT_PROGRESS, KeepSettings, WithSettings
 from kvstore.runtime.termination import PATIENCE
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
@@ -44,6 +44,7 @@ class Copy:
     in_reserve: bool = False
     servers_part: Checkpoint | None = None
     previous: Copy | None = None
+    _settings: dict[str, WithSettings] = field(default_factory=dict)
     _was_large: bool = False
     _changing: threading.Lock = field(default_factory=threading.Lock)
 
@@ -53,11 +54,11 @@ class Copy:
         self._was_large |= sum(state.nbytes for state in (self.own or {}).values()) >= LARGE_BYTES
         return self._was_large
 
-    def update_own(self, serialize: Callable[[], States | None], optimizers: Collection[str]) -> None:
-        """Add the states that `serialize` returns, or None for a failure. `optimizers` names those of optimizers."""
+    def update_own(self, serialize: Callable[[], States | None], optimizers: Mapping[str, KeepSettings]) -> None:
+        """Add the states that `serialize` returns, or None for a failure. `optimizers` are among them."""
         previous, states = self.previous, None
         if previous is not None:
-            previous._forget([name for name in previous.own or () if name.startswith(UNSENT_PROGRESS)])
+            previous._prepare_to_give(optimizers)
         givers = [copy for copy in (previous, self) if copy is not None and optimizers and copy.is_large]
         with ExitStack() as stack:
             for copy in givers:
@@ -68,7 +69,7 @@ class Copy:
             finally:  # after Ctrl-C too, no file may look complete without its optimizer
                 self._add(states)
                 if previous is not None and optimizers:
-                    previous._add(states and {name: states[name] for name in optimizers if name in states})
+                    previous._take_newer(states)
 
     def distrust(self) -> None:
         """Its round has failed, perhaps by a NaN in the optimizer's state. The previous copy must not keep that."""
@@ -83,6 +84,16 @@ class Copy:
             return self.own
         finally:
             self._changing.release()
+
+    def _prepare_to_give(self, optimizers: Mapping[str, KeepSettings]) -> None:
+        own = self.own or {}
+        for name in own.keys() & optimizers.keys() - self._settings.keys():
+            self._settings[name] = optimizers[name](own[name])
+        self._forget([name for name in own if name.startswith(UNSENT_PROGRESS)])
+
+    def _take_newer(self, states: States | None) -> None:
+        found = {name: combine(states[name]) for name, combine in self._settings.items() if states and name in states}
+        self._add(None if states is None or any(state is None for state in found.values()) else found)
 
     def _forget(self, names: Collection[str]) -> None:
         if self.own is not None:

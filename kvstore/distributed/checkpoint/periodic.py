@@ -283,7 +283,8 @@ class PeriodicWriter:
         """Put the current state of this worker's own entries into `copy`: of all, or of those with these names."""
         if copy.own is not None:
             serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
-            optimizers = [name for name in self._worker.registry.optimizers() if names is None or name in names]
+            known = self._worker.registry.optimizers()
+            optimizers = {name: keep for name, keep in known.items() if names is None or name in names}
             copy.update_own(partial(self._serialized, "own copy", copy, serialize), optimizers)
 
     def _serialized(self, stage: Stage, copy: Copy, serialize: Callable[[], T]) -> T | None:

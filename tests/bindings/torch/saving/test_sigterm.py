@@ -68,6 +68,29 @@ def test_a_round_that_only_one_worker_has_pushed_is_left_out(make_job, tmp_path)
     assert_resumes_at(make_job, tmp_path, 2 * EVERY, delay=2)
 
 
+@pytest.mark.parametrize("has_tensor_rate", [False, True])
+def test_of_a_large_state_only_the_moments_are_newer(make_job, tmp_path, monkeypatch, has_tensor_rate):
+    def first(store):
+        script = Script(store, scheduler_last=True, delay=2)
+        if has_tensor_rate:
+            script.optimizer.param_groups[0]["lr"] = script.net[0].new_ones(())
+        script.train(3 * EVERY + 1)
+
+    def resumed(store):
+        script = Script(store, scheduler_last=True, delay=2)
+        group = script.optimizer.param_groups[0]
+        group["lr"] = float(group["lr"])
+        return script.positions(), script.train(30).counted()
+
+    monkeypatch.setattr("kvstore.distributed.checkpoint.copies.LARGE_BYTES", 1)
+    job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
+    job.parallel(first)
+    job.parallel(save)
+    for (adam, *others), counted in make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(resumed):
+        assert adam == 3 * EVERY and others == [2 * EVERY] * 3
+        assert_counted_once(counted, 60)
+
+
 def test_a_round_in_flight_is_written_too_if_it_completes(make_job, tmp_path):
     job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
     scripts = job.parallel(lambda store: Script(store, delay=2).train(3 * EVERY))

@@ -26,7 +26,7 @@ class Training:
     def __init__(self, kv):
         self.kv, self.buffers, self.memory = kv, set(), ReusedMemory()
         self.local = kvstore.LocalSteps(kv, {"a": np.ones(10_000, np.float32)}, 4, delay=2)
-        kv.checkpoints.register(OPTIMIZER, Entry("", False, Mock(), None, self.optimizer_state, is_optimizer=True))
+        kv.checkpoints.register(OPTIMIZER, Entry("", False, Mock(), None, self.optimizer_state, lambda _: np.asarray))
         kv.keep(SAMPLER, lambda: np.uint8([self.local.steps]), replicated=False)
 
     def optimizer_state(self):
