@@ -2,8 +2,9 @@
 
     python scripts/bench/memory.py [--millions 50] [--dtype bfloat16] [--only delay]
 
-The first machine and a joined one train with AdamW, on this computer's CPU. Memory is the peak of the anonymous and
-shared resident memory, beyond that after a warm-up with a tiny model. All figures are bytes per trained parameter.
+The first machine and a joined one train with AdamW, on this computer's CPU. Memory is the peak of the anonymous
+resident memory, beyond that after a warm-up with a tiny model. That leaves out the message buffers which a worker
+shares with a server on its host. All figures are bytes per trained parameter.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Peaks(threading.Thread):
 
 def resident(processes: Iterable[int]) -> int:
     text = "".join(Path(f"/proc/{process}/status").read_text() for process in processes)
-    return 1024 * sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s+(\d+)", text)))
+    return 1024 * sum(map(int, re.findall(r"RssAnon:\s+(\d+)", text)))
 
 
 def disk_usage(folder: Path) -> int:

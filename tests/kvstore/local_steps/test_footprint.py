@@ -53,6 +53,7 @@ def test_the_table_holds_for_a_real_job(case, job, dtype):
     assert joined_disk / 4 <= found["joined disk"] <= joined_disk + 0.1, found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("memory", "disk"), [(44e6, 52e6), (43e6, 52e6), (44e6, 51e6)])
 def test_a_job_warns_before_its_first_step_only_of_what_is_short(make_job, tmp_path, monkeypatch, caplog, memory, disk):
     monkeypatch.setattr("kvstore.local_steps.engine.free_memory", lambda: FreeMemory(memory, True))

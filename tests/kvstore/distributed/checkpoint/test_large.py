@@ -17,6 +17,8 @@ from kvstore.runtime.termination import Stop
 from kvstore.values.dtypes import DTYPES
 from tests.kvstore.conftest import wait_for_snapshot
 
+pytestmark = pytest.mark.slow
+
 OPTIMIZER, SAMPLER = "kept state 0", "kept state 1"
 
 
