@@ -63,7 +63,6 @@ class Footprint:
         remedies = {
             "raise the container's limit" if free.is_container_limit else "choose a machine with more memory": True,
             "launch the job on another machine and join from this one": place.servers and not place.has_joined,
-            "use an 8-bit optimizer": place.folder,
             f"set {setting('delay', 0)}": self.has_delay,
         }
         limit = " within its container's limit" * free.is_container_limit
@@ -77,16 +76,15 @@ class Footprint:
         remedies = {
             f"point {STATE_DIR if place.has_joined else '--checkpoint-dir'} to a larger disk": True,
             "pass --no-local-checkpoints to `gradkv join`": place.keeps_copy,
-            "use an 8-bit optimizer": True,
         }
         return self._warning("disk space", self.disk, f"{place.folder} has room for {describe_size(free)}", remedies)
 
     def _warning(self, resource: str, needed: float, free: str, remedies: Mapping[str, object]) -> str:
-        advice = ", ".join(text for text, applies in remedies.items() if applies)
+        advice = ", or ".join(text for text, applies in remedies.items() if applies)
         return (
             f"this machine may run out of {resource}: for {self.parameters:,} trained parameters with AdamW, local "
             f"steps need up to {describe_size(needed)} beyond the training itself, but {free}. To make the job fit, "
-            f"{advice}, or train fewer parameters, as with LoRA"
+            f"{advice}. With an 8-bit optimizer or fewer trained parameters, it needs less"
         )
 
     @property

@@ -361,7 +361,8 @@ def verdict(found: Sequence[Way], job: Job) -> str:
         text += f" {method} would keep the workers busy too, but every step would depend on all distant machines."
     elif exact_use < use:
         text += f" Synchronizing every step, {_bottleneck(exact, job)} would limit that to {_percent(exact_use)}."
-    return text + " The table's rounds block. A real job overlaps them with training, and chooses their length."
+    text += " The table's rounds block. A real job overlaps them with training, and chooses their length."
+    return text + " It usually sends far more than that row, so budget for the traffic below."
 
 
 def _bottleneck(way: Way, job: Job) -> str:

@@ -12,6 +12,8 @@ DIVIDED, UNDIVIDED = 0.8, 0.6
 """What an added machine gains in the shortest rounds: with a part of the accumulation per machine, and with none."""
 SPREAD = 0.25
 """Timed runs differ from the estimate by up to this share."""
+POOR_EFFICIENCY = 0.5
+"""Below it, the job takes more than twice the GPU hours of one machine."""
 MOST_MACHINES, LONGEST_ROUND = 8, 30
 """The timed runs go no further."""
 
@@ -37,6 +39,6 @@ def describe_speedup(machines: int, length: int, parts: float) -> str:
             " It assumes a small batch, such as 512 tokens. A large one gains far less, unless it is accumulated from "
             f"at least {machines} batches (--accumulation)."
         )
-    if low < 1:
+    if low < 1 or (low + high) / 2 < POOR_EFFICIENCY * machines:
         text += " More machines may not pay here: consider one larger GPU."
     return text

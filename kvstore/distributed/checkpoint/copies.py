@@ -54,6 +54,10 @@ class Copy:
         self._was_large |= sum(state.nbytes for state in (self.own or {}).values()) >= LARGE_BYTES
         return self._was_large
 
+    @property
+    def has_newer_moments(self) -> bool:
+        return bool(self._settings)
+
     def update_own(self, serialize: Callable[[], States | None], optimizers: Mapping[str, KeepSettings]) -> None:
         """Add the states that `serialize` returns, or None for a failure. `optimizers` are among them."""
         previous, states = self.previous, None

@@ -53,6 +53,7 @@ from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.termination import PATIENCE, is_ending
 from kvstore.shared_types import Key
+from kvstore.terminal import inform
 from kvstore.values.progress import UserState
 from kvstore.values.state import VALUE
 
@@ -322,6 +323,9 @@ class PeriodicWriter:
             own = copy.own_to_write()  # it may have been corrected while it was in reserve
             content = None
             if has_own_file and own is not None:
+                if copy.has_newer_moments:
+                    text = "worker %d saves round %d with its optimizer's moments of the next round, which has begun"
+                    inform(text, self._rank, number)
                 content = Checkpoint(arrays | {name: {VALUE: state} for name, state in own.items()})
             self.own_files.write(checkpoint, content, copy.servers_part, pauses)
             if model:

@@ -89,7 +89,12 @@ def test_a_job_without_accumulation_gains_less():
 
 @pytest.mark.parametrize(
     ("job", "caveat"),
-    [((9, 6, 9), "extrapolated"), ((8, 33, 8), "extrapolated"), ((2, 3, 1), "small batch"), ((2, 99, 2), "not pay")],
+    [((9, 6, 9), "extrapolated"), ((8, 33, 8), "extrapolated"), ((2, 3, 1), "small batch")],
 )
 def test_the_estimate_names_its_limits(job, caveat):
     assert caveat in describe_speedup(*job) and caveat not in describe_speedup(8, 30, 8)
+
+
+@pytest.mark.parametrize(("job", "is_poor"), [((2, 99, 2), True), ((8, 18, 8), True), ((8, 12, 8), False)])
+def test_it_says_if_machines_gain_nothing_or_double_the_gpu_hours(job, is_poor):
+    assert ("not pay" in describe_speedup(*job)) == is_poor

@@ -69,9 +69,12 @@ def test_one_buffer_serves_all_rounds_and_the_checkpoints_are_exact(start, tmp_p
 
 
 @pytest.mark.parametrize(("large", "step", "optimizer"), [(1000, 11, 10), (1000, 12, 12), (2000, 12, 10)])
-def test_only_a_round_in_flight_gives_a_large_reserve_a_newer_optimizer(start, tmp_path, large, step, optimizer):
+def test_only_a_round_in_flight_gives_a_large_reserve_a_newer_optimizer(
+    start, tmp_path, caplog, large, step, optimizer
+):
     start(every=100, large=large).until(step).kv.checkpoints.on_stop.save(Stop())
     assert latest_whole(tmp_path).round == 2 and saved(tmp_path) == {2: (optimizer, 10)}
+    assert ("moments of the next round" in caplog.text) == (optimizer > 10)
 
 
 def test_the_optimizer_of_a_round_with_nan_is_not_saved_with_the_previous_round(start, tmp_path):
