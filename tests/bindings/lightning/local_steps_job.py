@@ -96,7 +96,7 @@ def check_resuming_is_exact():
     life_cycles.resumes_exactly(make, "norm", [4], lambda: Net(norm=True), max_epochs=2)
     life_cycles.resumes_exactly(make, "closure", [2], life_cycles.WithClosure, max_steps=4)
     fit(saver("plain"), max_epochs=1)
-    with warns("all replicas resume from worker 0's model"):
+    with warns("local steps begin with worker 0's model"):
         check_one_trained_model(fit(make(), max_epochs=2, ckpt_path=FOLDER / "plain" / "5.ckpt"))
 
 
@@ -265,7 +265,7 @@ def check_exit_on_sigterm_does_not_outwait_the_others():
 
 
 def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
-    life_cycles.exception_on_one_rank(make, "lacks the outer optimizer", "all replicas resume from worker 0's model")
+    life_cycles.exception_on_one_rank(make, "lacks the outer optimizer", "local steps begin with worker 0's model")
 
 
 def check_only_weights_that_differ_are_sent_at_the_start():
@@ -378,7 +378,7 @@ def check_a_stream_is_shared_until_max_steps():
 
 def check_shared_data_continues_a_checkpoint_without_its_state():
     fit(saver("foreign", save_top_k=-1), net=Reads(), batches=DataLoader(range(40), 2), max_steps=20)
-    with warns("all replicas resume from worker 0's model"):
+    with warns("local steps begin with worker 0's model"):
         run = fit_shared(max_steps=20, ckpt_path=FOLDER / "foreign" / "10.ckpt")
     check_one_trained_model(run)
     assert run.net.rates == pytest.approx([0.01 * (1 - step / 20) for step in range(10, 20)])
