@@ -32,3 +32,9 @@ def settings(**values: object) -> str:
 def remedy(*, script: str, command: str) -> str:
     """Choose between two remedies, of which the first needs a script."""
     return command if is_unchanged_command() else script
+
+
+def describe_size(size: float) -> str:
+    if size < 1e6:
+        return f"{size / 1e3:.0f} kB"
+    return f"{size / 1e6:.3g} MB" if size < 999e6 else f"{size / 1e9:,.1f} GB"

@@ -10,7 +10,7 @@ from kvstore.checkpoint.drafts import PLACEHOLDER
 from kvstore.checkpoint.final import DESCRIPTION, FOLDER, Description
 from kvstore.checkpoint.finished import has_finished
 from kvstore.checkpoint.format import replaced, safetensors_layout
-from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, parts_in
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, latest_round, parts_in
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.values.state import VALUE
 
@@ -52,7 +52,7 @@ def export(directory: Path, output: Path) -> str:
         with replaced(output / config) as file:
             file.write(text.encode())
     text = f"wrote the final weights, of round {final.round}, to {output / name}. {usage}"
-    if (latest := _latest_round(directory)) > final.round:
+    if (latest := latest_round(directory)) > final.round:
         text += f". The job has since trained on to round {latest} without finishing, which these weights lack"
     return text
 
@@ -77,7 +77,3 @@ def _final_in(directory: Path) -> PeriodicCheckpoint:
         f"of transformers or PEFT. {advice}",
         path=str(directory),
     )
-
-
-def _latest_round(directory: Path) -> int:
-    return max((checkpoint.round for checkpoint in complete(parts_in(directory))), default=0)

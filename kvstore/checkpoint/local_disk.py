@@ -31,6 +31,7 @@ from kvstore.checkpoint.periodic import (
 from kvstore.config import STATE_DIR
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.terminal import inform
+from kvstore.wording import describe_size
 
 log = logging.getLogger("kvstore")
 
@@ -240,13 +241,10 @@ def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
 def _describe_copy(own: int, copy: int) -> str:
     most = (KEPT_ROUNDS + 1) * own + MOST_COPIES * copy
     return (
-        f", with a copy of the job's checkpoint from which this machine can take over. The copy has {_as_size(copy)}, "
-        f"and all files take up to {_as_size(most)}. `gradkv join --no-local-checkpoints` keeps no copy"
+        ", with a copy of the job's checkpoint from which this machine can take over. "
+        f"The copy has {describe_size(copy)}, and all files take up to {describe_size(most)}. "
+        "`gradkv join --no-local-checkpoints` keeps no copy"
     )
-
-
-def _as_size(size: int) -> str:
-    return f"{size / 1e3:.0f} kB" if size < 1e6 else f"{size / 1e6:,.1f} MB"
 
 
 def _size(path: Path) -> int:

@@ -229,6 +229,11 @@ def complete(found: Mapping[PeriodicCheckpoint, set[int]]) -> list[PeriodicCheck
     return sorted(periodic for periodic, parts in found.items() if len(parts) == periodic.parts)
 
 
+def latest_round(folder: Path) -> int:
+    """Return the round of the latest complete checkpoint; 0 if there is none. Raises OSError."""
+    return max((checkpoint.round for checkpoint in complete(parts_in(folder))), default=0)
+
+
 def run_of(periodic: PeriodicCheckpoint, part: int = 0) -> str:
     """Return the run that wrote a checkpoint. In older files, which name none, each job is a run of its own."""
     return str(read_header(periodic.part(part)).extra.get(_RUN, periodic.job))

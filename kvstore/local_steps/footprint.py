@@ -13,7 +13,7 @@ from kvstore.checkpoint.periodic import KEPT
 from kvstore.checkpoint.placement import Placement
 from kvstore.config import STATE_DIR
 from kvstore.runtime.resources import FreeMemory
-from kvstore.wording import setting
+from kvstore.wording import describe_size, setting
 
 WORKER_BUFFERS, SERVER_BUFFERS = 1, 3
 """Bytes per parameter for messages and scratch arrays."""
@@ -104,7 +104,3 @@ class Footprint:
     def _server_state(self) -> float:
         """The master weights and the outer momentum, and the workers' values if those have 16 bits."""
         return 2 * self._wide_weights + self._weights * (self.itemsize < 4)
-
-
-def describe_size(size: float) -> str:
-    return f"{size / 1e9:,.1f} GB" if size >= 1e9 else f"{size / 1e6:.0f} MB" if size >= 1e7 else f"{size / 1e6:.1f} MB"

@@ -268,10 +268,9 @@ def _with_stored_secret(plan: Plan, run: Callable[[Plan], int]) -> int:
 
 
 def _latest_round(directory: str) -> int:
-    """Return the round of the latest complete checkpoint; 0 if there is none."""
-    from kvstore.checkpoint.periodic import complete, parts_in  # needs NumPy
+    from kvstore.checkpoint.periodic import latest_round  # needs NumPy
 
-    return max((snapshot.round for snapshot in complete(parts_in(Path(directory)))), default=0)
+    return latest_round(Path(directory))
 
 
 def _say(text: str) -> None:

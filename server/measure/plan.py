@@ -26,7 +26,7 @@ from kvstore.compression.registry import codec_fields, make_codec
 from kvstore.compression.two_stages import encodes_twice
 from kvstore.distributed.session.lane import FAR_MESSAGES
 from kvstore.local_steps.auto_scale.division import Division, next_division
-from kvstore.local_steps.footprint import Footprint, describe_size
+from kvstore.local_steps.footprint import Footprint
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule
 from kvstore.network.bandwidth import FAR
@@ -35,6 +35,7 @@ from kvstore.server.measure.codecs import measure, parse_codec
 from kvstore.server.measure.speedup import describe_speedup
 from kvstore.server.observe.traffic import HEADERS, gigabytes_per_hour
 from kvstore.server.tables import console, table
+from kvstore.wording import describe_size
 
 RULE = (
     "Use local steps if the machines are distant, or may come and go. Use the hook if a fixed set of machines shares "

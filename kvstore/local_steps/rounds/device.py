@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping
 from itertools import chain, islice
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.profiler import record_function
@@ -30,7 +29,7 @@ from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.torch_internals import for_each
 from kvstore.values.arrays import is_out_of_memory, torch_tensor
-from kvstore.values.buckets import BUCKET_BYTES, buckets, pack
+from kvstore.values.buckets import BUCKET_BYTES, buckets, pack, scratch
 from kvstore.values.contribution import DevicePseudoGradient
 from kvstore.values.dtypes import NDArray
 from kvstore.wording import setting
@@ -177,11 +176,9 @@ def _compare(copies: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray]) -> No
         pieces += [(pair, (copy.device, copy.dtype), pair[0].nbytes) for pair in zip(*sides, strict=True)]
     groups = list(buckets(pieces))
     found = [_checksum(pack([piece for piece, _ in group])) for group in groups]
-    # A new host tensor for each bucket would fragment the heap, which then grows by the model's size in each call.
-    memory = torch.from_numpy(np.empty(BUCKET_BYTES, np.uint8))
     for group, sums in zip(groups, to_host(found), strict=True):
         own, right = zip(*group, strict=True)
-        flat = memory[: sum(piece.nbytes for piece in right)].view(right[0].dtype)
+        flat = scratch(sum(map(len, right)), right[0].dtype, right[0].device)
         if not torch.equal(sums, _checksum(torch.cat(right, out=flat))):
             raise _WrongCopyError(f"the global weights on {own[0].device} differ from the host's")
 
