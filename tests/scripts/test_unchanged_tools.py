@@ -14,8 +14,7 @@ from scripts.tools.unchanged.tools import TOOLS
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("trl"), reason="pip install '.[trl]' in a clone")]
 
 
-# "trl-qlora" is README's command with two more flags. tests/docs/test_deploy_jobs.py runs it without them.
-@pytest.mark.parametrize("name", ["trl-qlora", "trl-dpo"])
+@pytest.mark.parametrize("name", ["trl-sft", "trl-qlora", "trl-dpo"])
 def test_two_machines_train_one_model_through_a_join_a_preemption_and_a_resume(name, preloaded, tmp_path):
     if TOOLS[name].is_quantized and not find_spec("bitsandbytes"):
         pytest.skip("pip install '.[test-8bit]' in a clone")

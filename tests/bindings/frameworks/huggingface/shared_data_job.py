@@ -81,8 +81,11 @@ def check_the_trainer_has_the_steps_epochs_and_rates_of_plain_ddp():
 
 
 def check_the_trainer_keeps_the_batches_of_a_fixed_order():
-    with mock.patch("transformers.Trainer._get_train_sampler", torch.utils.data.SequentialSampler):
-        seen = shared()[0].model.seen
+    if hasattr(transformers.TrainingArguments, "train_sampling_strategy"):
+        seen = shared(train_sampling_strategy="sequential")[0].model.seen
+    else:
+        with mock.patch("transformers.Trainer._get_train_sampler", torch.utils.data.SequentialSampler):
+            seen = shared()[0].model.seen
     assert counts([*zip(seen[::2], seen[1::2], strict=True)]) == {(n, n + 1): 2 for n in range(0, SIZE, 2)}
 
 
