@@ -1,11 +1,9 @@
-"""Update the records of public names, which `tests/kvstore/old_files/test_public_names.py` checks.
+"""Add the new public names to the record that `tests/kvstore/old_files/test_public_names.py` checks.
 
-    python scripts/tools/public_names.py              after adding a public name, or changing a provisional one
-    python scripts/tools/public_names.py --release    also makes permanent those of an earlier version
+    python scripts/tools/public_names.py
 
-Run it with the frameworks installed, and commit the result. A name that is not permanent is recorded as provisional,
-after the version that introduces it. A function or class gets a line for each signature that it has had, in which
-`name=` is an optional parameter.
+Run it with the frameworks installed, and commit the result. A recorded name is permanent. A function or class gets a
+line for each signature that it has had, in which `name=` is an optional parameter.
 
 Public are the names of `MODULES`, and those that README.md and docs/ present: by an autodoc directive, an import
 statement, a full path in backticks, or a link from the name to its source file.
@@ -37,7 +35,6 @@ from kvstore.server.cli import cli
 
 ROOT = Path(__file__).resolve().parents[2]
 PERMANENT = ROOT / "tests" / "kvstore" / "old_files" / "public_names.txt"
-PROVISIONAL = PERMANENT.with_name("provisional_names.txt")
 MODULES = {
     "kvstore": (), "kvstore.optimizer": (), "kvstore.gossip.store": ("GossipStore",),
     "kvstore.compression.codec": ("Codec", "Context", "FusedFeedback", "Params", "Payload", "parameter_error"),
@@ -182,9 +179,9 @@ def current_lines() -> set[str]:
 
 
 def with_checksum(lines: Iterable[str]) -> str:
-    """Return the permanent record's text. Without the checksum, a name could go unnoticed together with its line."""
+    """Return the record's text. Without the checksum, a name could go unnoticed together with its line."""
     text = "".join(f"{line}\n" for line in sorted(lines))
-    return f"# Only `public_names.py --release` writes this file. {hashlib.sha256(text.encode()).hexdigest()}\n{text}"
+    return f"# Only `public_names.py` writes this file. {hashlib.sha256(text.encode()).hexdigest()}\n{text}"
 
 
 def read_permanent() -> set[str]:
@@ -195,27 +192,17 @@ def read_permanent() -> set[str]:
     return lines
 
 
-def read_provisional() -> dict[str, str]:
-    """Return each provisional line, and the version that introduced it."""
-    return {line: version for version, line in (row.split(" ", 1) for row in PROVISIONAL.read_text().splitlines())}
+def record(current: set[str]) -> None:
+    permanent = read_permanent()
+    PERMANENT.write_text(with_checksum(permanent | current))
+    for line in sorted(current - permanent):
+        print(f"added: {line}")
 
 
-def record(current: set[str], version: str, release: bool) -> None:
-    permanent, before = read_permanent(), read_provisional()
-    provisional = {line: before.get(line, version) for line in current - permanent}
-    promoted = {line for line, since in provisional.items() if release and since != version}
-    PERMANENT.write_text(with_checksum(permanent | promoted))
-    PROVISIONAL.write_text("".join(sorted(f"{provisional[line]} {line}\n" for line in provisional.keys() - promoted)))
-    changes = {"provisional": provisional.keys() - before, "dropped": before.keys() - current, "permanent": promoted}
-    for change, lines in changes.items():
-        for line in sorted(lines):
-            print(f"{change}: {line}")
-
-
-@click.command(help="Update the records of public names.")
-@click.option("--release", is_flag=True, help="Make the provisional names of earlier versions permanent.")
-def main(release: bool) -> None:
-    record(current_lines(), kvstore.__version__, release)
+@click.command(help="Add the new public names to the record.")
+@click.option("--release", is_flag=True, hidden=True, expose_value=False)  # the release steps of 0.8.0 pass it
+def main() -> None:
+    record(current_lines())
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""No permanent name disappears, and no call of it stops being valid.
+"""No public name disappears, and no call of it stops being valid.
 
-To rename one, add the new name and keep the old one. `python scripts/tools/public_names.py` records the new name as
-provisional.
+To rename one, add the new name and keep the old one. `python scripts/tools/public_names.py` records the new name.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import click
 import pytest
 
 from scripts.tools import public_names
-from scripts.tools.public_names import other_lines, page_lines, parameters_of, read_permanent, read_provisional, record
+from scripts.tools.public_names import other_lines, page_lines, parameters_of, read_permanent, record
 
 LINES = public_names.PERMANENT.read_text().splitlines()[1:]
 PYTHON = [line for line in LINES if line.startswith("python ")]
@@ -101,51 +100,32 @@ def test_the_record_is_current(request):
         [sys.executable, "-c", program], cwd=request.config.rootpath, text=True, timeout=400
     )
     assert "command launch --local-steps" in lines
-    assert {*lines.splitlines()} - {*LINES} == {*read_provisional()}, "run python scripts/tools/public_names.py"
+    assert {*lines.splitlines()} - {*LINES} == set(), "run python scripts/tools/public_names.py"
 
 
-def test_no_permanent_name_has_left_the_record_or_become_provisional():
-    assert read_permanent() & {*read_provisional()} == set()
-
-
-def test_no_name_is_provisional_for_more_than_one_release():
-    versions = re.findall(r"^## (.*)", (public_names.ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    overdue = [line for line, since in read_provisional().items() if since not in versions[:2]]
-    assert overdue == [], "the last release lacked `python scripts/tools/public_names.py --release`"
+def test_no_name_has_left_the_record():
+    assert public_names.PERMANENT.read_text() == public_names.with_checksum(LINES)
 
 
 @pytest.fixture
 def records(monkeypatch, tmp_path):
-    """Records in which only `store old` is permanent, and nothing is provisional."""
-    for name, text in {"PERMANENT": public_names.with_checksum(["store old"]), "PROVISIONAL": ""}.items():
-        (tmp_path / name).write_text(text)
-        monkeypatch.setattr(public_names, name, tmp_path / name)
+    """A record that has only `store old`."""
+    monkeypatch.setattr(public_names, "PERMANENT", tmp_path / "names")
+    public_names.PERMANENT.write_text(public_names.with_checksum(["store old"]))
 
 
 @pytest.mark.usefixtures("records")
-def test_a_name_becomes_permanent_with_its_second_release():
-    record({"store old", "store a"}, "0.9.0", release=True)
-    assert (read_permanent(), read_provisional()) == ({"store old"}, {"store a": "0.9.0"})
-    record({"store old", "store a", "store b"}, "0.10.0", release=False)
-    assert (read_permanent(), read_provisional()) == ({"store old"}, {"store a": "0.9.0", "store b": "0.10.0"})
-    record({"store old", "store a", "store b"}, "0.10.0", release=True)
-    assert (read_permanent(), read_provisional()) == ({"store old", "store a"}, {"store b": "0.10.0"})
-
-
-@pytest.mark.usefixtures("records")
-@pytest.mark.parametrize("release", [False, True])
-def test_the_script_drops_a_provisional_name_but_no_permanent_one(release):
-    record({"store old", "store a"}, "0.9.0", release=True)
-    record(set(), "0.10.0", release)
-    assert (read_permanent(), read_provisional()) == ({"store old"}, {})
+def test_a_name_is_permanent_as_soon_as_it_is_recorded():
+    record({"store old", "store a"})
+    record({"store b"})
+    assert read_permanent() == {"store old", "store a", "store b"}
 
 
 @pytest.mark.usefixtures("records")
 def test_the_script_refuses_a_record_that_has_lost_a_permanent_name():
     public_names.PERMANENT.write_text(public_names.PERMANENT.read_text().replace("store old\n", ""))
     with pytest.raises(click.ClickException, match="was edited, but its names are permanent"):
-        record({"store old"}, "0.9.0", release=True)
-    assert read_provisional() == {}
+        record({"store old"})
 
 
 @pytest.mark.parametrize(
