@@ -268,9 +268,13 @@ def _with_stored_secret(plan: Plan, run: Callable[[Plan], int]) -> int:
 
 
 def _latest_round(directory: str) -> int:
-    from kvstore.checkpoint.periodic import latest_round  # needs NumPy
+    """Return the round of the checkpoint that a resume would take, or 0 if there is none."""
+    from kvstore.checkpoint.periodic import latest_whole  # needs NumPy
 
-    return latest_round(Path(directory))
+    try:
+        return latest_whole(Path(directory)).round
+    except CheckpointError:
+        return 0
 
 
 def _say(text: str) -> None:

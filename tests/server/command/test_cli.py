@@ -21,9 +21,11 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvstore import __version__
+from kvstore.checkpoint.format import Checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, write_part
 from kvstore.config import ENVIRONMENT, LONGEST, Config, TransportName
 from kvstore.errors import KVStoreError
+from kvstore.launchers.resume import find_starting_point
 from kvstore.server import cli as cli_module
 from kvstore.server.cli import cli
 from kvstore.server.launch.plan import Plan
@@ -308,6 +310,21 @@ def test_temporary_checkpoints_are_kept_only_after_a_failure(code, kept, tmp_pat
     result = run("launch", "-n", "1", "--max-restarts", "1", "true")
     hints = [f"gradkv: --resume {path} resumes from round 100\n" for path in tmp_path.iterdir()]
     assert (result.exit_code, len(hints), result.stderr) == (code, kept, "".join(hints))
+
+
+@pytest.mark.parametrize("code", [1, 143])
+@pytest.mark.parametrize(("damaged", "expected"), [("nothing", 2), ("worker-0", 1), ("server-0-of-1", 1)])
+def test_the_closing_line_names_the_round_that_a_resume_takes(damaged, expected, code, tmp_path, monkeypatch) -> None:
+    for number in (1, 2):
+        checkpoint = PeriodicCheckpoint(tmp_path, number, "00000000", 1)
+        write_part(checkpoint, 0, [], {}, {})
+        write_checkpoint(checkpoint.worker_file(0), Checkpoint())
+    for file in tmp_path.glob(f"round-2.*.{damaged}"):
+        file.write_bytes(file.read_bytes()[:-1])
+    monkeypatch.setattr("kvstore.server.launch.supervisor.supervise", lambda plan, **_: code)
+    result = run("launch", "-n", "1", "--checkpoint-dir", str(tmp_path), "true")
+    assert result.stderr.endswith(f"resumes from round {expected}\n")
+    assert f"of round {expected} " in find_starting_point(str(tmp_path), "").description
 
 
 def test_a_server_started_by_hand_refuses_the_checkpoints_of_another_job(tmp_path: Path) -> None:
