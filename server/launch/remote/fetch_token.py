@@ -14,7 +14,7 @@ from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.launch.plan import JOIN_TIMEOUT
 from kvstore.server.launch.remote.address import join_address
-from kvstore.server.launch.remote.join import LAUNCHER, SILENT
+from kvstore.server.launch.remote.join import LAUNCHER, MAY_HAVE_FINISHED, SILENT
 from kvstore.server.launch.remote.join_server import LAUNCHER_ROUTE
 from kvstore.server.tables import remark
 from kvstore.terminal import write_line
@@ -52,10 +52,12 @@ def fetch_token(environment: Mapping[str, str]) -> str:
             problem = link.problem or f"{address}: it does not respond"
             if link.connected:
                 problem += ", and may have another version of gradkv"
+            else:
+                problem += f". {MAY_HAVE_FINISHED}"
             if waited > timeout:
                 raise JoinError(
                     f"giving up after {timeout:g} s (KVSTORE_JOIN_TIMEOUT): cannot reach the first machine at "
-                    f"{problem}. Its job may have finished"
+                    f"{problem}"
                 )
             if problem not in shown and (link.problem or (waited > SILENT and not shown)):
                 shown.add(problem)

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from kvstore.checkpoint.local_disk import LocalDisk
 
 LAUNCHER = "launcher"
+MAY_HAVE_FINISHED = "The job may have finished, or may not have started yet"
 SILENT = 3.0  # seconds without an answer after which the cause is shown
 UNEXPLAINED = 10.0  # the same, if the link shows no fault
 DEPARTURE = 1.0  # seconds for the launcher of an elastic job to confirm that this worker leaves
@@ -271,8 +272,9 @@ class _Join:
             )
         problem = cause or f"{self.address}: it does not respond, and may be suspended or overloaded"
         timeout, setting = launcher_timeout(self.config, self.has_answered, has_finished)
+        hint = "" if self.has_answered else f". {MAY_HAVE_FINISHED}"
         limit = "" if self._runs else f" for up to {timeout:g} s"
-        text = f"cannot reach the launcher at {problem}; retrying{limit}"
+        text = f"cannot reach the launcher at {problem}; retrying{limit}{hint}"
         if text not in self.outage_messages and (cause or (not self.outage_messages and silence > UNEXPLAINED)):
             self.outage_messages.add(text)
             self._say(text)
@@ -286,7 +288,7 @@ class _Join:
         if has_finished:
             return False
         raise JoinError(
-            f"giving up after {timeout:g} s: cannot reach the launcher at {problem} ({setting} allows more time)"
+            f"giving up after {timeout:g} s: cannot reach the launcher at {problem} ({setting} allows more time){hint}"
         )
 
     def _outage_advice(self, timeout: float, setting: str) -> str:

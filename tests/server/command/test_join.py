@@ -301,6 +301,12 @@ def test_a_private_address_is_pointed_out_unless_a_proxy_leads_there(transport, 
     assert ("this address is private" in str(raised.value)) == (not proxy)
 
 
+def test_a_late_joiner_hears_in_its_first_line_that_the_job_may_have_finished(transport, capsys):
+    with pytest.raises(JoinError, match="The job may have finished"):
+        join_module.join(["true"], JOB)
+    assert "The job may have finished" in capsys.readouterr().err.splitlines()[0]
+
+
 def test_a_worker_that_has_finished_succeeds_although_the_launcher_is_gone(transport, monkeypatch, capsys):
     child = mock.Mock(returncode=0, **{"poll.return_value": 0})
     monkeypatch.setattr(subprocess, "Popen", lambda *arguments, **options: child)

@@ -23,7 +23,8 @@ def test_it_waits_for_the_first_machine_and_gets_its_settings():
     with reserved_port() as port, Commands() as commands:
         address = f"127.0.0.1:{port}"
         joiner = commands.join("", address, PROGRAM, KVSTORE_TIMEOUT="1", **SECRET)
-        joiner.expect(rf"waiting up to 900 s \(KVSTORE_JOIN_TIMEOUT\) for the first machine at {address}")
+        waiting = rf"waiting up to 900 s \(KVSTORE_JOIN_TIMEOUT\) for the first machine at {address}"
+        joiner.expect(f"{waiting}.*The job may have finished")
         impatient = commands.join("", address, PROGRAM, KVSTORE_JOIN_TIMEOUT="2", **SECRET)
         assert "giving up after 2 s (KVSTORE_JOIN_TIMEOUT)" in impatient.finish(1)
 
