@@ -29,7 +29,7 @@ from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.first_length import agree_on_first_length
 from kvstore.local_steps.timing.reports import Reports
 from kvstore.local_steps.timing.schedule import Schedule
-from kvstore.local_steps.timing.source import Stopwatch, source_for
+from kvstore.local_steps.timing.source import source_for
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import held
 from kvstore.runtime.resources import free_memory
@@ -230,20 +230,7 @@ class Engine:
             return arrays
 
         with self.schedule.time.blocking(self.clock):
-            try:
-                with self._synchronizing():
-                    try:
-                        self._prepare_rounds(starting)
-                    finally:  # also after Ctrl-C, since all ranks must begin the same rounds
-                        with self._sending(starting) if starting else nullcontext(False) as borrow:
-                            for fragment in starting:
-                                stopwatch = self._time(fragment)
-                                fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow, self._bits())
-                    arrays = self._end_rounds(ending, arrays, weights)
-                return self._after_rounds(starting, ending, arrays)
-            finally:
-                self.schedule.time.is_overlapped = any(fragment.pending for fragment in self._partition)
-                self._partition.follow_schedule()
+            return self._run_rounds(starting, ending, arrays, weights)
 
     def finish(self, arrays: Arrays) -> Arrays:
         check_owner(self.kvstore, self._token)
@@ -273,6 +260,27 @@ class Engine:
         self._catch_up.entered_at_finish = False
         self._phase = Phase.TRAINING
 
+    def _run_rounds(
+        self, starting: list[Fragment], ending: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]
+    ) -> Arrays:
+        """Start and end the rounds that are due in this step, and return the arrays to continue from."""
+        try:
+            with self._synchronizing():
+                self._prepare_and_start(starting, weights)
+                arrays = self._end_rounds(ending, arrays, weights)
+            return self._after_rounds(starting, ending, arrays)
+        finally:
+            self.schedule.time.is_overlapped = any(fragment.pending for fragment in self._partition)
+            self._partition.follow_schedule()
+
+    def _prepare_and_start(self, fragments: list[Fragment], weights: Mapping[Key, Any]) -> None:
+        """Start the rounds even if Ctrl-C interrupts their preparation, since all ranks must begin the same rounds."""
+        try:
+            self._prepare_rounds(fragments)
+        finally:
+            if fragments:
+                self._start_rounds(fragments, weights)
+
     def _prepare_rounds(self, starting: list[Fragment]) -> None:
         deadline, last_step = self.settings.round_deadline, self._planned_end
         agree_on_first_length(self.kvstore, self.schedule, self._partition.size, last_step, deadline, self.clock)
@@ -283,20 +291,18 @@ class Engine:
         if self._partition.first in starting:
             self._periodic.announce(self.steps)
 
-    @contextmanager
-    def _sending(self, fragments: list[Fragment], is_final: bool = False) -> Iterator[bool]:
-        """Enclose the start of these fragments' rounds. Yield whether they may borrow the weights."""
+    def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], is_final: bool = False) -> None:
+        borrow = is_final or self.schedule.max_delay == 0
         with self._label("gradkv::send"):
             # With `balance`, this step may have passed the count at which their rounds begin.
             announced = self.steps if is_final else max(fragment.last_start(self.steps) for fragment in fragments)
             self._catch_up.announce(fragments, announced, is_final)
-            yield is_final or self.schedule.max_delay == 0
+            for fragment in fragments:
+                size = sum(array.size for array in fragment.global_weights.values())
+                stopwatch = self._times.stopwatch(self.steps, size / max(self._partition.size, 1))
+                fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow=borrow, bits=self._bits())
             if is_final or self._partition.first in fragments:
                 record_round(self.kvstore, self.steps)
-
-    def _time(self, fragment: Fragment) -> Stopwatch:
-        size = sum(array.size for array in fragment.global_weights.values())
-        return self._times.stopwatch(self.steps, size / max(self._partition.size, 1))
 
     def _bits(self) -> int | None:
         """A codec that the user has chosen stays as it is. A job with fragments has no bandwidth to spare."""
@@ -370,9 +376,7 @@ class Engine:
             self._phase = Phase.TRAINING
             self._synced = True
             fragments = [fragment for fragment in self._partition if fragment.global_weights]
-            with self._sending(fragments, is_final=True) as borrow:
-                for fragment in fragments:
-                    fragment.start_round(weights, self.steps, self.frozen, self._time(fragment), borrow, self._bits())
+            self._start_rounds(fragments, weights, is_final=True)
             arrays = self._end_rounds(fragments, arrays, weights)
             return self.catch_up(arrays)
 

@@ -144,7 +144,7 @@ class ReplicaSteps:
                 if worker is not None:
                     with record_function("gradkv::detect_edits"):
                         link.edits.before_round()
-                    self._after_round(worker, worker.step())
+                    self._round_step(worker)
         else:
             with link.call(between_rounds=True) as worker:
                 if worker is not None:
@@ -152,7 +152,9 @@ class ReplicaSteps:
                     worker.step()
         self.schedules.after_local_step(steps_before, is_round)
 
-    def _after_round(self, worker: Worker, has_written: bool) -> bool:
+    def _round_step(self, worker: Worker) -> bool:
+        """Take a step of the worker that begins or ends a round. Return whether it has written the weights."""
+        has_written = worker.step()
         self._link.edits.after_round(has_written)
         worker.checkpoints.settle()
         return has_written
@@ -162,7 +164,7 @@ class ReplicaSteps:
         if not worker.engine.syncs_next:
             return worker.step()
         self._link.edits.before_idle_round()
-        return self._after_round(worker, worker.step())
+        return self._round_step(worker)
 
     def _before_first_step(self) -> None:
         self.has_stepped = True

@@ -14,9 +14,9 @@ the caller continues from `reset` instead of `result`.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -47,6 +47,8 @@ from kvstore.wording import remedy
 
 if TYPE_CHECKING:
     from kvstore.local_steps.rounds.device import DeviceWeights
+
+T = TypeVar("T")
 
 
 class Fragment:
@@ -95,6 +97,7 @@ class Fragment:
         steps: int,
         frozen: Container[Key],
         stopwatch: Stopwatch,
+        *,
         borrow: bool,
         bits: int | None,
     ) -> None:
@@ -126,9 +129,10 @@ class Fragment:
             round.move_to_host()
             subtract()
 
-        if self._device is None or not on_device:
-            subtract()
-        elif not self._device.attempt(subtract):
+        def attempt(stage: Callable[[], T]) -> T | None:
+            return self._device.attempt(stage) if self._device is not None and on_device else stage()
+
+        if not attempt(subtract):
             subtract_on_host()
         norms = {key: gradient.norm for key, gradient in gradients.items()}
         self._detector.observe(math.hypot(*norms.values()), steps, self._schedule.grid.length(steps - 1))
@@ -141,19 +145,17 @@ class Fragment:
         tables = {one.key: one.before_round().copy() for one in self.piggybacks}  # their owners may change them
         outs = list(pull_targets([self]).values())
 
-        def pushed() -> tuple[list[Key], list[Any]]:
+        def push() -> Handle:
             for gradient in gradients.values():
                 gradient.contribution, gradient.work, gradient.bits = round.contribution, work, bits
-            return [*gradients, *tables], [*gradients.values(), *tables.values()]
+            return self._kv.pushpull_async([*gradients, *tables], [*gradients.values(), *tables.values()], out=outs)
 
         try:
             self._send_external_updates(round, norms)
-            if self._device is not None and on_device:
-                round.handle = self._device.attempt(lambda: self._kv.pushpull_async(*pushed(), out=outs))
-                if round.handle is None:  # the store encodes all keys on the device before it sends or changes anything
-                    subtract_on_host()
-            if round.handle is None:
-                round.handle = self._kv.pushpull_async(*pushed(), out=outs)
+            round.handle = attempt(push)
+            if round.handle is None:  # the store encodes all keys on the device before it sends or changes anything
+                subtract_on_host()
+                round.handle = push()
             round.stopwatch.start(round.handle)
         except KVStoreError as error:
             # The caller still has to start the other fragments' rounds, as the other ranks do.

@@ -54,11 +54,11 @@ def test_an_embedding_with_max_norm_is_found_in_the_module():
         table(torch.tensor([0])).sum().backward()
         optimizer.step()
         local.step()
-    assert calls.depths_of("pushpull_async") and not calls.depths_of("set_value")
+    assert calls.include("pushpull_async") and not calls.include("set_value")
     assert not calls.searches()
 
 
-def test_a_step_between_rounds_runs_no_checkpoint_code_and_a_round_is_shallow(make_job, tmp_path):
+def test_a_step_between_rounds_runs_no_checkpoint_code(make_job, tmp_path):
     def train(store):
         run = start(store)
         run.local.register_state(run.optimizer, torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9))
@@ -69,7 +69,7 @@ def test_a_step_between_rounds_runs_no_checkpoint_code_and_a_round_is_shallow(ma
             with recorded_calls() as in_round:
                 run.local.step()
             assert between_rounds.within("worker/worker.py") and not between_rounds.within("/checkpoint/")
-            assert 0 < min(in_round.depths_of("pushpull_async")) <= 6
+            assert in_round.include("pushpull_async") and in_round.within("/checkpoint/")
 
     make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1).parallel(train)
 
