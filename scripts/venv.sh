@@ -10,10 +10,13 @@
 #   find_compiler        exports CXX and CC: the paths of a C++ and a C compiler, without arguments
 #
 # The interpreter is $PYTHON where that is set, else the first usable one of 3.11 or later on PATH.
+# Installations follow the constraints file $GRADKV_CONSTRAINTS where that is set, as it is under .ci/run.
 
 ROOT="$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)"
 VENV="${GRADKV_VENV:-$ROOT/.venv}"
 TORCH_VERSION=2.13.0 # a release that does not change under the tests
+# For scripts/with-fake-cuda, which needs the headers of the last two.
+CUDA_PACKAGES=(torch==2.14.1 'nvidia-cuda-crt==13.0.*' 'nvidia-cuda-cccl==13.0.*')
 unset PYTHONDONTWRITEBYTECODE # else every process compiles every module anew
 
 # A name on PATH may be a stub that does not run, and Debian ships Pythons without ensurepip: try, do not trust.
@@ -39,6 +42,16 @@ _stamp() {
     cksum <"$ROOT/pyproject.toml"
     cksum <"$ROOT/setup.py"
     grep -s '^__version__' "$ROOT/kvstore/__init__.py" || true
+    _constraints_stamp
+}
+
+_constraints_stamp() {
+    [[ -z ${GRADKV_CONSTRAINTS:-} ]] || cksum <"$GRADKV_CONSTRAINTS"
+}
+
+# Whether the file $1 begins with the stamp $2. So an installation with constraints also serves a run without them.
+_has_stamp() {
+    [[ -f $1 && "$(<"$1")" == "$2"* ]]
 }
 
 _make_empty_venv() {
@@ -54,7 +67,7 @@ make_venv() {
     local stamp extra missing=()
     stamp="$(_stamp)"
     for extra in "$@"; do
-        if [[ ! -x "$VENV/bin/python" || ! -f "$VENV/stamp-$extra" || "$(<"$VENV/stamp-$extra")" != "$stamp" ]]; then
+        if [[ ! -x "$VENV/bin/python" ]] || ! _has_stamp "$VENV/stamp-$extra" "$stamp"; then
             missing+=("$extra")
         fi
     done
@@ -72,6 +85,7 @@ make_venv() {
 pip_install() {
     # A path instead of the import hook of setuptools, which more than doubles the startup time of Python.
     local options=(--quiet --python "$VENV/bin/python" --config-settings-package gradkv:editable_mode=compat)
+    options+=(${GRADKV_CONSTRAINTS:+--constraint "$GRADKV_CONSTRAINTS" --build-constraint "$GRADKV_CONSTRAINTS"})
     if [[ ! -x "$VENV/bin/uv" ]] || ! "$VENV/bin/uv" pip install "${options[@]}" "$@"; then
         _pip "$@"
     fi
@@ -83,8 +97,8 @@ _pip() {
     _show_progress "$log" &
     progress=$!
     # Python compiles a module when it is first imported: most of what is installed here never is.
-    "$VENV/bin/python" -m pip install --disable-pip-version-check --progress-bar off --no-compile "$@" >"$log" 2>&1 ||
-        status=1
+    "$VENV/bin/python" -m pip install --disable-pip-version-check --progress-bar off --no-compile \
+        ${GRADKV_CONSTRAINTS:+--constraint "$GRADKV_CONSTRAINTS"} "$@" >"$log" 2>&1 || status=1
     kill "$progress" || true
     if [[ -t 2 ]]; then
         printf '\r\033[K' >&2

@@ -24,6 +24,7 @@ import pytest
 from kvstore.runtime.thread import avoid_preempting
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from scripts.tools.fake_cuda import counters
+from tests.plugins import failures, gate, skips
 from tests.preloaded import GC_THRESHOLD, GRADKV_SERVER, SEED, imports, server
 
 QUICK = "not slow and not gpu"
@@ -46,6 +47,8 @@ MANY_SEEDS = 2
 
 def pytest_configure(config: pytest.Config) -> None:
     """Choose the seed and start the fork servers, once for all processes of xdist, which inherit variables."""
+    for plugin in (failures, gate, skips):
+        config.pluginmanager.register(plugin)
     gc.set_threshold(GC_THRESHOLD)
     # The scripts install no bytecode. Unless it is cached, each process takes seconds to compile PyTorch's modules.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -181,7 +184,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def _gives_mark(path: Path, mark: str) -> bool:
-    return f"mark.{mark}" in path.read_text()
+    return f"mark.{mark}" in path.read_text() or (mark == "gate" and gate.may_have_jobs(path))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

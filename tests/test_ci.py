@@ -6,23 +6,31 @@ The script runs in a folder in which all that it calls only writes its arguments
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 import yaml
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).resolve().parents[1]
 SLOW = "test --slow --durations 15"
 GATE = "test --gate --durations 10"
 REAL_CLOCK = "test --real-clock --durations 10"
+RERUN = "-n 0 --continue-on-collection-errors"
 WEEKLY = "newest-transformers"
 STUB = """#!/bin/sh
 line="$(echo "${0##*/}" "$@")"
 echo "$line${GRADKV_VENV:+ in ${GRADKV_VENV##*/}}" >>"$LOG"
-[ "$line" != "$FAILING" ]
+echo "$GRADKV_CONSTRAINTS" >>"$LOG.constraints"
+case "$line" in $FAILING) ;; *) exit 0 ;; esac
+[ -z "$TESTS" ] || { mkdir -p "${GRADKV_TEST_FAILURES%/*}" && echo "$TESTS" >>"$GRADKV_TEST_FAILURES"; }
+exit "$CODE"
 """
 VENV_SH = """ROOT="$PWD" VENV="$PWD/.venv"
 make_test_venv() { install "${VENV##*/}" quick; }
@@ -55,11 +63,14 @@ class Script:
             (folder / name).write_text(STUB)
             (folder / name).chmod(0o755)
         (folder / "scripts/venv.sh").write_text(VENV_SH)
-        shutil.copytree(ROOT / ".ci", folder / ".ci")
+        (folder / ".ci").mkdir()
+        shutil.copy(ROOT / ".ci/run", folder / ".ci")
 
-    def run(self, *arguments: str, failing: str = "") -> Result:
+    def run(self, *arguments: str, failing: str = "", tests: str = "", code: int = 1) -> Result:
+        """Run the script. The calls that match the pattern `failing` record `tests` as failed, and exit with `code`."""
         (log := self.folder / "log").write_text("")
         variables = {"PATH": f"{self.folder / 'bin'}:{os.environ['PATH']}", "LOG": str(log), "FAILING": failing}
+        variables |= {"TESTS": tests, "CODE": str(code)}
         done = subprocess.run(
             [self.folder / ".ci/run", *arguments], env=variables, capture_output=True, text=True, timeout=60
         )
@@ -148,6 +159,89 @@ def test_the_newest_transformers_stay_in_their_own_environment(script: Script) -
     tests, check = result.checks
     assert tests.startswith("test --all tests/bindings/frameworks ") and tests.endswith(" in .venv-newest")
     assert check == "check"
+
+
+def test_the_failed_tests_run_again_only_on_request_until_they_pass(script: Script) -> None:
+    first = script.run(failing="test --*", tests="a.py::one\nb.py")
+    assert len(first.checks) == 6 and first.output.endswith("again: .ci/run failed\n")
+    second = script.run("failed", failing="test --cuda*", tests="b.py::two")
+    assert second.code == 1
+    assert second.checks == [f"test --all {RERUN} a.py::one b.py", f"test --cuda {RERUN} a.py::one b.py"]
+    assert script.run("failed") == (0, "", [f"test --cuda {RERUN} b.py::two"])
+    last = script.run("failed")
+    assert (last.code, last.calls) == (0, []) and last.output.startswith("No failed test is on record")
+
+
+@pytest.mark.parametrize(("code", "tests"), [(2, "a.py"), (4, "a.py"), (1, "")], ids=["interrupt", "usage", "install"])
+def test_an_incomplete_rerun_keeps_the_record(script: Script, code: int, tests: str) -> None:
+    script.run("quick", failing="test", tests="a.py\nb.py")
+    assert script.run("failed", failing="test*", tests=tests, code=code).code == 1
+    assert script.run("failed").checks == [f"test --all {RERUN} a.py b.py"]
+
+
+def test_the_weekly_failures_run_again_in_their_environment(script: Script) -> None:
+    script.run(WEEKLY, failing="test*", tests="a.py")
+    assert script.run("failed").checks == [f"test --all {RERUN} a.py in .venv-newest"]
+
+
+@pytest.mark.parametrize("stages", [(), ("quick",)])
+def test_a_run_replaces_the_record(script: Script, stages: tuple[str, ...]) -> None:
+    script.run("quick", "cuda", failing="test*", tests="a.py")
+    script.run(*stages, failing="test", tests="b.py")
+    assert script.run("failed").checks == [f"test --all {RERUN} b.py"]
+
+
+def test_only_the_weekly_stage_ignores_the_constraints(script: Script) -> None:
+    log = script.folder / "log.constraints"
+    script.run()
+    script.run(*script.stages())
+    assert set(log.read_text().splitlines()) == {str(script.folder / ".ci/constraints.txt")}
+    log.unlink()
+    calls = zip(script.run(WEEKLY).calls, log.read_text().splitlines(), strict=True)
+    assert {constraints for call, constraints in calls if call.startswith(("install", "test"))} == {""}
+
+
+def test_uv_and_pip_get_the_constraints_and_install_again_after_a_change(tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    for name, code in (("uv", 1), ("python", 0), ("pip", 0)):  # pip takes over if uv fails
+        (tmp_path / "bin" / name).write_text(f'#!/bin/sh\necho "$@" >>"$GRADKV_VENV/log"\nexit {code}\n')
+        (tmp_path / "bin" / name).chmod(0o755)
+    file, log = tmp_path / "constraints.txt", tmp_path / "log"
+
+    def install(constraints: str) -> list[bool]:
+        """Return, for each call of an installer, whether it got the file."""
+        file.write_text(constraints)
+        log.write_text("")
+        variables = os.environ | {"GRADKV_VENV": str(tmp_path), "GRADKV_CONSTRAINTS": str(file) if constraints else ""}
+        command = ["bash", "-euc", "source scripts/venv.sh; make_venv test"]
+        subprocess.run(command, cwd=ROOT, env=variables, check=True, timeout=60)
+        return [f"--constraint {file} " in line for line in log.read_text().splitlines()]
+
+    assert install("") == [False, False]
+    assert install("numpy==1") == [True, True]
+    assert install("numpy==1") == install("") == []
+    assert install("numpy==2") == [True, True]
+
+
+def test_the_constraints_pin_every_requirement_that_ci_installs() -> None:
+    lines = [line for line in (ROOT / ".ci/constraints.txt").read_text().splitlines() if not line.startswith("#")]
+    assert [line for line in lines if not re.fullmatch(r"[a-z0-9-]+==[\w.]+", line)] == []
+    pinned = dict(line.split("==") for line in lines)
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    scripts = (ROOT / "scripts/venv.sh").read_text() + (ROOT / ".ci/run").read_text()
+    extras = " ".join(re.findall(r"^ +make_venv ([\w -]+)", scripts, re.MULTILINE)).split()
+    assert {"test", "trl", "release"} <= {*extras}
+    texts = [*project["dependencies"], *(text for extra in extras for text in project["optional-dependencies"][extra])]
+    for requirement in map(Requirement, texts):
+        if (name := canonicalize_name(requirement.name)) != "torch":  # scripts/venv.sh pins its two builds
+            assert name in pinned and pinned[name] in requirement.specifier, f"{requirement}: run scripts/pin"
+
+
+@pytest.mark.parametrize("name", ["ci.yml", "weekly.yml"])
+def test_the_workflows_have_micromamba_and_pass_ci_through_sudo(name: str) -> None:
+    *setup, last = workflow(name)["jobs"]["stage"]["steps"]
+    assert any("setup-micromamba" in step["uses"] for step in setup)
+    assert last["run"].startswith('sudo env CI=true PATH="$PATH" ')
 
 
 def test_the_workflow_has_a_job_for_each_stage(script: Script) -> None:

@@ -25,8 +25,11 @@ jobs:
           python-version: | # the last one is the default
             3.14
             3.11
+      - uses: mamba-org/setup-micromamba@v2 # .ci/run installs SeaweedFS, rclone and a current OpenSSH with it
+        with:
+          init-shell: none
       # As root, because the tests create network namespaces and start daemons.
-      - run: sudo env PATH="$PATH" PYTHON="$PYTHON" .ci/run "$STAGE"
+      - run: sudo env CI=true PATH="$PATH" PYTHON="$PYTHON" .ci/run "$STAGE"
         env:
           STAGE: ${{ matrix.stage }}
           PYTHON: ${{ steps.python.outputs.python-path }}

@@ -1,4 +1,5 @@
 # The binding uses private members of transformers, whose version has no upper bound.
+# This is the only run that ignores .ci/constraints.txt.
 name: Newest transformers
 
 on:
@@ -19,7 +20,10 @@ jobs:
         id: python
         with:
           python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2 # .ci/run installs SeaweedFS, rclone and a current OpenSSH with it
+        with:
+          init-shell: none
       # As root, because the tests create network namespaces.
-      - run: sudo env PATH="$PATH" PYTHON="$PYTHON" .ci/run newest-transformers
+      - run: sudo env CI=true PATH="$PATH" PYTHON="$PYTHON" .ci/run newest-transformers
         env:
           PYTHON: ${{ steps.python.outputs.python-path }}
