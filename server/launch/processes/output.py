@@ -21,8 +21,12 @@ REDRAW_IN_FILE = 30.0  # the same where each state takes a line
 _PATIENCE = 0.25  # seconds a slow reader gets at a time
 _ERASE, _NO_WRAP, _WRAP = b"\x1b[K", b"\x1b[?7l", b"\x1b[?7h"  # the first erases the rest of the line
 _UP = b"\x1b[A"
-_MOVE_DOWN = re.compile(rb"(\r(?: +|[^\r\n]*\x1b\[A|[^\r\n]* \d\d?%\|[^\r\n]*\] *))[\r\n]*\n")
-"""tqdm reaches a nested bar by newlines, and returns by `_UP`. They follow an erased, nested or unfinished bar."""
+_MOVE_DOWN = re.compile(rb"(\r(?: +|[^\r\n]*\x1b\[A))[\r\n]*\n")
+"""tqdm reaches a nested bar by newlines, and returns by `_UP`. After an erased or nested bar, they end no line."""
+_UNFINISHED = rb"(?P<bar>\r[^\r\n]* \d\d?%\|[^\r\n]*\] *)(?P<down>[\r\n]{0,99}\n)"
+"""Newlines after an unfinished bar either close it or lead to a nested bar. Only the output after them tells which."""
+_BEFORE_NESTED = re.compile(_UNFINISHED + rb"(?=\r[^\r\n]*?\r?(?P<up>(?:\x1b\[A)+))")
+_UNDECIDED = re.compile(_UNFINISHED + rb"(?:\r(?:(?!\x1b\[A)[^\r\n]){0,4096}\r?(?:\x1b\[?)?)?\Z")
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
@@ -65,11 +69,15 @@ class Lines:
     prefix: bytes
     in_place: bool = False
     _rest: bytes = b""
+    _undecided: bytes = b""
     _drawn: float = float("-inf")
 
     def feed(self, data: bytes, now: float) -> bytes:
         """Return the lines that `data` completes, prefixed, each ending in a newline. `now`: seconds, monotonic."""
-        *complete, self._rest = _MOVE_DOWN.sub(rb"\1\r", self._rest + data).split(b"\n")
+        text = _BEFORE_NESTED.sub(_without_moves, _MOVE_DOWN.sub(rb"\1\r", self._rest + self._undecided + data))
+        end = match.end("bar") if (match := _UNDECIDED.search(text)) else len(text)
+        self._undecided = text[end:]
+        *complete, self._rest = text[:end].split(b"\n")
         shown = [piece for line in complete for piece in self._line(line)]
         while len(self._rest) > LONGEST:
             shown.append(self._rest[:LONGEST])
@@ -81,9 +89,9 @@ class Lines:
         return self._prefixed(shown) + self._in_place(now)
 
     def flush(self) -> bytes:
-        """Return the last line, which had no newline; it gets one."""
-        rest, self._rest = self._rest, b""
-        return self._prefixed(list(self._line(rest))) if rest else b""
+        """Return the output that was held back. Its last line gets a newline if it has none."""
+        rest, self._rest, self._undecided = self._rest + self._undecided, b"", b""
+        return self._prefixed([piece for line in rest.split(b"\n") if line for piece in self._line(line)])
 
     def _line(self, line: bytes) -> list[bytes]:
         # Of a line that redraws itself, keep only the final state.
@@ -110,6 +118,11 @@ class Lines:
 
     def _prefixed(self, lines: list[bytes]) -> bytes:
         return b"".join(_ERASE * self.in_place + self.prefix + line + b"\n" for line in lines)
+
+
+def _without_moves(match: re.Match[bytes]) -> bytes:
+    """Return a bar with those of its newlines that no `_UP` takes back."""
+    return match["bar"] + b"\n" * (match["down"].count(b"\n") - match["up"].count(_UP))
 
 
 def _last_state(line: bytes) -> bytes:

@@ -97,6 +97,28 @@ def test_a_nested_bar_leaves_no_lines(in_place: bool, size: int) -> None:
     assert screen == [b"> heard", b"> ", b"> 100%|##| 10/10 [00:02]", b""] and b"\x1b[A" not in shown
 
 
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("size", [1, 7, 1000])
+@pytest.mark.parametrize("newline", [b"\n", b"\r\n"])
+@pytest.mark.parametrize("then", ["a message", "the next bar", "a nested bar"])
+def test_a_bar_that_is_closed_early_keeps_its_last_state(in_place, size, newline, then):
+    """Five epochs show their loss only in a tqdm bar, which a `break` ends at 90 %."""
+    first, text, expected = b"\r  0%|  | 0/10 [00:00]", b"", []
+    for epoch in range(5):
+        last = b" 90%%|# | 9/10 [00:01, loss=%d]" % epoch
+        text += (b"\n" + first + b"\x1b[A" if epoch and then == "a nested bar" else first) + b"\r" + last + b"\n"
+        expected.append(b"> " + last)
+        if then == "a message":
+            text += b"saving\n"
+            expected.append(b"> saving")
+    text, lines = text.replace(b"\n", newline), Lines(b"> ", in_place)
+    lines.feed(b"\rfirst\rsecond", 0.0)
+    shown = b"".join(lines.feed(text[start : start + size], 0.0) for start in range(0, len(text), size))
+    assert shown.count(b"\n") == len(expected) - (then != "a message")
+    screen = [line.rpartition(b"\r")[2].removeprefix(b"\x1b[K") for line in (shown + lines.flush()).split(b"\n")]
+    assert screen == [*expected, b""]
+
+
 def test_prefix() -> None:
     assert prefix(Process(Role.WORKER, 3), colour=False) == b"worker 3 | "
     assert prefix(Process(Role.SCHEDULER, 0), colour=False) == b"scheduler | "
