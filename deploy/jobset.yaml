@@ -25,11 +25,16 @@ spec:
           template:
             spec:
               restartPolicy: Never
+              volumes:
+                - name: shm # for NCCL and a DataLoader's workers: the default has only 64 MB
+                  emptyDir: {medium: Memory}
               containers:
                 - name: node
                   image: gradkv
                   imagePullPolicy: IfNotPresent
                   command: [torchrun, local_steps.py]
+                  volumeMounts:
+                    - {name: shm, mountPath: /dev/shm}
                   resources:
                     limits: {nvidia.com/gpu: "1"}
                   env:

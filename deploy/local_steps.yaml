@@ -4,6 +4,7 @@
 #   kubectl apply -f deploy/local_steps.yaml
 #
 # It needs a ReadWriteMany claim named gradkv, which holds sft.yaml and train.txt, and gets the checkpoints and the result.
+# If the claim is a bucket of GKE's gcsfuse driver, add KVSTORE_CHECKPOINT_UPLOAD_RATE=0 to `env`, or checkpoints are rare.
 # For more machines change parallelism, completions and NODES. Without GPUs, delete `resources`.
 # When a pod fails, all pods restart and the job resumes, at most ten times.
 apiVersion: jobset.x-k8s.io/v1alpha2
@@ -28,6 +29,8 @@ spec:
               volumes:
                 - name: work
                   persistentVolumeClaim: {claimName: gradkv}
+                - name: shm # for NCCL and a DataLoader's workers: the default has only 64 MB
+                  emptyDir: {medium: Memory}
               containers:
                 - name: node
                   image: gradkv
@@ -47,6 +50,7 @@ spec:
                   workingDir: /job
                   volumeMounts:
                     - {name: work, mountPath: /job}
+                    - {name: shm, mountPath: /dev/shm}
                   resources:
                     limits: {nvidia.com/gpu: "1"}
                   env:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import platform
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -43,6 +44,10 @@ _OF_OTHER_JOBS = (
     "KVSTORE_", "DMLC_", "ACCELERATE_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE", "LOCAL_RANK",
     "LOCAL_WORLD_SIZE", "SLURM_", "OMPI_", "PMI_",
 )  # fmt: skip
+_NO_COMPILER = (
+    "WARNING: there is no C compiler. Triton needs one, so `trl sft`, Unsloth and torch.compile will fail on this GPU: "
+    "install gcc and libc6-dev, or point CC to a compiler"
+)
 _LAST_LINES = 40
 _STOP_SECONDS = 30
 
@@ -214,6 +219,11 @@ def _versions() -> dict[str, str]:
     return versions
 
 
+def _has_c_compiler() -> bool:
+    """Look for a compiler in the places where Triton does."""
+    return any(map(shutil.which, [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]))
+
+
 def _results(jobs: Sequence[Job]) -> list[str]:
     lines = sorted({f"Device: {worker.device}" for job in jobs for worker in job.workers})
     timed = [(rank, worker) for job in jobs for rank, worker in enumerate(job.workers) if worker.milliseconds]
@@ -223,6 +233,8 @@ def _results(jobs: Sequence[Job]) -> list[str]:
         name = f"worker {rank}, {'GPU' if worker.used_device else 'host'}"
         times = "".join(f"{worker.milliseconds.get(part, 0):{len(part) + 4}.1f}" for part in _PARTS)
         lines.append(f"{name:14}{times}    {worker.losses[0]:.2f} to {worker.losses[1]:.2f}")
+    if any(worker.has_gpu for job in jobs for worker in job.workers) and not _has_c_compiler():
+        lines += ["", _NO_COMPILER]  # it is no failure, since the plain Trainer needs none
     if jobs and jobs[-1].error:
         lines += ["", "The end of the job's output:", *jobs[-1].output.splitlines()[-_LAST_LINES:]]
     return lines

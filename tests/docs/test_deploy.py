@@ -38,6 +38,17 @@ def test_the_runtime_is_the_same_job() -> None:
     assert read("kubeflow.yaml")["spec"]["template"]["spec"] == read("jobset.yaml")["spec"]
 
 
+@pytest.mark.parametrize("name", ["jobset.yaml", "local_steps.yaml"])
+def test_pods_have_shared_memory(name: str) -> None:
+    pod = read(name)["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
+    mounted = {mount["mountPath"]: mount["name"] for mount in pod["containers"][0]["volumeMounts"]}
+    assert {"name": mounted["/dev/shm"], "emptyDir": {"medium": "Memory"}} in pod["volumes"]
+
+
+def test_the_image_has_a_compiler_for_triton() -> None:
+    assert re.search(r"^RUN .*apt-get install .* gcc libc6-dev", (ROOT / "deploy/Dockerfile").read_text(), re.MULTILINE)
+
+
 def test_all_files_are_found() -> None:
     assert [path.name for path in FILES] == [
         "Dockerfile",

@@ -11,6 +11,7 @@ from kvstore.server import doctor
 from kvstore.server.cli import cli
 from kvstore.server.doctor import Job, Verdict, WorkerReport
 from kvstore.server.launch.processes.gpus import find_gpus
+from scripts.tools import gpu_report
 
 ON_HOST = {"round": 5.0}
 
@@ -56,6 +57,28 @@ def test_the_job_gets_one_gpu_and_nothing_of_another_job():
     others = dict.fromkeys(["KVSTORE_SECRET", "KVSTORE_TOKEN", "KVSTORE_RESUME", "DMLC_PS_ROOT_URI", "RANK"], "1")
     found = doctor.job_environment(given | others, find_gpus(given))
     assert {name: found[name] for name in given | others if name in found} == given | {"CUDA_VISIBLE_DEVICES": "3"}
+
+
+@pytest.mark.parametrize(
+    ("has_gpu", "program", "cc", "warns"),
+    [(True, "gcc", None, False), (True, "icx", "icx", False), (True, "icx", None, True), (True, "gcc", "icx", True),
+     (False, "icx", None, False)],
+)  # fmt: skip
+def test_a_gpu_without_a_c_compiler_gets_a_warning(monkeypatch, tmp_path, has_gpu, program, cc, warns):
+    (tmp_path / program).touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("CC", cc) if cc else monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setattr(doctor, "NEEDED", ())
+    monkeypatch.setattr(doctor, "run_job", lambda *_, **__: job(has_gpu=has_gpu))
+    code, report = run_doctor()
+    assert (code, "install gcc" in report) == (0, warns)
+
+
+@pytest.mark.parametrize("options", [[], ["--elements", "1024"]])
+def test_the_earlier_gpu_report_runs_the_doctor(monkeypatch, options):
+    monkeypatch.setattr(doctor, "NEEDED", ("absent",))
+    result = CliRunner().invoke(gpu_report.main, options)
+    assert result.exit_code == 3 and "pip install absent" in result.stdout
 
 
 def test_a_missing_package_is_named(monkeypatch):
