@@ -47,6 +47,6 @@ def notice(directory: str, rate: float) -> str:
     return (
         f"{directory} may upload files in the background. So checkpoints are at least {START_DELAY:g} s apart, plus "
         f"{1000 / rate:.0f} s for each GB, and up to 8 are kept. That assumes an upload of {8 * rate:g} Mbit/s "
-        f"({ENVIRONMENT['checkpoint_upload_rate']}; 0 for a mount without a write cache). Let the uploads finish "
-        "before you delete this machine"
+        f"({ENVIRONMENT['checkpoint_upload_rate']}; 0 for a mount without a write cache, such as gcsfuse on GKE). "
+        "Let the uploads finish before you delete this machine"
     )

@@ -10,7 +10,7 @@ from typing import NamedTuple
 _LOCAL_FUSE = {"fuse-overlayfs", "mergerfs", "gocryptfs"}
 _SYNCHRONOUS_FUSE = {"s3fs", "gcsfuse", "goofys", "mountpoint-s3", "sshfs", "glusterfs", "ceph-fuse", "mfs"}
 """These have stored a file when it is closed. Each is a mount's subtype, or the beginning of its source."""
-_NETWORK = {"nfs", "nfs4", "cifs", "smb3", "lustre", "ceph", "gpfs", "beegfs", "wekafs"}
+_NETWORK = {"nfs", "nfs4", "cifs", "smb3", "lustre", "ceph", "gpfs", "beegfs", "wekafs", "virtiofs"}
 
 
 class Mount(NamedTuple):

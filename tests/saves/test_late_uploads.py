@@ -17,6 +17,7 @@ mountpoint-s3 /mountpoint fuse rw 0 0
 blobfuse2 /azure fuse rw 0 0
 /dev/sdb1 /ntfs fuseblk rw 0 0
 host:/home /home nfs4 rw 0 0
+share /virtual virtiofs rw 0 0
 """
 INTERVAL = 10
 
@@ -29,6 +30,7 @@ INTERVAL = 10
         ("/s3fs/run", False, True),
         ("/mountpoint/run", False, True),
         ("/home/run", False, True),
+        ("/virtual/run", False, True),
         ("/my bucket/tmp/run", False, False),
         ("/my bucket 2", False, False),
         ("/ntfs", False, False),
