@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from weakref import proxy
 
 from kvstore.base import BaseStore as BaseStore
+from kvstore.checkpoint.user_state import ScriptState
 from kvstore.errors import NotSupportedError, public
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.runtime.handle import Handle, done_at_once
@@ -153,8 +154,11 @@ class KVStore(BaseStore):
         from the last checkpoint; use `round` for the current position.
 
         It maps names to numbers and strings, at most 4096 bytes as JSON. Anything else raises ParameterError.
+        Assign a dictionary, or edit it in place: `kv.user_state["epoch"] = 3`.
         """
-        return without_own(self.checkpoints.user_state)
+        state = ScriptState(without_own(self.checkpoints.user_state))
+        state.store = self
+        return state
 
     @user_state.setter
     def user_state(self, state: UserState) -> None:

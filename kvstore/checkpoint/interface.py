@@ -9,6 +9,7 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.placement import Placement
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.checkpoint.steps import StepCheckpoints
+from kvstore.checkpoint.user_state import LibraryState
 from kvstore.compat.consensus import Exchange, agreement_exchange
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.values.dtypes import NDArray
@@ -44,6 +45,11 @@ class Checkpoints:
         self.steps = StepCheckpoints()
         self._save = save
         self._group: Group = SingleProcessGroup()
+
+    @property
+    def library_state(self) -> LibraryState:
+        """The library's own entries of `user_state`. Do not keep the result, since that dictionary gets replaced."""
+        return LibraryState(self.user_state)
 
     @property
     def is_newcomer(self) -> bool:

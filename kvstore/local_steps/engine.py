@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
+from kvstore.checkpoint.user_state import LibraryState
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
 from kvstore.local_steps.auto_scale.diversity import Diversity
@@ -37,7 +38,6 @@ from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import describe
-from kvstore.values.progress import SCHEDULE
 
 log = logging.getLogger("kvstore")
 
@@ -118,7 +118,7 @@ class Engine:
         self._reports = Reports(kv, schedule, settings)
         self._planned_end: int | None = None  # known only with shared data
         if not kv.checkpoints.resuming:
-            kv.checkpoints.user_state.pop(SCHEDULE, None)  # an earlier run's steps and costs do not hold for this one
+            del kv.checkpoints.library_state.round_length  # an earlier run's steps and costs do not hold for this one
         device = None
         with schedule.time.blocking(self.clock):
             if not settings.cpu_offload:
@@ -159,7 +159,7 @@ class Engine:
         self._partition.join()
         if steps == 0:  # at a later step, checkpoints still describe the script's position by their step count
             self._current_run = begin_run(kv, self._current_run.record.name)
-        kv.checkpoints.user_state.pop(SCHEDULE, None)  # also in a resumed job
+        del kv.checkpoints.library_state.round_length  # also in a resumed job
         del self._partition, self._periodic, self._catch_up  # frees their copies of the model first
         self._begin(arrays)
         self._partition.attach(*self._attached, is_resumed=self.steps > 0)
@@ -256,7 +256,7 @@ class Engine:
             self.schedule.time.note_step_end(self.clock())
         self.schedule.count_step()
         if not self.schedule.auto.is_saved:  # a later resume with "auto" would take an earlier job's for this one's
-            self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
+            del self.kvstore.checkpoints.library_state.round_length
         self._catch_up.entered_at_finish = False
         self._phase = Phase.TRAINING
 
@@ -495,6 +495,6 @@ class Engine:
         """It cannot wait for `load_state_dict`, which is no collective."""
         if not is_owner(self.kvstore, self._token):
             return
-        if SCHEDULE not in checkpoint.extra.get(USER_STATE, {}):  # a load keeps the entries that the checkpoint lacks
-            self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
+        if not LibraryState(checkpoint.extra.get(USER_STATE, {})).round_length:  # a load keeps entries that it lacks
+            del self.kvstore.checkpoints.library_state.round_length
         self.follow_checkpoint()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import reprlib
 import threading
 from collections.abc import Mapping
 from typing import Annotated, SupportsFloat, TypeAlias
@@ -92,6 +93,13 @@ def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> Us
 def check_user_state(state: object) -> UserState:
     """Return a copy of `state`. Raises ParameterError unless it is a small dictionary of names to numbers and texts."""
     allowed = f"a dictionary from names to finite numbers and strings, of at most {MOST_BYTES} bytes as JSON"
+    for name, value in state.items() if isinstance(state, Mapping) else ():
+        try:
+            json.dumps(msgspec.convert({name: value}, UserState), allow_nan=False)
+        except (msgspec.ValidationError, ValueError) as error:
+            given = f"user_state[{name!r}] is {reprlib.repr(value)}, but user_state must be {allowed}"
+            advice = "Convert a tensor with .item(), and a list or dictionary with json.dumps"
+            raise ParameterError(f"{given}. {advice}", parameter="user_state") from error
     try:
         checked = msgspec.convert(state, UserState)
         size = len(json.dumps(without_own(checked), allow_nan=False))

@@ -10,7 +10,6 @@ from kvstore.errors import MismatchError
 from kvstore.group.description import Part, Subject, compare_in, decode, encode, has_grown, refuse_or_warn, report
 from kvstore.group.mismatch import accepts_mismatch
 from kvstore.store import KVStore
-from kvstore.values.progress import DESCRIPTION
 
 _NEW_TRAINING = ". For a new training, choose an empty checkpoint directory"
 _GROWN = ". The data has grown, so the checkpoint's model trains on. It may have seen samples of a new test split"
@@ -90,7 +89,7 @@ class JobDescription:
         refuse_or_warn(subject, text, is_accepted or self._is_loaded, advice)
 
     def _recorded(self) -> dict[Subject, Part]:
-        return decode(str(self._store.checkpoints.user_state.get(DESCRIPTION, "")))
+        return decode(self._store.checkpoints.library_state.description)
 
     def _record(self) -> None:
-        self._store.checkpoints.user_state[DESCRIPTION] = encode(self._job)
+        self._store.checkpoints.library_state.description = encode(self._job)

@@ -20,7 +20,6 @@ from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.resume.step_count import record_round
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
-from kvstore.values.progress import LEDGER, SCHEDULERS, TRAINING_RUN
 
 log = logging.getLogger("kvstore")
 
@@ -91,7 +90,7 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
         record = _resumed_run(kv, name)
     else:
         record = RunRecord(name=name)
-    kv.checkpoints.user_state[TRAINING_RUN] = msgspec.json.encode(record).decode()
+    kv.checkpoints.library_state.training_run = msgspec.json.encode(record).decode()
     _CURRENT[kv] = CurrentRun(record)
     return _CURRENT[kv]
 
@@ -158,13 +157,12 @@ def _run_of_job(kv: KVStore) -> RunRecord:
 
 def _saved_run(kv: KVStore) -> RunRecord:
     try:
-        return msgspec.json.decode(str(kv.checkpoints.user_state.get(TRAINING_RUN, "{}")), type=RunRecord)
+        return msgspec.json.decode(kv.checkpoints.library_state.training_run or "{}", type=RunRecord)
     except msgspec.DecodeError as error:
         raise CheckpointError(f"the checkpoint's training run cannot be read ({error}): upgrade gradkv") from error
 
 
 def _forget_earlier_run(kv: KVStore) -> None:
     kv.checkpoints.forget_earlier_run()
-    for entry in (LEDGER, SCHEDULERS):
-        kv.checkpoints.user_state.pop(entry, None)
+    del kv.checkpoints.library_state.ledger, kv.checkpoints.library_state.schedulers
     record_round(kv, 0)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from kvstore.store import KVStore
-from kvstore.values.progress import LAST_ROUND
 
 
 def record_round(kv: KVStore, steps: int) -> None:
     """Record in the store's checkpoints that its current round began at step `steps`."""
-    kv.checkpoints.user_state[LAST_ROUND] = f"{kv.round} {steps}"
+    kv.checkpoints.library_state.last_round = f"{kv.round} {steps}"
 
 
 def recorded_step(kv: KVStore) -> int:
@@ -17,7 +16,7 @@ def recorded_step(kv: KVStore) -> int:
 
 
 def _recorded(kv: KVStore) -> tuple[int, int]:
-    rounds, steps = str(kv.checkpoints.user_state.get(LAST_ROUND, "0 0")).split()
+    rounds, steps = (kv.checkpoints.library_state.last_round or "0 0").split()
     return int(rounds), int(steps)
 
 

@@ -25,7 +25,6 @@ from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
 from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
-from kvstore.values.progress import LEDGER
 from kvstore.values.tally import Tally
 from kvstore.values.throughput import ThroughputMeter
 from kvstore.wording import remedy
@@ -359,7 +358,7 @@ class LedgerPiggyback(Piggyback):
         kv, own = self._kv, self.reader.ledger
         self._trained = self._unsent = self._in_flight = self._idle_steps = 0
         self._last_round, self._meter = None, ThroughputMeter()
-        saved = _decode(state or str(kv.checkpoints.user_state.get(LEDGER, "")))
+        saved = _decode(state or kv.checkpoints.library_state.ledger)
         if saved is not None and self._counted_samples(saved.ledger):
             log.warning(
                 "the checkpoint counts samples, and this job batches: its current epoch may repeat or omit some"
@@ -448,7 +447,7 @@ class LedgerPiggyback(Piggyback):
             if self._planner.epochs is not None:
                 balancer.ends_epoch = ledger.ends_epoch
                 balancer.intervals_at = ledger.plan.intervals_at
-        self._kv.checkpoints.user_state[LEDGER] = _encode(_saved(ledger))
+        self._kv.checkpoints.library_state.ledger = _encode(_saved(ledger))
         tally = self.tally()
         self._kv.participation.tally = tally if tally is not None and tally.is_stopped else None
 

@@ -121,8 +121,8 @@ class AutoLength(Piggyback):
     def initial_table(self, kv: KVStore) -> NDArray:
         """A checkpoint's agreement goes through the servers, so that workers without that checkpoint get it too."""
         agreement = self.rule.first()
-        if self.is_saved and (text := kv.checkpoints.user_state.get(SCHEDULE)):
-            agreement = self.rule.resumed(_decoded(str(text)))
+        if self.is_saved and (text := kv.checkpoints.library_state.round_length):
+            agreement = self.rule.resumed(_decoded(text))
         self._has_loaded = False
         table = np.zeros_like(self.table)
         table[0] = _Row(agreement).cells()

@@ -18,7 +18,6 @@ from kvstore.group.mismatch import accepts_mismatch
 from kvstore.local_steps.sampling.piggyback import data_settings
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
-from kvstore.values.progress import DESCRIPTION
 from torch.utils.data import DataLoader
 
 log = logging.getLogger("kvstore")
@@ -40,7 +39,7 @@ def job_batch_size(replica: Replica, link: WorkerLink, own: int) -> int:
 
 
 def _agree_on_batch_size(store: KVStore, own: int) -> int:
-    saved = decode(str(store.checkpoints.user_state.get(DESCRIPTION, ""))).get(Subject.DATA, Part())
+    saved = decode(store.checkpoints.library_state.description).get(Subject.DATA, Part())
     size = int(saved.settings.get(_BATCH_SIZE, own))
     # A worker that joins later has missed the first call. The scheduler repeats agreed settings to it.
     for topic in (_BATCH_SIZE, SETTINGS_TOPIC + _BATCH_SIZE):

@@ -28,7 +28,6 @@ from kvstore.bindings.torch.local_steps.optim.schedule_reports import Report
 from kvstore.bindings.torch.local_steps.optim.scheduler_chain import SchedulerChain
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.errors import ParameterError
-from kvstore.values.progress import SCHEDULERS
 from torch.optim import Optimizer
 
 log = logging.getLogger("kvstore")
@@ -101,7 +100,7 @@ class Schedules(StepObserver):
         """The step count after the last jump."""
         self._has_new_step = False
         """Whether `local.step()` was called since the last optimizer step."""
-        recorded = layout.replica.leader_value(layout.store and layout.store.checkpoints.user_state.get(SCHEDULERS))
+        recorded = layout.replica.leader_value(layout.store and layout.store.checkpoints.library_state.schedulers)
         self._recorded = msgspec.json.decode(recorded or "[]", type=list[Report])
         """The reports in the checkpoint that the job has resumed from."""
 
@@ -240,7 +239,7 @@ class Schedules(StepObserver):
             return
         reports = [entry.report(self._link.steps + 1) for entry in self._entries.values()]
         worker.schedule_reports.send(reports)
-        worker.kvstore.checkpoints.user_state[SCHEDULERS] = json.dumps(reports)
+        worker.kvstore.checkpoints.library_state.schedulers = json.dumps(reports)
 
     def _follow_reports(self, last_jump: int) -> None:
         """Correct the stale schedulers by the last round's reports. A collective of the replica."""

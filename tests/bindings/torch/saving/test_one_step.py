@@ -68,7 +68,7 @@ class Script:
             weight.data[sample] += 1
         self.optimizer.step()
         self.count.value += 1
-        self.store.user_state = {"count": self.count.value}
+        self.store.user_state["count"] = self.count.value
         for stepping in (self.local, self.scheduler) if self.scheduler_last else (self.scheduler, self.local):
             stepping.step()
         wait_for_snapshot(self.store)

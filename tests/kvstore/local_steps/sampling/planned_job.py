@@ -3,6 +3,7 @@
 from collections import Counter
 from types import SimpleNamespace
 
+from kvstore.checkpoint.interface import Checkpoints
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner
 from kvstore.local_steps.settings import Settings
@@ -20,7 +21,7 @@ class Worker:
             return job.initial_throughputs if kind is int else Agreed({0: value})
 
         group = SimpleNamespace(check_settings=lambda *_: None, all_gather=all_gather)
-        checkpoints = SimpleNamespace(user_state={}, resuming=False)
+        checkpoints = Checkpoints()
         store = SimpleNamespace(rank=rank, num_workers=job.slots, group=group, checkpoints=checkpoints)
         store.participation = Participation()
         timing = Settings(job.every, delay=job.delay, fragments=1, balance=job.speeds is not None)

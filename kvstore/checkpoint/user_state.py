@@ -1,0 +1,71 @@
+"""The two owners of the `user_state` in a checkpoint: the script, and the library, whose entries are hidden from it."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
+
+from kvstore.values import progress
+from kvstore.values.progress import UserState
+
+
+def _write_through(method: Callable[..., Any]) -> Any:
+    def edit(self: ScriptState, /, *arguments: Any, **keywords: Any) -> Any:
+        # The edit applies to the store's current entries, since a load may have replaced those of this copy.
+        edited = dict(self if self.store is None else self.store.user_state)
+        result = method(edited, *arguments, **keywords)
+        if self.store is not None:
+            self.store.user_state = edited
+        dict.clear(self)
+        dict.update(self, edited)
+        return self if result is edited else result
+
+    return edit
+
+
+class ScriptState(dict[str, int | float | str]):
+    """A copy of `store.user_state` that assigns each edit to the store. An edit that is refused changes nothing."""
+
+    store: Any = None
+
+    __setitem__ = _write_through(dict.__setitem__)
+    __delitem__ = _write_through(dict.__delitem__)
+    __ior__ = _write_through(dict.__ior__)
+    clear = _write_through(dict.clear)
+    pop = _write_through(dict.pop)
+    popitem = _write_through(dict.popitem)
+    setdefault = _write_through(dict.setdefault)
+    update = _write_through(dict.update)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave the store out of copies and of a script's own files. `torch.load` would refuse a call of `dict`."""
+        return OrderedDict, (), None, None, iter(self.items())
+
+
+class _Entry:
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, state: LibraryState, owner: type) -> str:
+        return str(state.stored.get(self._name, ""))
+
+    def __set__(self, state: LibraryState, text: str) -> None:
+        state.stored[self._name] = text
+
+    def __delete__(self, state: LibraryState) -> None:
+        state.stored.pop(self._name, None)
+
+
+class LibraryState:
+    """Reads, writes and deletes the library's entries of `stored`. Each is a string, which is empty if it is absent."""
+
+    last_round = _Entry(progress.LAST_ROUND)
+    ledger = _Entry(progress.LEDGER)
+    schedulers = _Entry(progress.SCHEDULERS)
+    round_length = _Entry(progress.SCHEDULE)
+    description = _Entry(progress.DESCRIPTION)
+    training_run = _Entry(progress.TRAINING_RUN)
+
+    def __init__(self, stored: UserState) -> None:
+        self.stored = stored
