@@ -285,6 +285,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         super().on_exception(trainer, pl_module, exception)
         TRAINING_UNFINISHED.set()
+        if self.local is not None:
+            self._cycle.handle.note_exception()
         self._patches.close()
 
     def _finish_if_stopping(self, trainer: Any) -> None:

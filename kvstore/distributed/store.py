@@ -121,6 +121,7 @@ class DistStore(KVStore):
         )  # fmt: skip
         self._kept: list[Entry] = []
         self._member.step = lambda: self._participation.step
+        self._member.raised_at = lambda: self._participation.raised_at
         is_remote = self._sync and crosses_network(config, self._member.servers)
         self._member.report = Reporter(
             lambda: [*self._keys.values()], self._logged, state_machine, self._participation, is_remote,

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from time import monotonic
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -257,12 +258,18 @@ class LoopEngine(Engine):
         if not self._catch_up.is_behind:  # before the step, since its round may wait for a worker that wants to finish
             self.kvstore.participation.step = self.schedule.next_step(self.steps)
         self._finishes, self._has_asked = 0, False
+        self.kvstore.participation.raised_at = None
         syncs = self.syncs_next
         writes = syncs and self.writes_next
         if syncs:
             self._before_round(writes)
         yield writes
         self.kvstore.participation.step = self.steps
+
+    def note_exception(self) -> None:
+        """Record that an exception has ended the loop before `finish`; see `server/scheduler/busy.py`."""
+        if not self._finishes:
+            self.kvstore.participation.raised_at = monotonic()
 
     def stand_by(self, idle_step: Callable[[], bool]) -> None:
         """Count idle steps until one has the result of a round, or this worker is needed again."""
@@ -318,7 +325,7 @@ class LoopEngine(Engine):
     def _forget_finish(self) -> None:
         """Call it before the step count is set, or others would count idle steps up to the old one."""
         self._is_early = False
-        self.kvstore.participation.step = None
+        self.kvstore.participation.step = self.kvstore.participation.raised_at = None
         self._finishes = 0
         """At this step. It pairs up the calls of a joiner, which may have missed the first, with the others'."""
         self._has_asked = False
@@ -327,6 +334,7 @@ class LoopEngine(Engine):
         self._before_round(writes=True)
         arrays = super().finish(arrays)
         self._finishes, self._has_asked = self._finishes + 1, False
+        self.kvstore.participation.raised_at = None
         self._facts.clear(Fact.STOP)
         ledger = self._ledger
         if ledger is not None:

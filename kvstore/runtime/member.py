@@ -102,7 +102,7 @@ class Member:
     round: the last round in which this process took part, which it reports when it returns.
     min_workers: the scheduler's `Config.min_workers`. incarnation: how many processes had this rank before.
     trains: this worker has begun to push. holds_model: it has weights that the servers lack.
-    report: returns the statistics to send with each heartbeat. step: returns `Participation.step`.
+    report: returns the statistics to send with each heartbeat. step, raised_at: return those of `Participation`.
     """
 
     config: Config
@@ -129,6 +129,7 @@ class Member:
     holds_model: bool = False
     report: Callable[[], Report | None] = lambda: None
     step: Callable[[], int | None] = lambda: None
+    raised_at: Callable[[], float | None] = lambda: None
 
     def __post_init__(self) -> None:
         self.waiting_text = f"no response yet from the scheduler at {self.scheduler}"
@@ -241,6 +242,7 @@ class Member:
         return Beat(
             trains=self.trains, holds_model=self.holds_model, activity=self.peer_wait.activity(now),
             fingerprints=self._take_fingerprints(), report=self.report(), step=self.step(),
+            since_exception=None if (raised_at := self.raised_at()) is None else now - raised_at,
         )  # fmt: skip
 
     def send_fingerprints(self, fingerprints: dict[str, list[float]]) -> None:

@@ -38,6 +38,8 @@ class Participation:
     """How long the CPU work of rounds has blocked its local steps, encoding included. Its reports say so."""
     has_finished = False
     """Whether its local steps have called `finish`, and taken no step since. Its reports say so."""
+    raised_at: float | None = None
+    """The monotonic time at which an exception ended its training loop, unless it has trained or finished since."""
     first_step: int | None = None
     """The step at which it began to train, if it has joined a running job. Its reports say so."""
 

@@ -43,3 +43,13 @@ def busy_notice(workers: Sequence[Slot], config: Config, now: float) -> Progress
         return None
     busy = sorted(worker.rank for worker in workers if worker.activity is Activity.BUSY)
     return Progress(every=config.heartbeat, busy=busy)
+
+
+def has_given_up(worker: Slot, workers: Sequence[Slot], config: Config) -> bool:
+    """Return whether an exception has ended this worker's training, while another worker waits to train on.
+
+    A script may catch the exception and finish, so it gets `dead_after`. If all have raised, they may train again.
+    """
+    if (worker.since_exception or 0.0) < config.dead_after or worker.activity is not Activity.BUSY:
+        return False
+    return any(other.activity is not Activity.BUSY and other.since_exception is None for other in workers)

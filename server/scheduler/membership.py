@@ -25,7 +25,7 @@ from kvstore.network.messages import AllGather, Barrier, Beat, Exited, Leave, Me
 from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.scheduler import admission, restart
-from kvstore.server.scheduler.busy import ProgressNotices
+from kvstore.server.scheduler.busy import ProgressNotices, has_given_up
 from kvstore.server.scheduler.collective import Answer, Collective, Participants
 from kvstore.server.scheduler.ending import Ending
 from kvstore.server.scheduler.liveness import FailureDetector
@@ -334,7 +334,16 @@ class Membership:
         return [acknowledged, *self.remove([slot], Event.LEAVE, now)]
 
     def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
-        slot.activity = message.activity
+        slot.activity, slot.since_exception = message.activity, message.since_exception
+        if slot.since_exception and slot.is_live and has_given_up(slot, self.table.live_workers(), self.config):
+            slot.failed = True
+            text = (
+                f"worker {slot.rank} has left the job, because an exception ended its training "
+                f"{slot.since_exception:.0f} s earlier (KVSTORE_DEAD_AFTER), and the others were waiting for it. "
+                "To take part again, restart its command"
+            )
+            log.warning("%s", text)
+            return self._dismiss([slot], Event.LOSE, text, now)
         self._workers_hold_model |= message.holds_model
         actions: list[Action] = []
         if message.trains and not slot.has_entered:

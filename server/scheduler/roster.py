@@ -66,7 +66,7 @@ class Slot:
         incarnation: how many processes had the slot before.
         process: None until a process has registered for the slot with this scheduler.
         has_entered: the worker has pushed, so it takes part in rounds.
-        report, activity: from its last heartbeat.
+        report, activity, since_exception: from its last heartbeat.
         earlier_samples: those that the slot's earlier processes trained on.
         silence: for how many seconds it had been silent when it was lost.
         exit_code: known if the process or its launcher reported the exit. failed: the process itself did.
@@ -85,6 +85,7 @@ class Slot:
     earlier_samples: int = 0
     earlier_throughput: Throughput | None = None
     activity: Activity = Activity.BUSY
+    since_exception: float | None = None
     silence: float = 0.0
     exit_code: int | None = None
     failed: bool = False

@@ -68,6 +68,11 @@ class FrameworkHandle:
         """Let stragglers skip the other step counts. Unless the binding runs the callbacks of those, they are lost."""
         self._link.run(lambda worker: worker.engine.allow_skipping())
 
+    def note_exception(self) -> None:
+        """Have this replica leave the job if the others come to wait for it. Not a collective."""
+        if self._link.worker is not None:
+            self._link.worker.engine.note_exception()
+
     def share_samples(
         self, size: int | Stream, seed: int, per_step: int | Fraction, settings: DataSettings | None = None
     ) -> Samples:

@@ -128,12 +128,14 @@ class Activity(StrEnum):
 class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
     """Heartbeat. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
     `holds_model`: it has weights that the servers lack, and which a replacement could get only from a checkpoint.
-    `fingerprints`: of its first pushes, sent once; see `group/identical_batches.py`. `step`: of its local steps."""
+    `fingerprints`: of its first pushes, sent once; see `group/identical_batches.py`. `step`: of its local steps.
+    `since_exception`: the time since an exception ended its training loop, if one has."""
 
     trains: bool = False
     step: Count | None = None
     holds_model: bool = False
     activity: Activity = Activity.BUSY
+    since_exception: Seconds | None = None
     fingerprints: dict[str, list[float]] = {}
     report: Report | None = None
 

@@ -7,7 +7,7 @@ import re
 import numpy as np
 import pytest
 
-from kvstore.errors import OperationTimeoutError, PeerLostError
+from kvstore.errors import JoinError, OperationTimeoutError, PeerLostError
 
 LIMIT = 400.0
 ONES = np.ones(200, np.float32)
@@ -60,6 +60,31 @@ def test_the_wait_for_a_busy_worker_ends_at_the_limit(cluster, name):
     waited = seconds_until_failure(cluster, first, match=r"(rank|worker) 0.*KVSTORE_TIMEOUT")
     assert LIMIT - 10 < waited <= LIMIT
     assert re.search(r"(waited|within) 39\d", first.error.text)
+
+
+def raise_in(cluster, *ranks):
+    now = cluster.simulator.now
+    for rank in ranks:
+        cluster.simulator.machine(f"worker-{rank}").member.raised_at = lambda: now
+
+
+def test_a_worker_whose_loop_has_raised_leaves_after_dead_after(make_cluster):
+    cluster = make_cluster(workers=2, min_workers=1, dead_after=30.0)
+    cluster.init("w", ONES)
+    cluster.wait([pull(worker) for worker in cluster.workers])
+    raise_in(cluster, 1)
+    waiting = pull(cluster.workers[0])
+    cluster.wait([waiting], 40)
+    assert cluster.simulator.now - waiting.started >= 30
+    with pytest.raises(JoinError, match="worker 1 has left the job, because an exception ended its training"):
+        cluster.wait([cluster.workers[1].barrier(1)])
+
+
+def test_workers_whose_loops_have_all_raised_wait_for_each_other(cluster):
+    raise_in(cluster, 0, 1, 2)
+    waiting = [worker.barrier(1) for worker in cluster.workers[1:]]
+    pass_time(cluster, 200)
+    cluster.wait([cluster.workers[0].barrier(1), *waiting])
 
 
 def test_an_explicit_timeout_holds_for_busy_workers_too(make_cluster):
