@@ -6,6 +6,7 @@
 | `train` | wrapped on the class, by `launch --local-steps` | transformers has no entry point for callbacks |
 | `_len_across_ranks` of Axolotl's sampler | raised, if it exists | it depends on the machine's number of GPUs |
 | `_run_epoch` | looked for | a loop without it reads `max_steps` again in each epoch |
+| `_run_epoch`, `_load_rng_state` | wrapped | no hook sets the position in the data, or sees an exception |
 | `_load_best_model` | wrapped, in such a loop | no event comes between the last checkpoint and it |
 | `_get_output_dir` | called | a hyperparameter search has a directory for each trial |
 | `_save_checkpoint` | wrapped | `on_save` runs after older checkpoints are deleted |
@@ -123,6 +124,21 @@ def keep_epoch_length(patches: Patches, trainer: Any, steps: int) -> None:
 
     if _has_old_loop(trainer):
         override_arguments(patches, trainer, max_steps=Unset(trainer.args.max_steps))
+
+
+def begin_epoch(trainer: Any) -> None:
+    trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
+
+
+def run_epoch_from(
+    trainer: Any, method: Callable[..., None], epoch: int, batch: int, arguments: dict[str, Any]
+) -> None:
+    """Call the `method` of `TrainerRun.around_epoch` for this epoch, from this batch on."""
+    position = {"epoch": epoch, "epochs_trained": epoch, "steps_trained_in_current_epoch": batch}
+    with Patches() as patches:
+        # It skips batches only if a checkpoint is named, from which it reads nothing but the generators' state.
+        patches.wrap(trainer, "_load_rng_state", lambda *args, **kwargs: None)
+        method(**arguments | position | {"resume_from_checkpoint": ""})
 
 
 def keep_all_packed_batches(loader: Any) -> None:
@@ -372,6 +388,12 @@ class TrainerRun(Patches):
             for callback in callbacks_of(self.trainer, kind):
                 if type(callback).on_log is kind.on_log:  # a script's own method may read them
                     self.wrap(callback, "on_log", on_log)
+
+    def around_epoch(self, wrapper: Callable[..., None]) -> bool:
+        """Turn each epoch into `wrapper(method, **arguments)`. Returns whether that is possible."""
+        if possible := not _has_old_loop(self.trainer):
+            self._extend("_run_epoch", wrapper)
+        return possible
 
     def around_training_step(self, wrapper: Callable[..., Any]) -> None:
         """Turn the forward and backward pass of each batch into `wrapper(method, *args, **kwargs)`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import operator
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -30,6 +31,7 @@ from kvstore.bindings.huggingface.internals import (
     callbacks_of,
     optimizers_of,
 )
+from kvstore.bindings.huggingface.own_data import continue_data_at
 from kvstore.bindings.huggingface.publishing import configured_output_dir
 from kvstore.bindings.huggingface.shared_data import SharedData
 from kvstore.bindings.huggingface.state import load_state, save_state
@@ -40,6 +42,7 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.model.parameters import named_tensors
 from kvstore.errors import ConfigError, PeerLostError
+from kvstore.group.description import LAST_STEP
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.settings import FixedSettings, Interface, Interval, settings_among
 
@@ -130,9 +133,20 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 around_event(patches, trainer, "on_step_end", self._data.end_step)
             around_event(patches, trainer, "on_train_begin", partial(self._begin_training, trainer))
             try:
-                yield
+                with self._noting_exception():
+                    yield
             finally:
                 self._data = None
+
+    @contextlib.contextmanager
+    def _noting_exception(self) -> Iterator[None]:
+        """Tell the job of an exception, since the process may outlive it, as a notebook's kernel does."""
+        try:
+            yield
+        except BaseException:
+            if self._started:
+                self._cycle.handle.note_exception()
+            raise
 
     def _begin_training(self, trainer: Any, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._data is not None:
@@ -199,6 +213,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             if local.num_replicas > 1 and not local.group_spans_replicas:
                 self._report = FinalReport(run, self._cycle)
             self._extend(run)
+            if self._attached is None:  # then `_training` does not enclose the loop
+                run.around_epoch(self._noting_exception()(operator.call))
+            if self._data is None:
+                self._cycle.handle.add_hyperparameters({LAST_STEP: state.max_steps})
             around_event(run, run.trainer, "on_step_begin", self._begin_step)
             if self._data is not None:  # the loss of a trainer that cannot share its data, as GRPO's, need not fall
                 run.around_training_step(self._record_loss)
@@ -238,6 +256,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             else:
                 cycle.check_last_step(state.max_steps)
                 load_state(run.trainer, saved)
+            if self._data is None and cycle.local.steps != state.global_step:
+                continue_data_at(run, cycle.local.steps)
             run.skip_to(cycle.local.steps)
         elif cycle.local.steps:
             state.global_step = cycle.local.steps

@@ -64,6 +64,12 @@ class JobProgress:
         internals.set_step(self._trainer, self._step, self._batch_steps, self._accumulation, is_in_batch=False)
         self._follow_last_step()
         internals.set_epoch(self._trainer, self._epoch(), is_in_epoch=False)
+        if self._loader is None and (trained := self._step % (steps_per_epoch(self._trainer) or math.inf)):
+            log.warning(
+                "the job continues %d steps into an epoch, but Lightning starts the train loader from its beginning, "
+                "so this epoch repeats some samples and misses others. With share_data=True, the job keeps its "
+                "position in the data", trained,
+            )  # fmt: skip
 
     def take_over(self) -> None:
         """Raises ConfigError if the step does not tell when the job ends."""

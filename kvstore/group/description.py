@@ -24,6 +24,8 @@ from kvstore.group.mismatch import abridged
 log = logging.getLogger("kvstore")
 
 DATASET_LENGTH, STREAM_SHARDS = "len(dataset)", "num_shards"
+LAST_STEP = "last step"
+"""A setting of `Subject.OPTIMIZER`, for a framework whose machines each count the epochs of their own data."""
 _ROUNDING = 2**-7
 """Twice the relative error of bfloat16, the coarsest format whose weights are compared."""
 _DECODING = 0.02
@@ -123,7 +125,10 @@ def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> st
         return ""
     if len(found) > _DIFFERENCES_SHOWN:
         found[_DIFFERENCES_SHOWN:] = [f"and {len(found) - _DIFFERENCES_SHOWN} more"]
-    return f"the {subject} of {who} differs from that of {whose}: it has {'; '.join(found)}"
+    text = f"the {subject} of {who} differs from that of {whose}: it has {'; '.join(found)}"
+    if len({part.settings.get(LAST_STEP) for part in (own, other)} - {None}) > 1:
+        text += ". The model forgets the data of a machine that ends early, so set the same max_steps on all machines"
+    return text
 
 
 def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: str = "") -> None:

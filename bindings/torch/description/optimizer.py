@@ -12,7 +12,7 @@ from kvstore.bindings.torch.checkpoint.optimizer_kind import kind_of
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.internals import inner_schedulers
 from kvstore.errors import ParameterError
-from kvstore.group.description import Part, as_text
+from kvstore.group.description import LAST_STEP, Part, as_text
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -26,12 +26,12 @@ _MOST_GROUPS = 8
 
 
 def as_saved(part: Part) -> Part:
-    """Leave out a schedule that is a function. No checkpoint overrides it, and it changes with the number of epochs."""
+    """Leave out the last step and a schedule that is a function. Both follow this run's epochs, not a checkpoint."""
     by_size = {
         size: {name: value for name, value in settings.items() if not name.endswith(_PROBED)}
         for size, settings in part.by_size.items()
     }
-    return Part(settings=part.settings, by_size=by_size)
+    return Part(settings={name: value for name, value in part.settings.items() if name != LAST_STEP}, by_size=by_size)
 
 
 def has_other_class(part: Part, saved: Part) -> bool:

@@ -245,3 +245,22 @@ def test_a_periodic_checkpoint_serves_only_its_own_fit(fit, make_callback, net_c
     fit(plain, max_steps=6)
     assert len(resumed.batches) == 2
     assert (second.batches, second.weight.item()) == (plain.batches, plain.weight.item())
+
+
+@pytest.mark.parametrize(("step", "warns"), [(4, False), (6, True)])
+def test_an_exception_is_noted_and_a_resume_within_an_epoch_of_own_data_warns(
+    step, warns, fit, make_callback, net_class, tmp_path, caplog
+):
+    class Failing(net_class):
+        def training_step(self, batch):
+            wait_for_snapshot(callback.local.kvstore)
+            if self.global_step == step + 1:
+                raise ZeroDivisionError
+            return super().training_step(batch)
+
+    callback = make_callback({"checkpoint_dir": str(tmp_path), "checkpoint_every": 1})
+    with pytest.raises(ZeroDivisionError):
+        fit(Failing(), callback, max_epochs=3)
+    assert callback.local.kvstore.participation.raised_at is not None
+    fit(net_class(), make_callback({"resume": resume_text(latest_whole(tmp_path))}), max_epochs=3)
+    assert ("steps into an epoch, but Lightning starts the train loader from its beginning" in caplog.text) == warns
