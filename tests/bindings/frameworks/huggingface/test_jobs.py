@@ -78,12 +78,18 @@ def test_the_guides_programs_train_one_model(page, number, preloaded, tmp_path, 
     assert len(losses) == 2 and all(float(loss) < 1 for loss in losses), output  # over 4 at first
 
 
-@pytest.mark.real_clock
-def test_a_script_without_gradkv_chooses_its_rounds_by_measured_times(tmp_path):
+@pytest.mark.parametrize(
+    "timings",
+    [
+        pytest.param(TIMINGS, id="modelled", marks=pytest.mark.gate),
+        pytest.param({}, id="measured", marks=pytest.mark.real_clock),
+    ],
+)
+def test_a_script_without_gradkv_trains_one_model(timings, tmp_path):
     """A preloaded Python would miss the launcher's `sitecustomize`."""
     (tmp_path / "train.py").write_text(re.sub(r".*# added\n", "", programs("huggingface")[1]) + FINGERPRINT)
     line = "gradkv launch --local-steps -n 2 -- python train.py"
-    output = run_program(line, tmp_path / "train.py", [sys.executable], folder=tmp_path)
+    output = run_program(line, tmp_path / "train.py", [sys.executable], folder=tmp_path, **timings)
     one, other = re.findall(r"weights (\w{40})", output)
     losses = re.findall(r"final loss (\d+\.\d{3})", output)
     assert one == other and len(losses) == 2 and all(float(loss) < 2 for loss in losses), output
