@@ -249,9 +249,8 @@ class LoopEngine(Engine):
             job_seconds = time.training_seconds + time.blocked_seconds
             self._checks.note_duration(time.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds)
 
-    @contextmanager
-    def stepping(self) -> Iterator[bool]:
-        """Enclose `step`, while other workers may be waiting to finish. Yield whether it writes the arrays."""
+    def take_step(self, arrays: Arrays) -> bool:
+        """Run `step` in place, and report it to workers that wait to finish. Return whether it wrote the arrays."""
         if self._may_be_overlooked and not self._catch_up.is_behind and any(self._partition.due()):
             self._may_be_overlooked = False  # the others may have finished before the scheduler heard of this joiner
             self._catch_up.notice_missed_finish(self.steps)
@@ -263,8 +262,9 @@ class LoopEngine(Engine):
         writes = syncs and self.writes_next
         if syncs:
             self._before_round(writes)
-        yield writes
+        self.step(arrays)
         self.kvstore.participation.step = self.steps
+        return writes
 
     def note_exception(self) -> None:
         """Record that an exception has ended the loop before `finish`; see `server/scheduler/busy.py`."""

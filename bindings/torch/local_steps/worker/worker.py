@@ -111,14 +111,13 @@ class Worker:
         """Return whether the step has written the trained parameters."""
         if self.checkpoints.late_changes.is_watching:  # a step between rounds runs no checkpoint code
             self.checkpoints.late_changes.close()
-        if syncs := self.engine.syncs_next:
-            self._before_round()
-        with self.engine.stepping() as has_written:
-            self.engine.step(self._tensors())
-        if syncs:
-            self._after_round(has_written)
-            if self.engine.is_at_round and self.kvstore.checkpoints.steps.has_copy:
-                self.checkpoints.late_changes.watch()
+        if not self.engine.syncs_next:
+            return self.engine.take_step(self._tensors())
+        self._before_round()
+        has_written = self.engine.take_step(self._tensors())
+        self._after_round(has_written)
+        if self.engine.is_at_round and self.kvstore.checkpoints.steps.has_copy:
+            self.checkpoints.late_changes.watch()
         return has_written
 
     def finish(self, idle_step: Callable[[], object], stops_others: bool) -> None:
