@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvstore.checkpoint.mounts import mount_of
 from kvstore.runtime.resources import free_disk
 
 
@@ -29,6 +30,16 @@ class Placement:
         """Return the free bytes, and those of earlier checkpoints, which the job replaces."""
         if self.folder is None or (room := free_disk(self.folder)) is None:
             return None
-        with suppress(OSError):
-            room += sum(path.stat().st_size for path in self.folder.glob("round-*"))
-        return room
+        return room + _checkpoint_bytes(self.folder)
+
+    def stored_in_memory(self) -> int | None:
+        """Return the bytes of earlier checkpoints if the folder's files take memory, and otherwise None."""
+        if self.folder is None or mount_of(self.folder).type not in ("tmpfs", "ramfs"):
+            return None
+        return _checkpoint_bytes(self.folder)
+
+
+def _checkpoint_bytes(folder: Path) -> int:
+    with suppress(OSError):
+        return sum(path.stat().st_size for path in folder.glob("round-*"))
+    return 0

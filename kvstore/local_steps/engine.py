@@ -108,7 +108,8 @@ class Engine:
         itemsize = sum(math.prod(one.shape) * one.dtype.itemsize for one in templates) / max(parameters, 1)
         has_fragments = settings.may_split or (settings.fragments or 1) > 1
         needs = Footprint(parameters, itemsize, placement, settings.delay != 0, has_fragments)
-        for text in filter(None, [needs.memory_warning(free_memory()), needs.disk_warning(placement.room_on_disk())]):
+        of_memory = needs.memory_warning(free_memory(), placement.stored_in_memory())
+        for text in filter(None, [of_memory, needs.disk_warning(placement.room_on_disk())]):
             log.warning("%s", text)
 
     def _begin(self, arrays: Arrays) -> None:

@@ -56,17 +56,20 @@ class Footprint:
         checkpoint = place.workers * self._worker_file + place.servers * self._server_state
         return (KEPT + 1) * checkpoint + place.servers * self._weights  # with the final weights
 
-    def memory_warning(self, free: FreeMemory | None) -> str | None:
-        if free is None or self.memory <= free.size:
+    def memory_warning(self, free: FreeMemory | None, stored: int | None = None) -> str | None:
+        """Return a warning if memory is short. `stored` is the result of `Placement.stored_in_memory`."""
+        files = 0 if stored is None else max(self.disk - stored, 0)
+        if free is None or (needed := self.memory + files) <= free.size:
             return None
         place = self.placement
         remedies = {
+            f"point {self._folder_option} to a disk, since the checkpoints in {place.folder} take memory": files,
             "raise the container's limit" if free.is_container_limit else "choose a machine with more memory": True,
             "launch the job on another machine and join from this one": place.servers and not place.has_joined,
             f"set {setting('delay', 0)}": self.has_delay,
         }
         limit = " within its container's limit" * free.is_container_limit
-        return self._warning("memory", self.memory, f"{describe_size(free.size)} are free{limit}", remedies)
+        return self._warning("memory", needed, f"{describe_size(free.size)} are free{limit}", remedies)
 
     def disk_warning(self, free: int | None) -> str | None:
         """`free` includes the job's earlier checkpoints, which it replaces."""
@@ -74,7 +77,7 @@ class Footprint:
             return None
         place = self.placement
         remedies = {
-            f"point {STATE_DIR if place.has_joined else '--checkpoint-dir'} to a larger disk": True,
+            f"point {self._folder_option} to a larger disk": True,
             "pass --no-local-checkpoints to `gradkv join`": place.keeps_copy,
         }
         return self._warning("disk space", self.disk, f"{place.folder} has room for {describe_size(free)}", remedies)
@@ -86,6 +89,10 @@ class Footprint:
             f"steps need up to {describe_size(needed)} beyond the training itself, but {free}. To make the job fit, "
             f"{advice}. With an 8-bit optimizer or fewer trained parameters, it needs less"
         )
+
+    @property
+    def _folder_option(self) -> str:
+        return STATE_DIR if self.placement.has_joined else "--checkpoint-dir"
 
     @property
     def _weights(self) -> float:

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.mounts import Mount
 from kvstore.checkpoint.placement import Placement
 from kvstore.local_steps.footprint import Footprint
 from kvstore.runtime.resources import FreeMemory, free_disk, free_memory
@@ -58,11 +59,24 @@ def test_the_table_holds_for_a_real_job(case, job, dtype):
 def test_a_job_warns_before_its_first_step_only_of_what_is_short(make_job, tmp_path, monkeypatch, caplog, memory, disk):
     monkeypatch.setattr("kvstore.local_steps.engine.free_memory", lambda: FreeMemory(memory, True))
     monkeypatch.setattr("kvstore.checkpoint.placement.free_disk", lambda _: disk - 1000)
+    monkeypatch.setattr("kvstore.checkpoint.placement.mount_of", lambda _: Mount("ext4"))
     (kv,) = make_job(1, checkpoint_dir=str(tmp_path)).stores
     (tmp_path / "round-1.0123abcd.worker-0").write_bytes(bytes(1000))
     kvstore.LocalSteps(kv, {"w": np.zeros(10**6, np.float32)}, 4, delay=1, compression_params=None)
     assert bool(re.search("memory.* 44 MB .* are free .* raise the container's limit", caplog.text)) == (memory < 44e6)
     assert bool(re.search(f"disk space.* 52 MB .*{tmp_path}.*--checkpoint-dir", caplog.text)) == (disk < 52e6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("memory", "warns"), [(95e6, False), (94e6, True)])
+def test_checkpoints_on_a_tmpfs_count_as_memory(make_job, tmp_path, monkeypatch, caplog, memory, warns):
+    """The job needs 44 MB for itself and 52 MB for files, of which an earlier checkpoint has taken 1 MB already."""
+    monkeypatch.setattr("kvstore.local_steps.engine.free_memory", lambda: FreeMemory(memory, True))
+    monkeypatch.setattr("kvstore.checkpoint.placement.mount_of", lambda _: Mount("tmpfs"))
+    (kv,) = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    (tmp_path / "round-1.0123abcd.worker-0").write_bytes(bytes(10**6))
+    kvstore.LocalSteps(kv, {"w": np.zeros(10**6, np.float32)}, 4, delay=1, compression_params=None)
+    assert re.findall(r"out of memory.* up to (\d+) MB .*--checkpoint-dir to a disk", caplog.text) == ["95"] * warns
 
 
 def test_a_joined_machine_gets_its_own_remedies():
