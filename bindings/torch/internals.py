@@ -4,6 +4,7 @@
 |---|---|---|
 | `_execution_engine` | given callbacks | no hook runs at the end of a backward pass |
 | `_C._current_graph_task_id`, `_current_autograd_node` | called | a hook is not told in which pass it runs |
+| `autograd._get_sequence_nr` | called | a forward hook would be compiled, copied and saved with the model |
 | a tensor's `_version`, `_is_view` | read | nothing else shows a change without reading the values |
 | `_post_accumulate_grad_hooks` | read, if it exists; else a warning | a tensor does not list its hooks |
 | a DTensor's `_local_tensor` | read | `to_local` goes through autograd |
@@ -21,6 +22,7 @@
 | `_is_flat_param`, `_fsdp_flattened` | read | FSDP1's wrapper cannot be reached from a parameter |
 | `_get_fsdp_state`, `_fsdp_param_groups`, `_fsdp_param_group` | read | FSDP2's hook gets only a flat tensor |
 | a parameter group's `_all_reduce_hook`, `_is_hsdp`, and settings | read | FSDP2 has only setters |
+| its `_reduce_scatter_param_indices` | read, if it exists | the hook is not told the flat tensor's order |
 | its `mesh_info`, with a class of `_fully_shard._fsdp_common` | replaced | HSDP's all-reduce can only be postponed |
 """
 
@@ -45,6 +47,11 @@ LAST_RATES = "_last_lr"
 """The entry of a scheduler's state that `get_last_lr` returns."""
 
 # Autograd
+
+
+def count_autograd_nodes() -> int:
+    """Return the number of operations that autograd has recorded in this thread."""
+    return int(torch.autograd._get_sequence_nr())
 
 
 def backward_pass_id() -> int:
@@ -268,8 +275,15 @@ class ParameterGroup:
         self.replicas: Any = None if info.replicate_mesh_dim is None else info.replicate_process_group
 
     def parameters(self) -> list[Any]:
-        """Return the sharded parameters, in the order of the flat tensor. FSDP2 may replace them later."""
+        """Return the sharded parameters, in the model's order. FSDP2 may replace them later."""
         return [parameter.sharded_param for parameter in self._group.fsdp_params]
+
+    def flat_order(self) -> Iterable[int]:
+        """Return the indices of `parameters` in the order of the flat tensor, which the first forward pass fixes.
+
+        PyTorch 2.16 groups them by `grad_dtype`.
+        """
+        return getattr(self._group, "_reduce_scatter_param_indices", range(len(self._group.fsdp_params)))
 
     def padded_shapes(self) -> list[Any]:
         """Return the shapes that the parameters' shards have in the flat tensor."""

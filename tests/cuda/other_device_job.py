@@ -4,6 +4,7 @@ The group has no `device_id`, and only the scenario for FSDP2 sets the current d
 """
 
 import sys
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -14,6 +15,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from kvstore.bindings.torch import LocalSteps, codec_hook
+from kvstore.bindings.torch.ddp.connect import nccl_channel
 from kvstore.bindings.torch.ddp.reduce.channel import sending_device
 from tests.bindings.frameworks.scenarios import run_scenarios
 from tests.cuda.process import LOCAL_RANK, MACHINE, encode_on_the_device, use_only_nccl_variables
@@ -82,6 +84,12 @@ def check_a_group_with_a_device_id_takes_precedence_over_the_current_device():
     cpu, bound = torch.device("cpu"), dist.new_group(device_id=GPU)
     assert sending_device(bound, cpu) == GPU
     assert sending_device(dist.group.WORLD, cpu) == torch.device("cuda", 0)
+
+
+def check_a_channel_whose_rank_is_not_the_number_of_its_gpu():
+    channel = nccl_channel(dist.HashStore(), 0, [NUMBER], GPU, timedelta(minutes=5))
+    sent = torch.arange(8, dtype=torch.uint8, device=GPU)
+    assert torch.equal(channel.all_to_all(sent, [8], [8])(), sent)
 
 
 def check_a_checkpoint_of_a_model_that_was_moved_to_the_cpu():

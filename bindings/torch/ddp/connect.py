@@ -159,7 +159,9 @@ class _Connector:
 
 def nccl_channel(store: Any, rank: int, ranks: Sequence[int], device: torch.device, timeout: timedelta) -> Channel:
     """Return a channel with a new communicator, which lasts until the process exits. `rank` is an index of `ranks`."""
-    channel = Channel(dist.ProcessGroupNCCL(store, rank, len(ranks), nccl_options(timeout)), device, ranks)
+    # The backend of PyTorch 2.16 is bound to one GPU, which it would otherwise guess from the rank.
+    bound = {"device_id": device} if issubclass(dist.ProcessGroupNCCL, getattr(dist, "ProcessGroupNCCL2", ())) else {}
+    channel = Channel(dist.ProcessGroupNCCL(store, rank, len(ranks), nccl_options(timeout), **bound), device, ranks)
     AtExit(partial(_abort_at_exit, channel))
     return channel
 

@@ -157,7 +157,8 @@ class _ShardHook:
         if group.replicas is not None and group.has_divisor():
             shards *= group.replicas.size()  # the divisor is meant for the sum over HSDP's replicas, not for their mean
         trained, shapes = [], {}
-        for name, parameter, shape in zip(self._own_names, group.parameters(), group.padded_shapes(), strict=True):
+        members = list(zip(self._own_names, group.parameters(), group.padded_shapes(), strict=True))
+        for name, parameter, shape in (members[index] for index in group.flat_order()):
             if parameter.requires_grad:
                 trained.append(parameter)
                 shapes[name] = shape

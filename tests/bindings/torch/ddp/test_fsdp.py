@@ -23,7 +23,7 @@ import pytest
 import torch
 import torch._dynamo  # which optimizers import: here once for all processes
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from kvstore.bindings.torch import LocalSteps, average_shards
 from kvstore.bindings.torch.ddp.reduce import channel as channels
 from kvstore.bindings.torch.ddp.reduce.channel import Channel
@@ -109,6 +109,15 @@ def check_hsdp():
         with pytest.raises(ParameterError, match="process_group"):
             average_shards(stack(over), group)
 
+def check_mixed_gradient_dtypes():
+    def mixed():
+        net = model(0).bfloat16()
+        net[0].bias.grad_dtype = torch.float32  # PyTorch 2.16 moves this gradient to the end of the flat tensor
+        return fully_shard(net, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
+    net = mixed()
+    average_shards(net, exempt="*")
+    torch.testing.assert_close(stack_gradients(net), stack_gradients(mixed()))
+
 def check_replicas_within_machines():
     replicated = init_device_mesh("cpu", (4, 1), mesh_dim_names=("replicate", "shard"))
     net = stack(replicated)
@@ -172,6 +181,7 @@ for codec in ({"type": "fp16"}, {"type": "auto"}):
     found[codec["type"]] = [error, *(float(weight.double().sum()) for weight in weights)]
 check_options()
 check_hsdp()
+check_mixed_gradient_dtypes()
 check_a_backend_that_only_sums_is_refused()
 check_a_model_on_the_meta_device_is_refused()
 check_replicas_within_machines()
