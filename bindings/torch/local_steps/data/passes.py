@@ -8,6 +8,7 @@ from collections.abc import Generator, Iterator
 from itertools import cycle, islice
 from typing import TYPE_CHECKING, Any
 
+from kvstore.bindings.torch.internals import count_autograd_nodes
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.errors import ConfigError
@@ -43,11 +44,13 @@ class Passes:
         self.drives_schedule = self.may_skip = False
         self._announced: int | None = None
         """The steps of a pass, according to a length that the script has read before training."""
+        self._estimates: set[int] = set()
+        """The lengths that the script has read before or during a pass."""
         self._until_epoch = math.inf
         self._last_epoch_of_script: int | None = None
         self._in_step = self._in_pass = self._empty_passes = 0
         self._first_sizes: list[int] = []
-        self._has_warned = False
+        self._has_warned = self._has_warned_of_length = self._is_rest_of_pass = False
         samples.before_count = self._count_step
 
     def length(self) -> int:
@@ -61,6 +64,7 @@ class Passes:
             self.limits.add(self._steps_in_passes_of(steps))
         elif self._may_vary and self._in_pass and (loader.is_done or loader.epoch >= self._until_epoch):
             return self._in_pass
+        self._estimates.add(steps * self._settings.accumulation_steps)
         return steps * self._settings.accumulation_steps
 
     @property
@@ -85,15 +89,18 @@ class Passes:
             self._count_empty_pass()
             return END_OF_PASS
         self._until_epoch, self._in_pass, self._in_step = self._end_of_pass(), 0, 0
+        # With fixed shares, a resumed pass is shorter only as it would be without gradkv.
+        self._is_rest_of_pass = self._link.steps > 0 and not (loader.steps_taken or self._may_vary)
         batches = loader.batches(self._until_epoch)
-        if self._follows_checkpoint:
-            yield from self._repeat_until_step(batches)
         try:
+            if self._follows_checkpoint:
+                yield from self._repeat_until_step(batches)
             for batch in batches:
-                self._in_step += 1
+                self._count_batch()
                 yield batch
         finally:
             self._in_step = 0  # a script may look at some batches before it trains
+            self._warn_of_other_length()
         return END_OF_PASS
 
     def _end_of_pass(self) -> float:
@@ -110,18 +117,33 @@ class Passes:
         return math.inf if epochs is None or epoch + 1 >= epochs else epoch + 1
 
     def _repeat_until_step(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """The job is at the checkpoint's position already, so a script that skips batches must not lose new ones.
+        """Repeat the first step's batches for a script that fast-forwards to where the job already is.
 
-        Wherever it stops skipping, the next batches of the cycle are those of the first step.
+        Wherever it stops skipping, the next batches of the cycle are those of the first step. A loop that computes a
+        loss from them, or skips more than any checkpoint explains, is dropping a bad batch instead, and needs new ones.
         """
-        for batch in islice(cycle(islice(batches, self._loader.accumulation_steps)), MAX_IDLE_ITERATIONS):
+        loader, size, used = self._loader, self._loader.accumulation_steps, 0
+        # The script's own count may be ahead of the job's, so allow a whole pass.
+        longest_pass = loader.total_steps if self._settings.epochs is None else self._samples.steps_per_epoch_alone
+        most = (max(self._link.steps, longest_pass) + 1) * self._settings.accumulation_steps
+        for batch in islice(cycle(islice(batches, size)), most):
+            nodes = count_autograd_nodes()
             yield batch
-            if self._loader.steps_taken:
+            if loader.steps_taken:
                 return
-        raise ConfigError(
-            f"the loop has read {MAX_IDLE_ITERATIONS:,} batches of the shared data without an optimizer step. The "
-            "job resumes at its checkpoint's position in the data: remove the lines that skip batches"
-        )
+            if used or count_autograd_nodes() > nodes:
+                used += 1
+            if used == size:
+                break
+        self._in_step = size
+
+    def _count_batch(self) -> None:
+        self._in_step += 1
+        if self._in_step > MAX_IDLE_ITERATIONS and self._follows_checkpoint:
+            raise ConfigError(
+                f"the loop has read {MAX_IDLE_ITERATIONS:,} batches of the shared data without an optimizer step. The "
+                "job resumes at its checkpoint's position in the data: remove the lines that skip batches"
+            )
 
     def _count_empty_pass(self) -> None:
         self._empty_passes += 1
@@ -164,6 +186,20 @@ class Passes:
                 f"accumulation_steps={size} to share_data. Under accelerate, its default is the accelerator's "
                 "gradient_accumulation_steps"
             )
+
+    def _warn_of_other_length(self) -> None:
+        """Warn once if a pass has run to its end, and differs from a length that the script has read."""
+        loader, wrong = self._loader, self._estimates - {self._in_pass}
+        if self._has_warned_of_length or not (wrong and self._in_pass) or self._is_rest_of_pass:
+            return
+        if self._link.steps >= loader.total_steps or loader.epoch >= self._until_epoch:
+            self._has_warned_of_length = True
+            log.warning(
+                "this pass over the shared data had %d batches, but the script has read len(loader)=%d. If it uses "
+                "that for a mean, change `total / length` to `total / (index + 1)`. If it acts on the last batch, "
+                "move the body of `if index == length - 1:` after the loop. A progress bar needs no change",
+                self._in_pass, max(wrong),
+            )  # fmt: skip
 
     def _warn_of_longer_job(self) -> None:
         if self._has_warned or self._announced is None:

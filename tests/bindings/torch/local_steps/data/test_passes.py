@@ -1,5 +1,6 @@
 """A shared loader in loops that count batches, steps and epochs themselves, in jobs of threads."""
 
+import re
 from collections import Counter
 from itertools import islice
 
@@ -86,6 +87,43 @@ def test_a_limit_from_the_length_leaves_room_for_the_data_of_a_lost_worker(make_
     assert left.seen + lost.seen == dict.fromkeys(range(SIZE), EPOCHS)
     assert [logged for logged, _ in left.lengths] == [true for _, true in left.lengths]
     assert str(left.store.participation.tally) == "192 samples trained, 192 asked for"
+    assert "len(loader) implied" not in caplog.text
+    assert caplog.text.count("had 36 batches, but the script has read len(loader)=48") == 1
+
+
+@pytest.mark.parametrize(("workers", "min_workers", "acted", "warned"), [(2, 0, 2, 0), (1, 1, 2, 0), (2, 1, 0, 2)])
+def test_a_loop_that_reads_the_length_once_is_right_or_warned(make_job, caplog, workers, min_workers, acted, warned):
+    def train(store):
+        loop = Loop(store, accumulation=1)
+        last_batches = 0
+        for _ in range(EPOCHS):
+            for index, _ in enumerate(loop.loader):
+                loop.step()
+                last_batches += index == loop.length - 1
+        loop.local.finish()
+        return loop.count, last_batches
+
+    assert make_job(workers, min_workers=min_workers).parallel(train) == [(EPOCHS * ALONE // workers, acted)] * workers
+    assert caplog.text.count("len(loader)") == warned
+    assert len(re.findall(r"had 24 batches.*len\(loader\)=48.*`total / \(index \+ 1\)`", caplog.text)) == warned
+
+
+def test_a_loop_that_calls_next_for_the_length_is_told_what_to_write(make_job):
+    def train(store):
+        loop = Loop(store, accumulation=1)
+        batches = iter(loop.loader)
+        with pytest.raises(StopIteration, match="while batches := "):
+            for _ in range(loop.length):
+                next(batches)
+                loop.step()
+        return loop.count
+
+    assert make_job(2, min_workers=1).parallel(train) == [ALONE // 2] * 2
+
+
+def test_a_pass_that_the_script_leaves_or_resumes_gets_no_warning(make_job, caplog):
+    Loop(make_job(min_workers=1).stores[0]).train(until=5)
+    Loop(make_job().stores[0]).continuing(5).train()
     assert "len(loader)" not in caplog.text
 
 
@@ -151,6 +189,42 @@ def test_skipping_batches_after_a_resume_loses_no_data(make_job, tmp_path, saved
 
     parts = [seen for run in (save, resume) for seen in make_job(2, min_workers=1).parallel(run)]
     assert sum(parts, Counter()) == dict.fromkeys(range(SIZE), EPOCHS)
+
+
+@pytest.mark.parametrize(
+    ("accumulation", "fast_forwards", "has_loss", "repeats"),
+    [(1, False, True, 0), (2, False, True, 0), (2, True, True, 0), (1, False, False, ALONE)],
+)
+def test_a_resumed_loop_gets_past_a_bad_first_batch(make_job, tmp_path, accumulation, fast_forwards, has_loss, repeats):
+    """It trains on the batches of the uninterrupted loop. Only without a loss does it see the bad one repeatedly."""
+
+    def train(loop, skipped=0):
+        dropped, trained = [], []
+        for batch in islice(loop.loader, skipped, 200):
+            if has_loss:
+                loop.net(torch.ones(1))
+            if not dropped or batch.tolist() in dropped:
+                dropped.append(batch.tolist())
+                continue
+            trained.append(batch.tolist())
+            if len(trained) % accumulation == 0:
+                loop.step()
+            if loop.local.steps == 15:
+                break
+        return loop.local.steps, len(dropped), trained
+
+    first, resumed = (Loop(make_job().stores[0], accumulation=accumulation) for _ in range(2))
+    for _ in islice(first.loader, accumulation - 1, 7 * accumulation, accumulation):
+        first.step()
+    first.local.save_checkpoint(tmp_path)
+    resumed.local.load_checkpoint(tmp_path)
+    assert train(resumed, 7 * accumulation * fast_forwards) == (15, 1 + repeats, train(first)[2])
+
+
+def test_a_script_whose_count_is_ahead_of_the_job_skips_no_data(make_job):
+    level, ahead = (Loop(make_job().stores[0]).continuing(3) for _ in range(2))
+    ahead.count = 20
+    assert ahead.train(has_limit=False).seen == level.train().seen
 
 
 def test_a_look_at_the_first_batch_changes_no_count(make_job):
