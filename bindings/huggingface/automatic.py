@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import fcntl
 import os
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ import torch
 
 from kvstore.bindings.huggingface import publishing
 from kvstore.bindings.huggingface.base import CommunicationCallback
-from kvstore.bindings.huggingface.internals import before_any_training, callbacks_of
+from kvstore.bindings.huggingface.internals import TrainerRun, before_any_training, callbacks_of
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 from kvstore.config import ENVIRONMENT, checked_level
 from kvstore.errors import ConfigError
@@ -63,36 +62,57 @@ def attach(trainer: Any) -> None:
         raise ConfigError(f"this {name} has a CompressionCallback: remove it, or launch without --local-steps")
     else:
         settings = job_settings()
-        LocalStepsCallback(**settings).attach(trainer)
+        _LaunchedCallback(**settings).attach(trainer)
         arguments = ", ".join(f"{setting}={value!r}" for setting, value in settings.items())
         report = f"attached LocalStepsCallback({arguments}) to {name}"
-        if _shares_output_dir(trainer):
-            own = Path(trainer.args.output_dir, publishing.own_subdirectory())
-            own.mkdir(exist_ok=True)
-            trainer.args.output_dir = str(own)
-            report += f"; it saves to {own}, because another worker uses {own.parent}"
+        _choose_output_dir(trainer, may_lock=not publishing.own_worker())
     _seen.add(trainer)
     if trainer.is_world_process_zero():
         write_line(f"gradkv: {report}")
 
 
-def _shares_output_dir(trainer: Any) -> bool:
-    """Workers with one command and one disk would overwrite and delete each other's checkpoints."""
-    is_taken = trainer.is_world_process_zero() and not _lock(Path(trainer.args.output_dir))
-    return bool(trainer.accelerator.gather(torch.tensor([int(is_taken)], device=trainer.args.device)).any())
+class _LaunchedCallback(LocalStepsCallback):
+    """Locks the output directory only once it is in the job. By then worker 0 has locked its own."""
+
+    def _resume(self, run: TrainerRun | None, state: Any, optimizer: Any, scheduler: Any) -> None:
+        if run is not None:
+            shared = Path(run.trainer.args.output_dir)
+            if own := _choose_output_dir(run.trainer, may_lock=True):
+                run.output_dir = own / os.path.relpath(run.output_dir, shared)
+                found = run.resumed_from  # the other worker's checkpoint lacks this replica's state
+                if found is not None and found.parent == shared and (own / found.name).is_dir():
+                    run.resumed_from = own / found.name
+        super()._resume(run, state, optimizer, scheduler)
 
 
-def _lock(directory: Path) -> bool:
-    """Hold the directory until this process exits. Return False if another process holds it."""
+def _choose_output_dir(trainer: Any, may_lock: bool) -> Path | None:
+    """Move to a subdirectory, and return it, if another worker would overwrite and delete this one's checkpoints."""
+    shared = Path(trainer.args.output_dir)
+    is_taken = trainer.is_world_process_zero() and not _is_free(shared, may_lock)
+    if not trainer.accelerator.gather(torch.tensor([int(is_taken)], device=trainer.args.device)).any():
+        return None
+    own = shared / publishing.own_subdirectory()
+    own.mkdir(exist_ok=True)
+    trainer.args.output_dir = str(own)
+    if trainer.is_world_process_zero():
+        write_line(f"gradkv: this worker saves to {own}, because another worker uses {shared}")
+    return own
+
+
+def _is_free(directory: Path, may_lock: bool) -> bool:
+    """Return whether no other process holds the directory. With `may_lock`, hold it until this process exits."""
     directory.mkdir(parents=True, exist_ok=True)
     path = directory.resolve() / _LOCK_FILE
-    descriptor = os.open(path, os.O_CREAT | os.O_WRONLY, 0o666)
+    if not (may_lock or path.exists()):
+        return True
+    descriptor = os.open(path, os.O_CREAT | os.O_WRONLY, 0o666)  # closing it would release an earlier Trainer's lock
     try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.lockf(descriptor, os.F_TLOCK if may_lock else os.F_TEST, 0)
     except (BlockingIOError, PermissionError):
         os.close(descriptor)
         return False
     except OSError:  # this file system has no locks
         os.close(descriptor)
-    atexit.register(path.unlink, missing_ok=True)
+    if may_lock:
+        atexit.register(path.unlink, missing_ok=True)
     return True

@@ -17,7 +17,7 @@ pytestmark = [
 ]
 
 SCRIPT = """
-import sys, torch, transformers
+import os, sys, time, torch, transformers
 
 class Tracker(transformers.TrainerCallback):
     def on_train_begin(self, args, state, control, **others):
@@ -30,6 +30,8 @@ args = transformers.TrainingArguments(
     push_to_hub=True, hub_model_id="me/model", hub_always_push=True,
 )
 trainer = transformers.Trainer(model, args, train_dataset=data, callbacks=[Tracker])
+while os.environ["DMLC_WORKER_ID"] == "0" and not os.path.exists(sys.argv[1] + ".go"):
+    time.sleep(0.05)
 trainer.train()
 trainer.push_to_hub()
 """
@@ -71,7 +73,13 @@ def test_an_unchanged_command_publishes_once(hub, tmp_path):
         options = ["--local-steps", "-n", "2", "--remote-workers", "1", "--host", "127.0.0.1"]
         first = commands.start_launcher(options, command, HF_TOKEN="mock", **variables, **TIMINGS)
         other = commands.start_joiner(first.token, command, HF_TOKEN="", **variables)
+        other.expect("attached LocalStepsCallback")
+        (tmp_path / "out.go").touch()
         finish_all([first, other])
+    # The joiner's Trainer was ready first, and yet the first machine has the directory.
+    folders = {str(path.parent.relative_to(tmp_path)) for path in tmp_path.glob("out/**/local_steps.1.*")}
+    assert folders == {"out/_worker-1/checkpoint-2", "out/_worker-1/checkpoint-4"}
+    assert "saves to" in other.printed and "saves to" not in first.printed
     assert hub.tokens == {"Bearer mock"}
     assert hub.commits == ["Training in progress, step 2", "Training in progress, step 4", "End of training"]
     assert not any("/" in path for path in hub.files), "the other worker's directory was uploaded"
