@@ -1,12 +1,12 @@
-"""Every way to save resumes the training, in every binding that offers it, also from the files of earlier releases."""
+"""Every way to save resumes the training, in every binding that offers it, also from each earlier format."""
 
-import tarfile
 from functools import cache
 from importlib.util import find_spec
 
 import numpy as np
 import pytest
 
+from tests.resume.formats import distinct, read_cases
 from tests.resume.jobs import RELEASES, cases, needs_process_group, train_in_process_group, train_in_threads
 from tests.resume.trainings import Case
 
@@ -17,15 +17,9 @@ PACKAGES = {"store": "numpy", "array": "numpy", "huggingface": "transformers"}
 PACKAGES |= {name: name for name in ("accelerate", "lightning")}
 """The package that a binding needs, by the first word of its name; for the others it is PyTorch."""
 
-
-def recorded_cases():
-    for path in sorted(RELEASES.glob("*.tar.xz")):
-        with tarfile.open(path) as archive:
-            names = sorted({name.split("/")[1] for name in archive.getnames() if "/" in name})
-        yield from ((path.name.partition(".")[0], Case(*name.split("-"))) for name in names)
-
-
-ALL = [*((CURRENT, case) for case in cases()), *recorded_cases()]
+FILES = {path.name.partition(".")[0]: read_cases(path) for path in sorted(RELEASES.glob("*.tar.xz"))}
+RECORDED = [(release, Case(*name.split("-"))) for release, name in distinct(FILES)]
+ALL = [*((CURRENT, case) for case in cases()), *RECORDED]
 
 
 @pytest.fixture(scope="module")
@@ -34,12 +28,11 @@ def root(tmp_path_factory):
     root = tmp_path_factory.mktemp("resume")
     for case in cases():
         (root / CURRENT / str(case)).mkdir(parents=True)
-    for path in RELEASES.glob("*.tar.xz"):
-        with tarfile.open(path) as archive:
-            for member in filter(tarfile.TarInfo.isfile, archive):
-                target = root / path.name.partition(".")[0] / member.name
-                target.parent.mkdir(parents=True, exist_ok=True)
-                target.write_bytes(archive.extractfile(member).read())
+    for release, case in RECORDED:
+        for name, data in FILES[release][str(case)].items():
+            target = root / release / str(case) / name
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.write_bytes(data)
     return root
 
 

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
-import tarfile
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -14,22 +11,13 @@ from kvstore.checkpoint.format import USER_STATE, read_header
 from kvstore.checkpoint.periodic import latest_whole
 from kvstore.values.progress import DESCRIPTION, LEDGER, SCHEDULE
 from tests.launched import Commands
-from tests.resume.two_machines import ARCHIVES, MACHINES, PROGRAM, SAMPLES, resume, start_job
+from tests.resume.two_machines import ARCHIVES, MACHINES, PROGRAM, SAMPLES, resume, start_job, unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("transformers"), reason="it needs transformers")]
 
 RELEASES = sorted(path.name.partition(".")[0] for path in ARCHIVES.glob("*.tar.xz"))
 OLDEST = "c137161"
 """Version 0.4.0 saved no description, no round length and no state of the framework."""
-
-
-def unpack(release: str, root: Path) -> dict[str, Any]:
-    """Return the content of `expected.json`."""
-    with tarfile.open(ARCHIVES / f"{release}.tar.xz") as archive:
-        for member in filter(tarfile.TarInfo.isfile, archive):
-            (root / member.name).parent.mkdir(parents=True, exist_ok=True)
-            (root / member.name).write_bytes(archive.extractfile(member).read())
-    return json.loads((root / "expected.json").read_text())
 
 
 @pytest.mark.parametrize("release", RELEASES)

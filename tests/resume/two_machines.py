@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+import tarfile
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,7 @@ SAMPLES = 500
 FURTHER_STEPS = 20
 
 
-def start_job(commands: Commands, root: Path, command: list[Any]) -> list[Command]:
+def start_job(commands: Commands, root: Path, command: list[Any], *flags: str) -> list[Command]:
     """Return `gradkv launch` and `gradkv join`. Each runs in a folder of `root`, which stands for its disk."""
 
     def start(machine: str, *words: str) -> Command:
@@ -35,7 +36,7 @@ def start_job(commands: Commands, root: Path, command: list[Any]) -> list[Comman
         return commands.start("sh", "-c", 'cd "$0" && exec "$@"', disk, *GRADKV, *words, "--", *command, **variables)
 
     options = "-n 2 --remote-workers 1 --interface lo --checkpoint-dir saved --checkpoint-every 1 --dashboard off"
-    launcher = start("first", "launch", *options.split(), "--max-restarts", "0")
+    launcher = start("first", "launch", *options.split(), "--max-restarts", "0", *flags)
     return [launcher, start("joiner", "join", launcher.expect(TOKEN)[0])]
 
 
@@ -55,6 +56,15 @@ def train_until_preempted(root: Path, sync_every: int | str) -> int:
             command.process.terminate()
             command.wait()
     return max(steps)
+
+
+def unpack(release: str, root: Path, archives: Path = ARCHIVES) -> dict[str, Any]:
+    """Unpack a recording into `root`, and return the content of `expected.json`."""
+    with tarfile.open(archives / f"{release}.tar.xz") as archive:
+        for member in filter(tarfile.TarInfo.isfile, archive):
+            (root / member.name).parent.mkdir(parents=True, exist_ok=True)
+            (root / member.name).write_bytes(archive.extractfile(member).read())
+    return json.loads((root / "expected.json").read_text())
 
 
 def record(release: str) -> None:
