@@ -7,6 +7,9 @@ of a worker of half its speed advances it by two.
 A worker that is too slow for even one step is on *standby*. It counts idle steps, so it keeps the global weights and
 takes part in checkpoints. It trains again once the rounds are long enough, or the faster workers have left.
 
+A new worker may only be compiling, which takes steps, not time. The others wait for each of those steps, so its
+*warm-up*, in which it does not go on standby, is limited.
+
 A script may act at any step count, so by default a worker skips none until it is told that it may. Until all have been
 told, the job is *held*: all workers count as equally fast.
 """
@@ -32,6 +35,14 @@ RECENT_ROUNDS = 5
 """A worker's speed is the median of so many rounds, which ignores one with an evaluation or a checkpoint."""
 STANDBY_STEPS = 50
 """After the time of so many of its own steps, a worker on standby takes one to measure its speed. The others wait."""
+WARM_UP_STEPS = 4
+"""The warm-up has at least so many steps."""
+WARM_UP_SHARE = 0.05
+"""The warm-up continues while its steps have taken less than this share of the job's remaining time."""
+SPEED_JUMP = 3
+"""A step or round that is this many times faster than the worker's measured speed shows that speed to be outdated."""
+WARM_UP_ROUNDS = 20
+"""The warm-up ends after so many measured rounds in any case."""
 
 
 class Balancer(Piggyback):
@@ -44,7 +55,7 @@ class Balancer(Piggyback):
         held: whether any worker's script does not. The owner sends it too, and before this table.
         held_speeds: the measured speeds while the job is held, or else None.
         allows_standby: whether the caller counts idle steps while `own_steps` is 0. Otherwise that is at least 1.
-        exchange, fragments: as in `Speeds`. The owner keeps them up to date.
+        exchange, fragments: as in `Speeds`. The owner keeps them up to date, and `job_step` at the step count.
         end, ends_epoch, intervals: no worker skips the job's last step, the end of an epoch, or a multiple of an
             interval. These are the *common steps*, at which scripts evaluate and save.
         intervals_at: that of the `Plan`, for the intervals below 1, which are shares of the job.
@@ -63,11 +74,15 @@ class Balancer(Piggyback):
         self.intervals_at: Callable[[int, float], int] = lambda step, share: 0
         self.ends_epoch: Callable[[int], bool] = lambda step: False
         self.end: int | None = None
+        self.job_step = 0
         self.standby_rounds = 0
         self._rank = rank
         self._speed = 0
         self._kept_seconds = 0.0
+        self._time = time
         self._laps = LapTimer(time)
+        self._measured_laps = 0
+        self._step_seconds = 0.0
         self._recent: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self._missing_laps = 2  # the first may include a compilation, so it alone puts no worker on standby
         self._idle_steps = 0
@@ -91,6 +106,11 @@ class Balancer(Piggyback):
     @property
     def relative_speed(self) -> float:
         return self._speeds.relative[self._rank]
+
+    def fastest_pace(self, own_pace: float) -> float:
+        """Return the fastest worker's steps per second, given this worker's in the last round."""
+        pace, reported = own_pace / self.relative_speed, float(self.result.max()) / SPEED_SCALE
+        return pace if pace <= SPEED_JUMP * reported else max(own_pace, reported)
 
     def own_steps(self, length: int) -> int:
         """Return how many steps this worker takes in a round of this length."""
@@ -126,6 +146,8 @@ class Balancer(Piggyback):
         lap = self._laps.take()
         if lap.own_steps:
             self._note_speed(lap.undivided_steps, lap.training_seconds + self._kept_seconds)
+            self._measured_laps += 1
+            self._step_seconds = lap.undivided_steps / lap.own_steps / median_high(self._recent)
             self._kept_seconds = 0.0
             self._idle_steps = self.standby_rounds = 0
         elif lap.steps:
@@ -145,14 +167,24 @@ class Balancer(Piggyback):
         self._previous = self._speeds, self._fewest_steps
         fragments = self.fragments if self.allows_standby else 1  # without standby, some are late in any case
         self._speeds = Speeds.of(speeds, self.exchange, fragments)
-        self._fewest_steps = 0 if self.allows_standby and not self._missing_laps else 1
+        self._fewest_steps = 0 if self.allows_standby and not (self._missing_laps or self._is_warming_up()) else 1
+
+    def _is_warming_up(self) -> bool:
+        if self._measured_laps >= WARM_UP_ROUNDS:
+            return False
+        affordable_steps = WARM_UP_SHARE * ((self.end or 0) - self.job_step) * self.relative_speed
+        has_been_faster = self._step_seconds > SPEED_JUMP * self._time.shortest_step
+        return has_been_faster or self._time.own_steps < max(WARM_UP_STEPS, affordable_steps)
 
     def keep_previous_steps(self) -> None:
         """Undo the last `after_round`, because the job's last step was planned with the steps before it."""
         self._speeds, self._fewest_steps = self._previous
 
     def _note_speed(self, steps: float, seconds: float) -> None:
-        self._recent.append(steps / max(seconds, 1e-6))
+        speed = steps / max(seconds, 1e-6)
+        if self._measured_laps < WARM_UP_ROUNDS and speed > SPEED_JUMP * max(self._recent, default=0.0):
+            self._recent.clear()
+        self._recent.append(speed)
         self._missing_laps = max(self._missing_laps - 1, 0)
         self._speed = math.ceil(SPEED_SCALE * median_high(self._recent))
 

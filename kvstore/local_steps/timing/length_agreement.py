@@ -219,7 +219,7 @@ class AutoLength(Piggyback):
             background = min(self._backgrounds)  # steps vary for other reasons too
             pace = lap.undivided_steps / max(lap.training_seconds - background, 1e-9)
             if self.balancer is not None:  # steps are those of the fastest worker
-                pace /= self.balancer.relative_speed
+                pace = self.balancer.fastest_pace(pace)
             transfer = flight.seconds - flight.idle_seconds
             overhead = lap.blocked_seconds - lap.waited_seconds
             costs = Costs(

@@ -191,6 +191,8 @@ class Schedule:
 
     def move_to(self, steps: int) -> None:
         self.steps = self.auto.job_step = steps
+        if self.balancer is not None:
+            self.balancer.job_step = steps
 
     def common_step(self) -> int:
         """Return the first step count, from this one on, that all workers have. With `balance` they skip some."""

@@ -85,3 +85,41 @@ def test_a_joiners_first_step_that_counts_has_its_duration():
     balancer.after_catch_up(keeps_step=True)
     time.count_own_step()
     assert balancer.before_round().tolist() == [0, balance.SPEED_SCALE / 2]
+
+
+def steps_in_rounds(seconds, end):
+    """Return a joiner's steps in 40 rounds of 3. Its n-th step takes `seconds(n)`, and the other worker's take 1."""
+    time, now, taken = TimeSplit(0.0), seconds(0), []
+    balancer = balance.Balancer(1, 2, time)
+    balancer.allows_standby, balancer.end = True, end
+    balancer.table[0] = balance.SPEED_SCALE
+    time.block(now)
+    balancer.after_catch_up()
+    for _ in range(40):
+        time.unblock(now)
+        taken.append(balancer.own_steps(3))
+        for _ in range(taken[-1]):
+            time.count_own_step()
+            now += seconds(time.own_steps)
+            time.note_step_end(now)
+        time.block(now)
+        balancer.job_step = time.steps = time.steps + 3
+        balancer.table[1] = balancer.before_round()[1]
+        balancer.after_round()
+    return taken
+
+
+@pytest.mark.parametrize(("slow_steps", "end"), [(2, 300), (3, 300), (4, 300), (9, 10_000), (20, 100_000)])
+def test_a_joiner_takes_all_steps_one_round_after_its_slow_ones(slow_steps, end):
+    taken = steps_in_rounds(lambda step: 50 if step < slow_steps else 1, end)
+    assert taken == [1] * slow_steps + [3] * (40 - slow_steps)
+
+
+def test_recompilations_between_fast_steps_cause_no_standby():
+    taken = steps_in_rounds(lambda step: 50 if step in (0, 2, 5, 6, 7) else 1, 300)
+    assert min(taken) == 1 and set(taken[8:]) == {3}
+
+
+@pytest.mark.parametrize(("end", "steps"), [(300, 4), (10_000, 10), (10**6, 20)])
+def test_the_warm_up_of_a_machine_that_stays_slow_is_limited(end, steps):
+    assert steps_in_rounds(lambda step: 50, end) == [1] * steps + [0] * (40 - steps)

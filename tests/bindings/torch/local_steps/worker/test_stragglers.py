@@ -173,6 +173,14 @@ def test_a_machine_that_was_slow_only_for_a_while_trains_again(make_job):
     assert_complete([fast, recovered])
 
 
+@pytest.mark.parametrize("settings", [{}, SHORT_ROUNDS], ids=["auto", "fixed"])
+def test_a_machine_whose_first_steps_were_slow_soon_takes_every_step(make_job, settings):
+    job = make_job(2, 1, timings=timings([1, 200], changes={4: {"step": 1}}))
+    fast, compiled = job.parallel(lambda store: Machine(store, size=200, **settings).train())
+    assert set(range(9, 100)) <= set(compiled.times) and set(fast.lengths.values()) == {3}
+    assert_complete([fast, compiled], 200)
+
+
 def test_an_early_stop_ends_the_standby(make_job):
     def train(store):
         machine = Machine(store, **SHORT_ROUNDS).train(until=50)
