@@ -11,6 +11,7 @@ uneven inputs in the same way.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from time import monotonic
@@ -351,6 +352,11 @@ class LoopEngine(Engine):
         if self._division_hint is not None:
             accumulations = self._facts.received(Fact.UNDIVIDED_BATCHES).values()
             self._reports.tell(self._division_hint.take(accumulations, self.schedule.auto_scale))
+        # These are the norms of the previous round, so no device has to be waited for.
+        fragments = [fragment for fragment in self._partition if fragment.global_weights]
+        norm = math.hypot(*(fragment.sent_norm for fragment in fragments))
+        steps = min((fragment.sent_steps for fragment in fragments), default=0)
+        self._checks.note_update(norm, steps, self.settings.outlier_factor)
         self._facts.compare_idle_times(self.schedule.time)
         self._facts.set(Fact.STOP, self._is_early and self._stops_others)
 

@@ -11,16 +11,19 @@ import numpy as np
 from kvstore.local_steps.checks.loss_curve import find_rise
 from kvstore.local_steps.checks.optimizer_settings import WIDTH, SettingsComparison
 from kvstore.local_steps.checks.pauses import Pauses
+from kvstore.local_steps.checks.update_sizes import FACTOR, STEADY_ROUNDS, UpdateSizes, warning_factor
 from kvstore.piggyback import Piggyback
 from kvstore.values.dtypes import NDArray
+from kvstore.values.magnitude import Magnitude
 from kvstore.values.tally import Tally
 
 MARKED_EXCESS = 0.1
 """As a share of the job, beyond `EXCESS_STEPS`."""
 EXCESS_STEPS = 2
 """All batches are full, and all workers stop at the same step."""
-_COUNTS = 4
-"""A row has so many integers, and then the bits of float32 numbers."""
+_COUNTS = 5
+_NUMBERS = 3
+"""A row has `_COUNTS` integers, and then the bits of so many float32 numbers and of the settings."""
 
 
 class _Loss(SupportsFloat, Protocol):
@@ -36,30 +39,35 @@ class _Facts(NamedTuple):
     step: int
     own_steps: int
     steps_with_loss: int
+    update_steps: int
+    update_norm: float
     loss_sum: float
     pause_seconds: float
     settings: Sequence[float]
 
     def row(self) -> list[int]:
-        numbers = np.full(2 + WIDTH, math.nan, np.float32)
+        numbers = np.full(_NUMBERS + WIDTH, math.nan, np.float32)
+        values = self.update_norm, self.loss_sum, self.pause_seconds, *self.settings
         with np.errstate(over="ignore"):
-            numbers[: 2 + len(self.settings)] = self.loss_sum, self.pause_seconds, *self.settings
-        return [self.is_present, self.step, self.own_steps, self.steps_with_loss, *numbers.view(np.int32).tolist()]
+            numbers[: len(values)] = values
+        counts = self.is_present, self.step, self.own_steps, self.steps_with_loss, self.update_steps
+        return [*counts, *numbers.view(np.int32).tolist()]
 
     @classmethod
     def of(cls, row: NDArray) -> _Facts:
-        is_present, step, own_steps, steps_with_loss = row[:_COUNTS].tolist()
-        loss_sum, pause_seconds, *settings = row[_COUNTS:].astype(np.int32).view(np.float32).tolist()
-        return cls(is_present, step, own_steps, steps_with_loss, loss_sum, pause_seconds, settings)
+        numbers = row[_COUNTS:].astype(np.int32).view(np.float32).tolist()
+        return cls._make([*row[:_COUNTS].tolist(), *numbers[:_NUMBERS], numbers[_NUMBERS:]])
 
 
 class JobChecks(Piggyback):
     """The lowest rank of a round speaks for the job. A worker that is the cause of a warning gives it too."""
 
     def __init__(self, rank: int, workers: int) -> None:
-        super().__init__("checks", (workers, _COUNTS + 2 + WIDTH))
+        super().__init__("checks", (workers, _COUNTS + _NUMBERS + WIDTH))
         self._rank, self._speaker = rank, 0
         self._settings, self._pauses = SettingsComparison(), Pauses()
+        self._sizes = UpdateSizes()
+        self._update = Magnitude(0.0, 0, FACTOR)
         self._last_step: tuple[int, Sequence[float]] = 0, ()
         self._own_steps = self._steps_with_loss = 0
         self._loss_sum: _Loss = 0.0
@@ -86,10 +94,15 @@ class JobChecks(Piggyback):
         self._pauses.note_step(seconds, follows_common_step)
         self._seconds = job_seconds
 
+    def note_update(self, norm: float, steps: int, outlier_factor: float | None) -> None:
+        """Record the norm of this worker's last pseudo-gradient, and the number of steps that it contained."""
+        self._update = Magnitude(norm, steps, warning_factor(outlier_factor))
+
     def before_round(self) -> NDArray:
         step, settings = self._last_step
         loss_sum, pause_seconds = float(self._loss_sum), self._pauses.take_own()
-        facts = _Facts(True, step, self._own_steps, self._steps_with_loss, loss_sum, pause_seconds, settings)
+        update = self._update.steps, self._update.norm
+        facts = _Facts(True, step, self._own_steps, self._steps_with_loss, *update, loss_sum, pause_seconds, settings)
         self.own[self._rank] = facts.row()
         self._start_counting()
         return self.own
@@ -103,6 +116,7 @@ class JobChecks(Piggyback):
         trained = {rank: facts for rank, facts in present.items() if facts.own_steps}
         self._compare_settings(trained)
         self._compare_pauses(trained)
+        self._compare_updates(present)
         with_loss = [facts for facts in trained.values() if facts.steps_with_loss and math.isfinite(facts.loss_sum)]
         if with_loss:
             self._losses.append(sum(one.loss_sum for one in with_loss) / sum(one.steps_with_loss for one in with_loss))
@@ -116,10 +130,15 @@ class JobChecks(Piggyback):
             return
         if not self._has_named_rise and (rise := find_rise(self._losses)):
             self._has_named_rise = True
+            cause = (
+                "Unless the later data is harder, the learning rate is too high for this job: "
+                "train again with half of it"
+            )
+            if self._sizes.named:
+                cause = f"Worker {self._sizes.named[0]} sent far larger updates than the others: train again without it"
             self._warnings.append(
                 f"the training loss ends at {rise.last:.4g}, well above its best, {rise.best:.4g} after "
-                f"{100 * rise.share:.0f} % of this run. Unless the later data is harder, the learning rate is too high "
-                "for this job: train again with half of it, in an empty checkpoint directory"
+                f"{100 * rise.share:.0f} % of this run. {cause}, in an empty checkpoint directory"
             )
         if tally is None or (tally.is_stopped and not tally.falls_short) or self._has_judged_tally:
             return
@@ -155,6 +174,18 @@ class JobChecks(Piggyback):
                 )
         if trained:
             self._settings.forget_before(min(facts.step for facts in trained.values()))
+
+    def _compare_updates(self, present: dict[int, _Facts]) -> None:
+        factor = self._update.factor
+        updates = {rank: Magnitude(facts.update_norm, facts.update_steps, factor) for rank, facts in present.items()}
+        for rank in self._sizes.compare(updates):
+            if self._rank in (self._speaker, rank):
+                self._warnings.append(
+                    f"worker {rank} may be faulty: in {STEADY_ROUNDS} rounds before step {present[rank].step + 1}, its "
+                    f"updates were over {factor:.0f} times larger than the other machines', and the job has merged "
+                    "them. Compare the machines' data, precision and hardware. If the loss has risen, stop that "
+                    "worker, and go back to an earlier checkpoint"
+                )
 
     def _compare_pauses(self, trained: dict[int, _Facts]) -> None:
         pauses = {rank: facts.pause_seconds for rank, facts in trained.items()}

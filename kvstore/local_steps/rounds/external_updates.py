@@ -46,7 +46,8 @@ class UpdateDetector:
             self._warned = True
             advice = remedy(
                 script="If weights were loaded or reinitialized, call LocalSteps.set_weights immediately afterwards",
-                command="If the loss has risen too, lower the learning rate",
+                command="If only this worker says so, check its machine. If all do and the loss has risen, "
+                "lower the learning rate",
             )
             log.warning(
                 "the weights changed abruptly before step %d, and the change is compressed and averaged like a "

@@ -69,6 +69,9 @@ class Fragment:
         self.piggybacks: list[Piggyback] = []
         self.local_steps = 0
         """The steps of this worker that its next pseudo-gradient contains. The caller counts them."""
+        self.sent_norm = 0.0
+        self.sent_steps = 0
+        """These two describe the last pseudo-gradient."""
         self.pending: Round | None = None
         self.external_updates: dict[Key, NDArray] = {}
         """Values from `set_weights`, which the next round sends."""
@@ -135,7 +138,8 @@ class Fragment:
         if not attempt(subtract):
             subtract_on_host()
         norms = {key: gradient.norm for key, gradient in gradients.items()}
-        self._detector.observe(math.hypot(*norms.values()), steps, self._schedule.grid.length(steps - 1))
+        self.sent_norm, self.sent_steps = math.hypot(*norms.values()), self.local_steps
+        self._detector.observe(self.sent_norm, steps, self._schedule.grid.length(steps - 1))
 
         round.contribution = self._contribution(round.sent, norms)
         work = self._schedule.work(self.local_steps)
@@ -246,7 +250,8 @@ class Fragment:
 
     def reset(self) -> dict[Key, NDArray]:
         """Discard the worker's progress, and return the weights to continue from. No round may be in flight."""
-        self.pending, self.local_steps = None, 0
+        self.pending = None
+        self.local_steps = self.sent_steps = 0
         for piggyback in self.piggybacks:
             piggyback.after_reset()
         return self.global_weights | self.external_updates
@@ -323,7 +328,7 @@ class Fragment:
         if self._kv.num_workers == 1 or not (is_checked or non_finite):
             return None
         factor = self._outlier_factor or math.inf
-        contribution = Contribution(Magnitude(math.hypot(*norms.values()), self.local_steps, factor))
+        contribution = Contribution(Magnitude(self.sent_norm, self.sent_steps, factor))
         if non_finite:
             key = non_finite[0]
             count = int(np.count_nonzero(~np.isfinite(host_view(sent[key], key))))

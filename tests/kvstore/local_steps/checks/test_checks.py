@@ -12,7 +12,9 @@ from kvstore.values.tally import Tally
 ADAM = 0.01, 0.9, 0.999, 0.1
 
 
-def run(rounds, settings=lambda rank, step: ADAM, seconds=lambda rank, step: 1.0, loss=None, strides=(1, 1, 1)):
+def run(
+    rounds, settings=lambda rank, step: ADAM, seconds=lambda rank, step: 1.0, loss=None, strides=(1, 1, 1), updates=None
+):
     """Rounds have 6 steps, and every twelfth step is a common one. Return the workers."""
     workers = [JobChecks(rank, 4) for rank in range(len(strides))]
     for start in range(0, 6 * rounds, 6):
@@ -23,6 +25,8 @@ def run(rounds, settings=lambda rank, step: ADAM, seconds=lambda rank, step: 1.0
                     worker.add_loss(loss(step) / 2)
                 worker.note_step(step, settings(rank, step))
                 worker.note_duration(seconds(rank, step), step % 12 == 0, job_seconds=step + 1.0)
+            if updates is not None:
+                worker.note_update(*updates(start // 6)[rank], outlier_factor=30)
         table = sum(worker.before_round() for worker in workers)
         for worker in workers:
             worker.table[:] = table
@@ -72,6 +76,39 @@ def test_a_loss_that_ends_above_its_best_is_reported_once_by_the_first_worker():
     [text], *others = warnings_of(workers)
     assert others == [[], []] and "half of it" in text
     assert text.startswith("the training loss ends at 4.202, well above its best, 3.718 after 30 % of this run")
+
+
+@pytest.mark.parametrize(
+    ("norms_and_steps", "faulty"),
+    [
+        pytest.param([(1, 6), (11, 6)], [1], id="one of two"),
+        pytest.param([(11, 6), (1, 6), (0, 0)], [0], id="the first, beside one on standby"),
+        pytest.param([(1, 6), (20, 6), (1, 6), (1e300, 6)], [1, 3], id="two of four"),
+        pytest.param([(1, 6), (9, 6)], [], id="below the factor"),
+        pytest.param([(1, 1), (50, 50)], [], id="a straggler"),
+        pytest.param([(1, 1), (2, 50)], [], id="a straggler, beside steps that cancel"),
+        pytest.param([(1e-6, 0), (1, 6)], [], id="on standby"),
+        pytest.param([(0, 6), (1, 6)], [], id="only skipped steps"),
+        pytest.param([(0.01, 6), (1, 6), (1, 6)], [], id="one is smaller"),
+    ],
+)
+def test_a_worker_with_far_larger_updates_is_named_once(norms_and_steps, faulty):
+    workers = run(8, strides=[1] * len(norms_and_steps), updates=lambda round: norms_and_steps)
+    for rank, texts in enumerate(warnings_of(workers)):
+        expected = [f"worker {one} may be faulty: in 3 rounds before step 18" for one in faulty if rank in (0, one)]
+        assert [text.partition(",")[0] for text in texts] == expected
+
+
+def test_large_updates_in_two_rounds_in_a_row_are_not_named():
+    workers = run(9, strides=(1, 1), updates=lambda round: [(1, 6), (100 if round % 3 else 1, 6)])
+    assert warnings_of(workers) == [[], []]
+
+
+def test_a_rising_loss_is_put_down_to_the_faulty_worker():
+    first, _ = run(30, loss=lambda step: 1 + step / 50, strides=(1, 1), updates=lambda round: [(1, 6), (100, 6)])
+    first.after_finish(None, 0.0)
+    _, text = first.take_warnings()
+    assert "well above its best" in text and "Worker 1 sent" in text and "learning rate" not in text
 
 
 @pytest.mark.parametrize("rounds", [10, 15, 40, 400])
