@@ -1,0 +1,3 @@
+from tests.released import lightning_checks
+
+lightning_checks.prepare(PYTHON)

@@ -1,0 +1,1 @@
+# gradkv launch -n 2 -- python train.py
