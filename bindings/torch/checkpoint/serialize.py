@@ -370,7 +370,8 @@ class _Decoder:
             case "stored tensor":
                 name, dtype, shape = content
                 stored, dtype = self.tensors[name], _constant(dtype, torch.dtype)
-                tensor = torch.view_as_complex(stored) if dtype.is_complex else stored.view(dtype)
+                # `view_as_complex` does not support bcomplex32.
+                tensor = stored.view(dtype).squeeze(-1) if dtype.is_complex else stored.view(dtype)
                 return tensor if shape is False else _as_shard(tensor, shape, self._sharded)
             case "tensor shard":
                 return _as_shard(self.decode(content[0]), content[1], self._sharded)

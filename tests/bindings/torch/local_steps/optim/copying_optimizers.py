@@ -1,5 +1,7 @@
 """Optimizers that hold their own copy of the weights, in the ways that training scripts do."""
 
+from contextlib import nullcontext
+
 import torch
 from torch import nn
 
@@ -27,8 +29,9 @@ class MasterSGD(torch.optim.Optimizer):
             parameter.copy_(state["master"].sub_(state["momentum"], alpha=self.defaults["lr"]))
 
     def load_state_dict(self, state_dict):
-        """PyTorch casts the state to the parameters' dtype."""
-        super().load_state_dict(state_dict)
+        """PyTorch casts the state to the parameters' dtype. Version 2.16 warns of that unless it is asked to."""
+        with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
+            super().load_state_dict(state_dict)
         for index, state in state_dict["state"].items():
             parameter = self.param_groups[0]["params"][index]
             self.state[parameter] = {name: one.to(parameter.device, copy=True) for name, one in state.items()}
