@@ -164,12 +164,13 @@ def doctor(timeout: float) -> int:
 
 
 @click.command()
-@click.argument("checkpoint_dir", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("checkpoint_dir", type=click.Path(file_okay=False, path_type=Path))
 @click.argument("output_dir", type=click.Path(file_okay=False, path_type=Path))
 def export(checkpoint_dir: Path, output_dir: Path) -> int:
     """Get a finished job's model from its checkpoints.
 
-    Writes the final weights of a job with local steps in the format of transformers or PEFT. It needs no PyTorch.
+    Writes the files that saving the model gave at the end of a job with local steps. It needs no PyTorch. The exit code
+    is 1 if they are not the script's model.
 
     \b
     gradkv export saved adapter

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -27,6 +27,7 @@ from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.ddp.job.job import find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.averages import Average
+from kvstore.bindings.torch.local_steps.checkpoint.final_model import registered_save
 from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, passes_of
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
@@ -292,6 +293,13 @@ class LocalStepsHandle(FixedSettings):
             Average(average)  # so that a trial in one process finds a wrong argument
         else:
             self._cycle.local.register_average(average)
+
+    def register_export(self, save: Callable[[str], object]) -> None:
+        """See `kvstore.bindings.torch.LocalSteps.register_export`."""
+        if self._cycle is None:
+            registered_save(save)  # so that a trial in one process finds a wrong argument
+        else:
+            self._cycle.local.register_export(save)
 
     def finish(self) -> None:
         """Synchronize now, so that all processes have one model. Call it on every process; training may continue."""

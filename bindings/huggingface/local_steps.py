@@ -23,6 +23,7 @@ from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.huggingface.argument_checks import check_common_steps, warn_of_evaluation, warn_of_shared_gpus
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
+from kvstore.bindings.huggingface.final_files import use_trainer
 from kvstore.bindings.huggingface.final_report import FinalReport
 from kvstore.bindings.huggingface.internals import (
     TrainerRun,
@@ -209,6 +210,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._cycle.handle.add_hyperparameters({f"args.{name}": getattr(args, name, None) for name in _OF_OPTIMIZER})
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
         if run is not None:
+            self._cycle.handle.final_model.is_deferred = True  # until the Trainer has loaded its best model
             self._flow = StepFlow(run, self._cycle, self._data, self)
             if local.num_replicas > 1 and not local.group_spans_replicas:
                 self._report = FinalReport(run, self._cycle)
@@ -320,6 +322,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Make sure that all processes have one model, and leave the Trainer as it was."""
+        if self._run is not None:
+            use_trainer(self._cycle.handle.final_model, self._run.trainer)
         if self._started:
             (self._report or self._cycle).finish(self._is_stop_asked())
         if self._run is not None and self._needs_best_model_broadcast(args):

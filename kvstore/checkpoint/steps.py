@@ -6,8 +6,10 @@ Its methods are the events of `kvstore.checkpoint.pending`, and ways to correct 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
 from typing import TypeAlias
 
+from kvstore.checkpoint.final import Manifest
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
@@ -60,5 +62,12 @@ class StepCheckpoints:
     def note_finished(self, finished: bool) -> None:
         """Say whether the training would be complete if the program ended now."""
 
-    def write_final(self, keys: list[Key], description: bytes) -> None:
-        """After the last round, have the servers write these keys for `gradkv export`. A failure is only logged."""
+    def write_final(self, folder: Path, manifest: Manifest, has_changed: Callable[[], bool]) -> None:
+        """After the last round, give the servers the files in `folder` for `gradkv export`.
+
+        The files are added to `manifest`, unless that has a problem. If `has_changed()` when this worker leaves the
+        job, they are marked as outdated. Raises KVStoreError and OSError.
+        """
+
+    def forget_final(self) -> None:
+        """Note that another worker calls `write_final`."""

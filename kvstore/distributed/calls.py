@@ -151,6 +151,8 @@ class Calls:
         """Pushes in the background. True marks a deferred one: nobody holds its handle, so a later call raises."""
         self._failed: Handle | None = None
         """The first deferred push that has failed since the last `raise_deferred`."""
+        self.before_leaving: Callable[[], None] | None = None
+        """Makes the last requests of a worker that leaves in good order. It raises no KVStoreError."""
         self._at_exit = AtExit(self._close_at_exit)
 
     def begin(self, what: str, parts: int, longer: float = 0.0, **callbacks: Any) -> Operation:
@@ -348,7 +350,7 @@ class Calls:
 
     def close(self, leave: bool = True) -> None:
         """Leave the job in good order, or notify the others that this worker has failed."""
-        self._thread.close(leave)
+        self._close_thread(leave)
         self._at_exit.cancel()
 
     def _close_at_exit(self, failed: bool) -> None:
@@ -358,4 +360,12 @@ class Calls:
                 self.flush()
         except KVStoreError as error:
             log.error("the program exited before this error was raised; close the store to have it raised: %s", error)
-        self._thread.close(leave=not failed)
+        self._close_thread(leave=not failed)
+
+    def _close_thread(self, leave: bool) -> None:
+        last_requests, self.before_leaving = self.before_leaving, None
+        try:
+            if leave and last_requests is not None:
+                last_requests()
+        finally:
+            self._thread.close(leave)

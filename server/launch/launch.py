@@ -233,7 +233,7 @@ def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
     """Run a job that has restarts but no checkpoint directory. Its checkpoints are kept only if it fails."""
     directory, code = tempfile.mkdtemp(prefix="kvstore-checkpoints-"), 1
     try:
-        code = run(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}))
+        code = run(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}, keeps_checkpoints=False))
     finally:
         if code not in (0, STOPPED + signal.SIGINT) and (found := _latest_round(directory)):
             _say(f"--resume {directory} resumes from round {found}")

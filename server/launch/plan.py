@@ -65,6 +65,7 @@ class Plan:
     start_timeout: seconds that the scheduler gets to report its address.
     prefixed: name the writer of every line; else processes write to the launcher's own output directly.
     hides_token: the invitation has the address in its place.
+    keeps_checkpoints: False if the checkpoint directory is a temporary one.
     dashboard: its port, 0 for any, None for no dashboard. page: its address, once the supervisor listens there.
     resume: the user's `--resume`. What the job resumes from at its current start is in `env`.
     may_be_relaunched: the same command would resume the job at the same address, so a `join` may wait for that.
@@ -99,6 +100,7 @@ class Plan:
     start_timeout: float = START
     prefixed: bool = True
     hides_token: bool = False
+    keeps_checkpoints: bool = True
     dashboard: int | None = None
     page: Address | None = None
     resume: str = ""

@@ -10,9 +10,10 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvstore.checkpoint import late_uploads
@@ -105,6 +106,8 @@ def supervise(
                 supervision = Supervision(plan, supervision.policy.restarts_left, remote)
                 EventLoop(supervision, resources).run(endpoint)
             has_crashed, outcome = False, supervision.describe_success()
+            if outcome and (place := _place_of_model(plan)):
+                outcome += f". {place}"
         finally:
             if gateway is not None:
                 remote.halt(outcome=outcome)
@@ -112,6 +115,17 @@ def supervise(
         if outcome:
             on_success(outcome)
         return supervision.exit_code
+
+
+def _place_of_model(plan: Plan) -> str:
+    """Return a sentence that says where the trained model is; '' if the job is not known to have one."""
+    if plan.checkpoint_dir and plan.keeps_checkpoints:
+        from kvstore.server.export import describe_final  # needs NumPy
+
+        with suppress(OSError):
+            if place := describe_final(Path(plan.checkpoint_dir), plan.job):
+                return place
+    return "The model is only where your command has saved it, on the machines that trained" if plan.local_steps else ""
 
 
 def _with_checkpoint(plan: Plan, err: Sink) -> Plan:

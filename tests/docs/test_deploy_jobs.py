@@ -48,7 +48,7 @@ def variables(tmp_path, monkeypatch):
 def assert_one_adapter(output):
     from safetensors.numpy import load_file
 
-    assert re.search(r"the job has succeeded: .* worker 1 on \d+ %[;\n]", output) and "gradkv3_" not in output, output
+    assert re.search(r"the job has succeeded: .* worker 1 on \d+ %[;.]", output) and "gradkv3_" not in output, output
     run_to_end(*GRADKV, "export", "saved", "exported")
     np.testing.assert_equal(*(load_file(f"{folder}/adapter_model.safetensors") for folder in ("out", "exported")))
 

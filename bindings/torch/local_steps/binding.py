@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -22,6 +22,7 @@ from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN
+from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel, registered_save
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.data.batches import Batches
 from kvstore.bindings.torch.local_steps.data.shared_loader import (
@@ -203,7 +204,10 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._link.observe(self._optimizers, settings.detect_edits)
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
-        self._handle = FrameworkHandle(layout, self._link, self._steps, self._checkpoints, self.group_spans_replicas)
+        self._final_model = FinalModel(layout, self._link, self._parameters, self.group_spans_replicas)
+        self._handle = FrameworkHandle(
+            layout, self._link, self._steps, self._checkpoints, self._final_model, self.group_spans_replicas
+        )
         self._loads = loads = Loads(self._link, self._checkpoints, self._copies, self._round_check, self._steps)
         if layout.store is not None:
             layout.store.checkpoints.after_load(loads.restore_worker)
@@ -362,6 +366,14 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self.register_state(registered)
         self._averages.append(registered)
 
+    def register_export(self, save: Callable[[str], object]) -> None:
+        """Have `gradkv export` give the files that `save(folder)` writes, such as a model and its tokenizer.
+
+        In a job with checkpoints, `finish` calls it in all processes of one process group, each with an empty folder.
+        The first process's files count. Raises ParameterError if `save` is not callable.
+        """
+        self._final_model.save = registered_save(save)
+
     def share_data(
         self,
         loader: DataLoader[Any],
@@ -478,6 +490,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             self._copies.reset()  # an optimizer may compute the final model from them
         for average in self._averages:
             average.equalize(self._layout, self._link)
+        self._final_model.send()
 
     def restart(self, steps: int = 0, *, epoch: float | None = None) -> None:
         """Begin a new training run at this step count, from rank 0's weights and buffers and a new outer optimizer.
@@ -512,6 +525,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         if self._link.is_closed:
             return
         self._link.run(Worker.close)
+        self._final_model.close()
         self._link.close()
         self._optimizers.close()
         self._steps.inner_scaling.close()

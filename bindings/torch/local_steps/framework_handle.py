@@ -7,6 +7,7 @@ from fractions import Fraction
 from typing import Any, TypeVar
 
 from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
+from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel
 from kvstore.bindings.torch.local_steps.checkpoint.periodic_entry import PeriodicEntry
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.data.samples import Samples
@@ -29,6 +30,7 @@ class FrameworkHandle:
         replica_group: collectives among the processes of this replica.
         job_per_shard: whether each of those exchanges its own shard of the model.
         schedules: keeps the learning-rate schedulers at the job's step.
+        final_model: sends the model to the first machine in `finish`.
     """
 
     def __init__(
@@ -37,11 +39,13 @@ class FrameworkHandle:
         link: WorkerLink,
         steps: ReplicaSteps,
         checkpoints: ReplicaCheckpoints,
+        final_model: FinalModel,
         group_spans_replicas: bool,
     ) -> None:
         self.replica_group = layout.replica
         self.job_per_shard = layout.job_per_shard
         self.schedules = steps.schedules
+        self.final_model = final_model
         self._link = link
         self._steps = steps
         self._checkpoints = checkpoints

@@ -10,7 +10,6 @@ from functools import partial
 
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.edits.hooks import unwrap
-from kvstore.bindings.torch.local_steps.checkpoint.final_model import write_final_model
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.data.samples import Samples, warn_if_elastic
@@ -128,8 +127,6 @@ class ReplicaSteps:
                 self._link.edits.detect()
                 worker.finish(partial(self._idle_step, worker), stops_others)
                 self._link.edits.equalize()
-                if not self._layout.job_per_shard:
-                    write_final_model(worker.kvstore, self._parameters)
 
     def take_step(self) -> None:
         """Let the worker count the step, and keep the schedulers at the step count."""

@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias, TypeVar
 from kvstore.errors import KVStoreError
 
 T = TypeVar("T")
-Stage: TypeAlias = Literal["copy of the model", "own copy", "own files", "servers", "final"]
+Stage: TypeAlias = Literal["copy of the model", "own copy", "own files", "servers"]
 _LONGEST_CAUSE = 400
 
 

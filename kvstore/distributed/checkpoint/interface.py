@@ -94,7 +94,9 @@ class DistCheckpoints(Checkpoints):
         self._watch: Watch | None = None
         if self._writer.enabled:
             self._watch = Watch(self.on_stop.save)
-            self.steps = DistStepCheckpoints(self._worker(), self._writer, lambda: self.user_state, locked)
+            self.steps = DistStepCheckpoints(
+                self._worker(), self._writer, lambda: self.user_state, locked, config.num_servers
+            )
 
     @property
     def periodic_due(self) -> bool:

@@ -48,7 +48,7 @@ from kvstore.distributed.operation import Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import ClosedError, ConfigError, KVStoreError
-from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteFinal, WriteSnapshot
+from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteSnapshot
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.termination import PATIENCE, is_ending
@@ -383,13 +383,6 @@ class PeriodicWriter:
         """The servers are assumed to write three arrays of float32 per key, as with Adam."""
         on_servers = 12 * sum(key.elements for key in self._worker.keys.values())
         return upload_seconds(on_servers + self._uploading_workers * self._copied_bytes, self._upload_rate)
-
-    def write_final(self, number: int, keys: list[Key], description: bytes) -> None:
-        """Wait until the servers have written the final weights. A failure is only logged."""
-        message = WriteFinal(sequence=0, rank=self._rank, round=number, keys=keys)
-        requests = [Request(server_address(server), message, [description]) for server in range(self._num_servers)]
-        write = partial(self._calls.run, "writing the final weights", requests, WRITE_TIMEOUT)
-        _logging_failure(number, self.failures.watching("final", number, write))
 
 
 def _logging_failure(number: int, action: Callable[[], T], quietly: bool = False) -> T | None:

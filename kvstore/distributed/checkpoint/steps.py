@@ -6,10 +6,13 @@ import contextlib
 import logging
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from pathlib import Path
 
+from kvstore.checkpoint.final import Manifest
 from kvstore.checkpoint.pending import Event, State
 from kvstore.checkpoint.steps import GlobalWeights, StepCheckpoints
 from kvstore.distributed.checkpoint.copies import Copy
+from kvstore.distributed.checkpoint.final_upload import FinalUpload
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.worker_state import WorkerState
@@ -32,19 +35,20 @@ class DistStepCheckpoints(StepCheckpoints):
         writer: PeriodicWriter,
         user_state: Callable[[], UserState],
         locked: Callable[[], contextlib.AbstractContextManager[None]],
+        num_servers: int,
     ) -> None:
         self._worker, self._writer, self._user_state, self._locked = worker, writer, user_state, locked
         self._copy: Copy | None = None
         self._pending = writer.pending
         self._last_round = -1
         """The store's round at the last call of `announce`."""
-        self._final_round = -1
+        self._final = FinalUpload(worker.calls, worker.rank, num_servers)
         self._has_warned = False
         self._at_exit: AtExit | None = None
         self._global_weights: GlobalWeights = dict
 
     def take_over(self, global_weights: GlobalWeights = dict) -> None:
-        self._global_weights, self._final_round = global_weights, -1
+        self._global_weights = global_weights
         if self._writer.local_copy is not None:
             self._writer.local_copy.begin_run()
         self._writer.follows_pushes, self._writer.latest = False, None
@@ -125,11 +129,13 @@ class DistStepCheckpoints(StepCheckpoints):
             self._at_exit.cancel()
         self._at_exit = AtExit(partial(_conclude_unless_failed, self._writer.own_files)) if finished else None
 
-    def write_final(self, keys: list[Key], description: bytes) -> None:
+    def write_final(self, folder: Path, manifest: Manifest, has_changed: Callable[[], bool]) -> None:
+        values = self._global_weights()
         with self._locked():
-            if self._final_round != self._round():  # frameworks finish twice
-                self._final_round = self._round()
-                self._writer.write_final(self._final_round, keys, description)
+            self._final.send(self._round(), values, folder, manifest, has_changed)
+
+    def forget_final(self) -> None:
+        self._final.forget()
 
     def _advance(self, event: Event) -> None:
         self._pending.advance(event)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
@@ -313,10 +313,11 @@ class WriteSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="write_snapsho
 
 
 class WriteFinal(WorkerRequest, frozen=True, kw_only=True, tag="write_final"):
-    """Write the current values of these keys as the final weights. The frame describes the model. Answered by Ack."""
+    """Write a file of the final model: the current values of these keys, or else the frame. Answered by Ack."""
 
     round: Count
-    keys: list[Key]
+    content: Literal["values", "block", "manifest"]
+    keys: list[Key] = []
 
 
 class State(Tagged, frozen=True, kw_only=True, tag="state"):

@@ -6,12 +6,16 @@ import os
 import sys
 
 import torch
-from peft import LoraConfig, get_peft_model
+from exported_models import CASES, chat_tokenizer
+from peft import LoraConfig, PeftModel, get_peft_model
 from probes import run_checks
+from torch.distributed.fsdp import fully_shard
 from transformers import TrainerCallback
 
 from kvstore.bindings.huggingface import LocalStepsCallback
+from kvstore.bindings.torch import LocalSteps
 from tests.bindings.torch.local_steps.replica.sharded_replicas import Machine
+from tests.exported import export
 
 
 def check_trainer_ends_with_one_model_and_resumes():
@@ -77,6 +81,37 @@ def train_with_periodic_checkpoints():
     (machine.folder / f"result{machine.number}.{machine.position}").write_text(json.dumps(began))
 
 
+def export_sharded_models():
+    """Each export has the weights of the unsharded model. The process group still works afterwards."""
+    os.chdir(machine.folder)
+    own = machine.folder / f"{machine.number}.{machine.position}"
+
+    def compare(model, load, name):
+        state = fsdp.whole(model)
+        export(machine.folder / "checkpoints", own / name)
+        torch.testing.assert_close(dict(load(own / name).state_dict()), state, rtol=0, atol=0)
+        machine.assert_same_on_all(fsdp.flat(state), name)
+
+    for kind in ("LoRA", "LoRA, resized", "LoRA, add_adapter", "resized and tied"):
+        model, load, batch = CASES[kind](own / "base")
+        fully_shard(model, mesh=machine.mesh)
+        optimizer = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad])
+        local = LocalSteps(model, optimizer=optimizer, ddp=(), sync_every=2, run_name=kind)
+        for step in range(3):
+            model(**batch(step + machine.number)).loss.backward()
+            optimizer.step()
+            local.step()
+        local.finish()
+        compare(model, load, kind)
+        local.close()
+
+    model = get_peft_model(fsdp.language_model(), LoraConfig(r=2))
+    trainer = fsdp.trainer_for(LocalStepsCallback(**fsdp.LOCAL), model=model, kind=fsdp.SHARDED)
+    trainer.processing_class = chat_tokenizer()
+    trainer.train()
+    compare(trainer.model, lambda path: PeftModel.from_pretrained(fsdp.language_model(), path), "trainer")
+
+
 if __name__ == "__main__":
     machine = Machine(sys.argv[1], int(os.environ["DMLC_WORKER_ID"]))
     os.environ |= dict.fromkeys(("RANK", "LOCAL_RANK"), str(machine.position))
@@ -86,6 +121,8 @@ if __name__ == "__main__":
     fsdp.crossing = list  # no process group spans machines
     if sys.argv[2] == "periodic":
         train_with_periodic_checkpoints()
+    elif sys.argv[2] == "export":
+        export_sharded_models()
     else:
         run_checks(globals())
     machine.leave()

@@ -1,103 +1,102 @@
-"""`gradkv export` gives the model that the workers had after `finish`."""
-
-import copy
-from pathlib import Path
+"""`gradkv export` gives the files that transformers and PEFT save."""
 
 import pytest
 import torch
-from click.testing import CliRunner
 
-from kvstore.bindings.torch import LocalSteps
-from kvstore.server.cli import cli
-from tests.kvstore.conftest import make_job
-
-__all__ = ["make_job"]
-pytestmark = pytest.mark.slow
 transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
-load_file = pytest.importorskip("safetensors.torch").load_file
 
-SAVED = Path(__file__).with_name("final_weights_1")
+from kvstore.bindings.huggingface import LocalStepsCallback  # noqa: E402
+from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from tests.bindings.frameworks.huggingface.exported_models import CASES, chat_tokenizer, text  # noqa: E402
+from tests.exported import export, files_in, uploaded_bytes  # noqa: E402
 
-
-def base(kind="llama", **settings):
-    torch.manual_seed(0)
-    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2, "num_key_value_heads": 2}
-    config = transformers.AutoConfig.for_model(kind, vocab_size=32, num_hidden_layers=1, **sizes, **settings)
-    return transformers.AutoModelForCausalLM.from_config(config)
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning:peft")]
 
 
-def export(folder, output=None, code=0):
-    result = CliRunner().invoke(cli, ["export", str(folder), str(output or folder / "model")])
-    assert result.exit_code == code, result.output
-    return result.output
-
-
-def trained(make_job, folder, model, wrap=lambda model: model):
-    """Two workers and two servers train two epochs, and finish each."""
-    copies = [copy.deepcopy(model) for _ in range(2)]
+def train(make_job, folder, kind, wrap=lambda model: model):
+    """Two workers and two servers train two epochs, and finish each. Return the second worker's case."""
+    cases = [CASES[kind](folder / "base") for _ in range(2)]
 
     def work(store):
-        own = copies[store.rank]
-        optimizer = torch.optim.AdamW(own.parameters(), lr=0.01)
-        local = LocalSteps(wrap(own), 3, store, optimizer=optimizer)
-        for step in range(8):
-            tokens = torch.arange(8)[None] + step + store.rank
-            own(input_ids=tokens, labels=tokens).loss.backward()
+        model, _, batch = cases[store.rank]
+        optimizer = torch.optim.AdamW(model.train().parameters(), lr=0.01)
+        local = LocalSteps(wrap(model), 2, store, optimizer=optimizer, ddp=())
+        for step in range(6):
+            model(**batch(step + store.rank)).loss.backward()
             optimizer.step()
             local.step()
-            if step % 4 == 3:
+            if step % 3 == 2:
                 local.finish()
 
-    make_job(2, 2, checkpoint_dir=str(folder), chunk_elements=128).parallel(work)
-    assert len(list((folder / "final").iterdir())) == 2
-    return copies[1]
+    make_job(2, 2, checkpoint_dir=str(folder), chunk_elements=256).parallel(work)
+    return cases[1]
 
 
-def assert_equal(loaded, model):
-    torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
+def logits(model, case):
+    with torch.no_grad():
+        return model.eval()(**case.batch(0)).logits
 
 
-@pytest.mark.parametrize(
-    ("kind", "is_tied", "dtype"),
-    [("llama", True, torch.bfloat16), ("gpt_neox", False, torch.float32), ("mixtral", False, torch.float32)],
-)
-def test_a_whole_model(make_job, tmp_path, kind, is_tied, dtype):
-    model = trained(make_job, tmp_path, base(kind, tie_word_embeddings=is_tied).to(dtype))
+@pytest.mark.parametrize("kind", CASES)
+def test_the_export_has_the_files_and_outputs_of_save_pretrained(make_job, tmp_path, kind):
+    case = train(make_job, tmp_path, kind)
+    case.model.save_pretrained(tmp_path / "own")
+    assert "no tokenizer" in export(tmp_path)
+    assert files_in(tmp_path / "model") == files_in(tmp_path / "own")
+    exported, own = (logits(case.load(tmp_path / name), case) for name in ("model", "own"))
+    assert torch.equal(exported, own)
+    assert not torch.equal(exported, logits(CASES[kind](tmp_path / "base").model, case))
+
+
+@pytest.mark.parametrize(("kind", "frozen"), [("experts", 0), ("vit", 0), ("LoRA", 0), ("frozen head", 32 * 16 * 4)])
+def test_trained_tensors_are_not_sent_again(make_job, tmp_path, kind, frozen):
+    train(make_job, tmp_path, kind, wrap=torch.nn.Sequential)
     export(tmp_path)
-    assert_equal(transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model"), model)
-    assert "is not empty" in export(tmp_path, code=2)
+    files = files_in(tmp_path / "model")
+    [weights] = [files.pop(name) for name in list(files) if name.endswith("model.safetensors")]
+    header = 8 + int.from_bytes(weights[:8], "little")
+    assert uploaded_bytes(tmp_path) == sum(map(len, files.values())) + header + frozen
 
 
-@pytest.mark.parametrize("settings", [{}, {"use_dora": True, "modules_to_save": ["lm_head"]}])
-def test_an_adapter_within_another_module(make_job, tmp_path, settings):
-    model = peft.get_peft_model(base(), peft.LoraConfig(r=2, lora_alpha=5, **settings))
-    model = trained(make_job, tmp_path, model, torch.nn.Sequential)
+def trainers_of(job, folder, kind, **options):
+    rows = [{name: value[0].tolist() for name, value in text(step).items()} for step in range(16)]
+    trainers = []
+    for store in job.stores:
+        args = transformers.TrainingArguments(
+            str(folder / str(store.rank)),
+            per_device_train_batch_size=2,
+            learning_rate=0.01,
+            use_cpu=True,
+            disable_tqdm=True,
+            **options,
+        )
+        model = CASES[kind](folder / "base").model
+        trainers.append(transformers.Trainer(model, args, None, rows, rows[:2], chat_tokenizer()))
+        LocalStepsCallback(sync_every=2, kvstore=store, share_data=True).attach(trainers[-1])
+    return trainers
+
+
+@pytest.mark.parametrize(("kind", "settings"), [("LoRA, resized", {"min_workers": 1}), ("gpt_neox", {})])
+def test_a_trainer_exports_its_best_model_and_tokenizer(make_job, tmp_path, kind, settings):
+    job = make_job(2, checkpoint_dir=str(tmp_path), **settings)
+    best = {"load_best_model_at_end": True, "greater_is_better": True}  # so that the first checkpoint is the best
+    trainers = trainers_of(job, tmp_path, kind, eval_strategy="steps", eval_steps=4, save_steps=4, **best)
+    job.parallel(lambda store: trainers[store.rank].train())
+    assert trainers[1].state.best_global_step == 4 < trainers[1].state.global_step
+    trainers[1].save_model(tmp_path / "own")
+    job.close()
+
+    assert export(tmp_path).endswith("the files of trainer.save_model")
+    (tmp_path / "own/training_args.bin").unlink()
+    assert files_in(tmp_path / "model") == files_in(tmp_path / "own")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "model")
+    assert tokenizer.apply_chat_template([{"role": "user", "content": "5 6"}], return_dict=False) == [32, 5, 6]
+
+
+def test_a_script_may_save_to_final_in_the_checkpoint_directory(make_job, tmp_path):
+    [trainer] = trainers_of(make_job(1, checkpoint_dir=str(tmp_path)), tmp_path, "LoRA", max_steps=2)
+    trainer.train()
+    trainer.save_model(tmp_path / "draft")
+    (tmp_path / "draft").rename(tmp_path / "final")
     export(tmp_path)
-    loaded = peft.PeftModel.from_pretrained(base(), tmp_path / "model")
-    assert_equal(loaded, model)
-    assert loaded.active_peft_config.lora_alpha == 5
-
-
-def test_a_model_with_frozen_layers_gets_no_files_that_would_load_wrongly(make_job, tmp_path):
-    model = base()
-    model.lm_head.requires_grad_(False)
-    model = trained(make_job, tmp_path, model)
-    assert "'lm_head.weight' is not trained" in export(tmp_path)
-    [file], loaded = (tmp_path / "model").iterdir(), base()
-    loaded.load_state_dict(load_file(file), strict=False)
-    assert_equal(loaded, model)
-
-
-def test_an_unfinished_job_is_refused(tmp_path):
-    (tmp_path / "round-7.0123abcd.server-0-of-1").touch()
-    assert "it resumes from round 7" in export(tmp_path, code=1)
-    (tmp_path / "takeover-0123abcd").mkdir()
-    assert f"pass {tmp_path}/takeover-0123abcd" in export(tmp_path, code=1)
-    assert not (tmp_path / "model").exists()
-
-
-@pytest.mark.parametrize("folder", [SAVED, SAVED / "final"])
-def test_version_1_of_the_format(tmp_path, folder):
-    export(folder, tmp_path)
-    assert load_file(tmp_path / "adapter_model.safetensors")["lora_A.weight"].tolist() == [[0, 1], [2, 3]]
-    assert (tmp_path / "adapter_config.json").read_text() == '{"r": 2}'
+    assert files_in(tmp_path / "model").items() < files_in(tmp_path / "final").items()

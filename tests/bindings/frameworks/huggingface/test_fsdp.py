@@ -50,6 +50,13 @@ def test_a_launched_trainer_resumes_every_shard_from_a_periodic_checkpoint(tmp_p
     assert list(results(tmp_path / "second").values()) == [[4, [4]]] * 4
 
 
+@needs_fsdp2
+def test_sharded_models_are_exported(tmp_path, preloaded):
+    options = ["-n", "2", "--checkpoint-dir", str(tmp_path / "checkpoints")]
+    launch(options, [*preloaded, LAUNCHED_JOB, tmp_path, "export"], "fsdp2,fsdp2")
+    assert len(list(tmp_path.glob("*/trainer/chat_template.jinja"))) == 4
+
+
 @pytest.mark.parametrize(
     ("machines", "replica_size", "shape"),
     [

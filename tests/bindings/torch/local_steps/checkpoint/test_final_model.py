@@ -1,0 +1,149 @@
+"""`finish` sends the model to the first machine, and no failure of that reaches the script."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from kvstore.bindings.torch import LocalSteps
+from kvstore.errors import ParameterError
+from tests.exported import export, files_in, uploaded_bytes
+from tests.launched import ROOT, Commands
+
+pytestmark = pytest.mark.slow
+
+
+def trained(store, save=None, **settings):
+    """Train a model with a frozen layer, buffers, and a frozen bias that the script changes."""
+    model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.BatchNorm1d(4), nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    local = LocalSteps(model, 3, store, optimizer=optimizer, ddp=(), **settings)
+    if save is not None:
+        local.register_export(save)
+    for step in range(7):
+        model(torch.eye(4) + step + local.replica).square().mean().backward()
+        optimizer.step()
+        model[0].bias.add_(1)
+        local.step()
+    local.finish()
+    return model, local
+
+
+def assert_exported(folder, model):
+    state = model.state_dict()
+    del state["0.weight"]
+    torch.testing.assert_close(load_file(folder / "model/trained.safetensors"), dict(state), rtol=0, atol=0)
+
+
+@pytest.fixture
+def job(make_job, tmp_path):
+    return make_job(2, 2, min_workers=1, checkpoint_dir=str(tmp_path))
+
+
+@pytest.mark.parametrize("settings", [{}, {"delay": 1, "fragments": 2}])
+def test_a_plain_model_has_all_that_training_has_changed(job, tmp_path, settings):
+    _, (model, _) = job.parallel(lambda store: trained(store, **settings))
+    assert "load_state_dict" in export(tmp_path)
+    assert_exported(tmp_path, model)
+
+
+def test_one_worker_sends_the_registered_files_once(job, tmp_path):
+    folders, large = [], bytes(range(251)) * 20_000
+
+    def save(folder):
+        folders.append(Path(folder))
+        Path(folder, "inner").mkdir()
+        Path(folder, "inner/large").write_bytes(large)
+        Path(folder, "empty").touch()
+
+    job.parallel(lambda store: trained(store, save)[1].finish())
+    export(tmp_path)
+    assert files_in(tmp_path / "model") == {"inner/large": large, "empty": b""}
+    assert [folder.exists() for folder in folders] == [False]
+
+
+def test_a_later_model_replaces_the_blocks_that_have_changed(make_job, tmp_path):
+    def writing(*texts):
+        return lambda folder: [Path(folder, text).write_text(text) for text in texts]
+
+    _, local = trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0], writing("same", "old"))
+    [block] = [path for path in tmp_path.glob("*/block-*") if path.read_text() == "same"]
+    (tmp_path / "link").hardlink_to(block)
+    local.register_export(writing("same", "newer"))
+    local.finish()
+    export(tmp_path)
+    assert files_in(tmp_path / "model") == {"same": b"same", "newer": b"newer"}
+    assert uploaded_bytes(tmp_path) == 9 and block.samefile(tmp_path / "link")
+    with pytest.raises(ParameterError, match="a function that writes the model"):
+        local.register_export("out")
+
+
+def full_disk(folder):
+    raise OSError("the disk is full")
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_the_next_worker_sends_if_the_first_cannot(job, tmp_path, is_lost):
+    first_save = (lambda folder: job.stores[0].close()) if is_lost else full_disk
+    _, (model, _) = job.parallel(lambda store: trained(store, None if store.rank else first_save))
+    export(tmp_path)
+    assert_exported(tmp_path, model)
+
+
+@pytest.mark.parametrize(("save", "cause"), [(full_disk, "the disk is full"), (len, "no file was written")])
+def test_without_a_saved_model_the_export_fails_but_keeps_the_trained_tensors(job, tmp_path, caplog, save, cause):
+    _, (model, _) = job.parallel(lambda store: trained(store, save))
+    output = export(tmp_path, code=1)
+    assert "NOT the model that your script saves" in output and cause in output and cause in caplog.text
+    assert torch.equal(load_file(tmp_path / "model/trained.safetensors")["2.weight"], model[2].weight)
+
+
+def test_a_first_machine_that_cannot_write_does_not_stop_the_script(job, tmp_path, caplog):
+    (tmp_path / "gradkv-final").touch()
+    job.parallel(trained)
+    assert "the model was not sent to the first machine" in caplog.text
+    assert "has no final weights" in export(tmp_path, code=1)
+
+
+def load_other_weights(model):
+    model.load_state_dict({"2.bias": torch.tensor([7.0])}, strict=False)
+
+
+@pytest.mark.parametrize(("change", "code"), [(load_other_weights, 1), (nn.Module.bfloat16, 0), (nn.Module.double, 0)])
+def test_weights_that_change_after_finish_are_reported(make_job, tmp_path, change, code):
+    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    model, local = trained(store)
+    change(model)
+    local.close()
+    store.close()
+    assert ("has changed the weights" in export(tmp_path, code=code)) == bool(code)
+
+
+def test_another_finish_sends_the_changed_weights(job, tmp_path):
+    def work(store):
+        model, local = trained(store)
+        load_other_weights(model)
+        local.finish()
+        store.close()
+
+    job.parallel(work)
+    export(tmp_path)
+    assert load_file(tmp_path / "model/trained.safetensors")["2.bias"].item() == 7
+
+
+@pytest.mark.parametrize(
+    ("call", "ending"),
+    [
+        ("len", "The first machine has the model: `gradkv export saved NEW_DIR` writes its files"),
+        ("load_other_weights", "`gradkv export` cannot give it, because the script has changed the weights"),
+    ],
+)
+def test_the_closing_line_says_where_the_model_is(tmp_path, preloaded, monkeypatch, call, ending):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(f"from {__name__} import *\nmodel, local = trained('dist_sync')\n{call}(model)")
+    with Commands() as commands:
+        options = ["-n", 1, "--checkpoint-dir", "saved"]
+        output = commands.start_launcher(options, [*preloaded, "train.py"], PYTHONPATH=str(ROOT)).finish()
+    assert ending in output.splitlines()[-1].replace(f"{tmp_path}/", "")

@@ -1,0 +1,74 @@
+"""`gradkv export` reads each version of the final model, and fails if the result is not the script's model."""
+
+import shutil
+import zlib
+from pathlib import Path
+
+import pytest
+from safetensors.numpy import load_file
+
+from kvstore.checkpoint.final import latest_final, read_manifest
+from tests.exported import export
+
+HERE = Path(__file__).parent
+WEIGHT = [[0, 1], [2, 3]]
+
+
+@pytest.fixture
+def saved(tmp_path):
+    return shutil.copytree(HERE / "final_weights_2", tmp_path / "saved")
+
+
+@pytest.mark.parametrize("folder", ["1", "1/final", "2", "2/final", "2/gradkv-final"])
+def test_each_version_of_the_format(tmp_path, folder):
+    output = export(HERE / f"final_weights_{folder}", tmp_path)
+    assert load_file(tmp_path / "adapter_model.safetensors")["lora_A.weight"].tolist() == WEIGHT
+    assert (tmp_path / "adapter_config.json").read_text() == '{"r": 2}'
+    assert ("no best model" in output) == folder.startswith("1")
+    assert "is not empty" in export(HERE / f"final_weights_{folder}", tmp_path, code=2)
+
+
+def test_version_1_without_its_buffers_fails(tmp_path):
+    assert "because it lacks 'norm.running_mean'" in export(HERE / "final_weights_1_incomplete", tmp_path, code=1)
+    assert [path.name for path in tmp_path.iterdir()] == ["trained.safetensors"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "content", "cause"),
+    [
+        ("block-*", None, "No such file"),
+        ("block-*", b"other", "are damaged"),
+        ("*.manifest", None, "no worker has finished sending"),
+        ("*.manifest", b"other", "cannot be read"),
+        ("*.manifest", zlib.compress(b'{"version": 3}'), "version"),
+    ],
+)
+def test_a_damaged_folder_gives_only_the_trained_tensors(saved, pattern, content, cause):
+    for path in saved.glob(f"*/{pattern}"):
+        path.unlink() if content is None else path.write_bytes(content)
+    assert cause in export(saved, code=1)
+    assert load_file(saved / "model/trained.safetensors")["w"].tolist() == WEIGHT
+
+
+@pytest.mark.parametrize("name", ["../outside", "inner/../../outside", "{saved}/outside"])
+def test_no_file_is_written_outside_of_the_output(saved, name):
+    manifest = read_manifest(latest_final(saved / "gradkv-final"))
+    manifest.files[0].path = name.format(saved=saved)
+    next(saved.glob("*/*.manifest")).write_bytes(manifest.encode())
+    assert "cannot be read" in export(saved, code=1)
+    assert not (saved / "outside").exists()
+
+
+def test_a_model_that_training_has_outdated_is_written_with_an_error(saved):
+    (saved / "round-7.0123abcd.server-0-of-1").touch()
+    assert "trained on to round 7" in export(saved, code=1)
+    assert (saved / "model/adapter_model.safetensors").exists()
+
+
+def test_an_unfinished_job_is_refused(tmp_path):
+    assert "does not exist" in export(tmp_path / "typo", code=2)
+    (tmp_path / "round-7.0123abcd.server-0-of-1").touch()
+    assert "it resumes from round 7" in export(tmp_path, code=1)
+    (tmp_path / "takeover-0123abcd").mkdir()
+    assert f"pass {tmp_path}/takeover-0123abcd" in export(tmp_path, code=1)
+    assert not (tmp_path / "model").exists()
