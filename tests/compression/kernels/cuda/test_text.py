@@ -60,6 +60,8 @@ def libraries() -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def nvrtc() -> Nvrtc:
     for path in libraries():
+        for builtins in path.parent.glob("libnvrtc-builtins.so*"):  # NVRTC 13.0 does not search its own folder
+            ctypes.CDLL(str(builtins))
         return Nvrtc(ctypes.CDLL(str(path)))
     if os.environ.get("CI"):
         pytest.fail("NVRTC is not installed: install nvidia-cuda-nvrtc")
