@@ -1,4 +1,4 @@
-"""The gate runs a job of every framework and binding."""
+"""The gate runs a job of every framework and binding, and the cheap jobs of threads that test local steps."""
 
 from __future__ import annotations
 
@@ -24,6 +24,11 @@ JOBS = {
     "Gluon's Trainer": ("bindings/torch/test_trainer.py", "same_weights"),
     "MXNet's Module": ("bindings/torch/test_module.py", "fit"),
     "the C API": ("bindings/c_api/test_build.py", "over_servers"),
+    "launch --local-steps": ("bindings/frameworks/huggingface/test_jobs.py", "without_gradkv"),
+    "join": ("bindings/frameworks/huggingface/test_publishing.py", "unchanged_command"),
+    "a faulty worker's checkpoint": ("bindings/torch/saving/test_one_step.py", "saves_no_corrupt_state"),
+    "discarded samples": ("bindings/torch/local_steps/data/test_sampler.py", "faulty_round"),
+    "a pinned job's rule": ("bindings/torch/local_steps/data/test_divide_accumulation.py", "agreement.*pinned"),
 }
 """The file of each one's job, and a part of that test's name."""
 
@@ -36,3 +41,14 @@ def test_each_framework_has_a_job_in_the_gate(preloaded: list[str]) -> None:
         name for name, (file, part) in JOBS.items() if not re.search(f"^tests/{file}::.*{part}", listed, re.MULTILINE)
     ]
     assert missing == [], listed
+
+
+def test_a_job_of_threads_is_in_the_gate_unless_it_is_costly(preloaded: list[str]) -> None:
+    def collect(marks: str) -> set[str]:
+        listed = run(
+            *preloaded[1:], "-m", "pytest", "--collect-only", "-q", "-m", marks, "tests/kvstore/local_steps/timing"
+        )
+        return set(re.findall(r"test_auto_length_jobs\.py::.*", listed))
+
+    in_gate, costly = collect(GATE), collect("costly")
+    assert in_gate and costly and not in_gate & costly

@@ -13,6 +13,7 @@ JOBS = {"make_job", "run_job", "by_hand", "end_of"}
 
 
 def test_tests_with_jobs_are_not_quick(request: pytest.FixtureRequest) -> None:
+    """The gate runs the cheap jobs of local steps after the quick tests: see plugins/gate.py."""
     for item in request.session.items:
         if JOBS & set(item.fixturenames):
             assert item.get_closest_marker("slow") or item.get_closest_marker("gpu"), item.nodeid

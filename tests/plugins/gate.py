@@ -1,10 +1,16 @@
-"""Adds the jobs of threads that test local steps and the bindings to the gate, unless they are marked `costly`."""
+"""Adds the jobs of threads that test local steps to the gate, unless they are marked `costly`."""
 
 from pathlib import Path
 
 import pytest
 
-FOLDERS = ("bindings", "kvstore/local_steps")
+FOLDERS = (
+    "bindings/frameworks",
+    "bindings/lightning",
+    "bindings/torch/local_steps",
+    "bindings/torch/saving",
+    "kvstore/local_steps",
+)
 
 
 def may_have_jobs(path):

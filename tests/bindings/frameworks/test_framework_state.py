@@ -186,6 +186,7 @@ def plain(state):
 
 
 @pytest.mark.parametrize("train", [under_trainer, under_accelerate, under_lightning])
+@pytest.mark.costly
 def test_all_state_equals_that_of_an_undisturbed_run(make_job, tmp_path, train, caplog):
     folder, saved = tmp_path / "out", tmp_path / "saved"
     saved.mkdir()

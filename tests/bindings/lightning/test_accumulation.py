@@ -67,6 +67,7 @@ def fit(pl, folder, callback, end):  # noqa: F811
 
 
 @pytest.mark.parametrize(("end", "divides"), [({"max_epochs": 1}, None), ({"max_steps": 70}, True)])
+@pytest.mark.costly
 def test_everything_happens_at_the_same_share_of_the_data(pl, make_job, tmp_path, monkeypatch, end, divides):  # noqa: F811
     from kvstore.bindings.lightning import LocalStepsCallback
 

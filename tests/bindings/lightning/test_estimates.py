@@ -79,6 +79,7 @@ def assert_ends_with_the_job(rows):
 
 
 @pytest.mark.parametrize("divides", [False, True])
+@pytest.mark.costly
 def test_the_estimates_follow_a_leave_and_a_resume(fit, tmp_path, divides):
     whole, after_leave = fit(2, divides), fit(2, divides, leaves_at=22)
     resumed = fit(1, divides, ckpt_path=tmp_path / "0" / "epoch=0.ckpt")

@@ -248,6 +248,7 @@ def test_a_periodic_checkpoint_serves_only_its_own_fit(fit, make_callback, net_c
 
 
 @pytest.mark.parametrize(("step", "warns"), [(4, False), (6, True)])
+@pytest.mark.costly
 def test_an_exception_is_noted_and_a_resume_within_an_epoch_of_own_data_warns(
     step, warns, fit, make_callback, net_class, tmp_path, caplog
 ):

@@ -85,6 +85,7 @@ def run_job(make_job, folder, *args, **settings):
 
 
 @pytest.mark.parametrize("settings", [{}, {"arguments": {"max_steps": 64}, "divide_accumulation": True}])
+@pytest.mark.costly
 def test_everything_happens_at_the_same_share_of_the_data(make_job, tmp_path, settings):
     (trainer := trainer_of(tmp_path, None, **settings)).train()
     alone, job = trainer.steps, run_job(make_job, tmp_path, **settings)

@@ -24,6 +24,7 @@ def told(caplog):
 
 @pytest.mark.parametrize("accumulation", [1, 2])
 @pytest.mark.parametrize("optim", ["adamw_torch", "sgd"])
+@pytest.mark.costly
 def test_the_named_setting_leaves_each_of_three_machines_a_third(make_job, tmp_path, told, accumulation, optim):
     arguments = LIMITED | {"gradient_accumulation_steps": accumulation, "optim": optim}
     assert sum(run_job(make_job, tmp_path, arguments=arguments).batches) == 12 * accumulation

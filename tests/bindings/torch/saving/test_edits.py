@@ -53,6 +53,7 @@ def expected():
 
 
 @pytest.mark.parametrize("binding", BINDINGS)
+@pytest.mark.costly
 def test_each_edit_gives_the_weights_of_one_process(make_job, binding, expected, caplog):
     """With equal data every binding follows one process. With data of their own, ranks must still end up equal."""
     (first, end), (second, other_end) = make_job(2, 2, timings=NO_WAITS).parallel(partial(through_all_edits, binding))

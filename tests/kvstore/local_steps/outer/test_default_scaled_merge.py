@@ -73,6 +73,7 @@ def test_a_converged_model_does_not_drift(workers, progress, shape):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["f4", "f8", "f2", ml_dtypes.bfloat16])
+@pytest.mark.costly
 def test_all_ranks_get_identical_bits_from_any_number_of_servers(make_job, dtype):
     jobs = [make_job(3, servers) for servers in (1, 3)]
     (before, weights), *others = (
@@ -120,6 +121,7 @@ def test_only_the_workers_of_the_round_count(make_job):
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_a_codecs_noise_is_not_taken_for_disagreement(make_job):
     change = noise(0)
     steps = step_in(make_job(4, 1), lambda _: change, compression_params={"type": "qsgd", "bits": 2})

@@ -79,6 +79,7 @@ def test_wrong_settings_are_refused():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["f4", "f8", "f2", ml_dtypes.bfloat16])
+@pytest.mark.costly
 def test_all_ranks_get_identical_bits_from_any_number_of_servers(make_job, dtype):
     results = [found for servers in (1, 3) for found in make_job(2, servers).parallel(lambda kv: trained(kv, dtype))]
     before, weights = results[0]

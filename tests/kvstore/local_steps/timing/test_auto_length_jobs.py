@@ -49,6 +49,7 @@ def assert_agree(first, second):
 
 
 @each_setting
+@pytest.mark.costly
 def test_rounds_grow_and_shrink_on_all_ranks_and_lose_no_progress(make_job, caplog, settings):
     trainers = make_job(2, 2).parallel(lambda store: Auto(store, **settings).finish(20).finish(37).finish(901))
     assert_agree(*trainers)
@@ -77,6 +78,7 @@ def assert_a_joiner_agrees(job, lost_at, total, **settings):
 
 @each_setting
 @pytest.mark.parametrize("lost_at", [2, 3, 10, 11, 19, 23, 29, 190])
+@pytest.mark.costly
 def test_a_worker_that_joins_has_the_same_rounds(make_job, settings, lost_at):
     assert_a_joiner_agrees(make_job(2, 2, min_workers=2), lost_at, 300, **settings)
 
@@ -122,6 +124,7 @@ def assert_a_loaded_job_continues(job, loading_job, path, saved_at, **settings):
 
 @pytest.mark.parametrize("saved_at", [2, 10, 19, 23, 49])
 @pytest.mark.parametrize("is_new_job", [False, True])
+@pytest.mark.costly
 def test_a_saved_job_continues_with_its_rounds(make_job, tmp_path, saved_at, is_new_job):
     job = make_job(2, 1)
     assert_a_loaded_job_continues(job, make_job(2, 1) if is_new_job else job, tmp_path / "store", saved_at)

@@ -146,6 +146,7 @@ def test_workers_with_different_sources_refuse_each_other(make_job, monkeypatch)
     ],
     ids=str,
 )
+@pytest.mark.costly
 def test_a_job_says_once_what_pins_its_choice(make_job, caplog, settings, pins):
     make_job(2, 1, timings={"step": 1, "exchange": 4}).parallel(lambda store: train(store, 240, **settings))
     said = [text.partition("bit for bit, set ")[2] for text in caplog.messages if "bit for bit" in text]

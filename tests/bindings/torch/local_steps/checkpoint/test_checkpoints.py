@@ -59,6 +59,7 @@ class Run:
         {"compression_params": {"type": "ef21"}},
     ],
 )
+@pytest.mark.costly
 def test_a_new_job_continues_bit_for_bit(make_job, tmp_path, settings):
     def first(store):
         run = Run(store, **settings).train(6)

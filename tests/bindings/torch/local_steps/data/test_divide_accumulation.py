@@ -92,6 +92,7 @@ def test_the_smallest_accumulation_limits_the_parts(make_job):
 
 
 @each_length
+@pytest.mark.costly
 def test_an_optimizer_without_a_rule_keeps_the_accumulation_after_a_restart(make_job, rounds):
     def work(store):
         loop = Loop(store, optimizer=torch.optim.SGD, rounds=rounds)
@@ -102,6 +103,7 @@ def test_an_optimizer_without_a_rule_keeps_the_accumulation_after_a_restart(make
 
 
 @pytest.mark.parametrize("settings", [{"divide": False}, {"divide": None, "steps": 20}, {"optimizer": torch.optim.SGD}])
+@pytest.mark.costly
 def test_other_jobs_keep_the_scripts_accumulation(make_job, settings):
     loop, _ = make_job(2, 1, timings=TIMINGS).parallel(lambda store: Loop(store, rounds=ADAPTIVE, **settings).train())
     assert (loop.batches, loop.local.steps) == ([4], settings.get("steps", 100))
@@ -138,6 +140,7 @@ def test_a_loop_that_counts_its_own_batches_keeps_them(make_job, caplog):
 
 @each_length
 @pytest.mark.parametrize(("machines", "batches"), [(4, 2), (2, 4), (1, 4)])
+@pytest.mark.costly
 def test_a_resumed_job_keeps_its_batch(make_job, tmp_path, machines, batches, rounds):
     def save(store):
         loop = Loop(store, noise=100).train(until=15)

@@ -91,6 +91,7 @@ def alone(stream, **arguments):
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 2, "fragments": 2}, {"balance": True}])
+@pytest.mark.costly
 def test_replicas_of_different_sizes_share_a_stream(make_job, settings):
     job = make_job(3, max_workers=3, initial_workers=2, min_workers=1, timings={"step": [1, 2]})
     small, large = job.parallel(lambda store: Script(store, None, 1 + 2 * store.rank, 2000, **settings).train(epochs=1))
@@ -145,6 +146,7 @@ def test_with_a_deadline_discarded_samples_are_repeated_from_memory(make_job, ro
 
 
 @pytest.mark.parametrize(("step", "delay"), [(24, 0), (26, 0), (25, 2)])
+@pytest.mark.costly
 def test_a_checkpoint_continues_with_the_same_batches(make_job, tmp_path, step, delay):
     def save(store):
         script = Script(store, batch_size=5, steps=60, delay=delay).train(step)

@@ -222,6 +222,7 @@ def test_evaluating_and_saving_in_eval_mode_do_not_change_the_training(make_job,
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.costly
 def test_a_resumed_job_ends_as_the_undisturbed_one(make_job, tmp_path, kind):
     def end(run):
         run.train(14)
@@ -410,6 +411,7 @@ def test_a_script_may_deny_that_there_are_copies(make_job):
     assert not any(run.masters_round_to_weights() for run in runs)
 
 
+@pytest.mark.costly
 def test_ordinary_training_is_never_stopped(make_job):
     """The optimizers are hidden from `LocalSteps`, which would otherwise not even check those of torch.optim."""
     optimizers = [
@@ -463,6 +465,7 @@ def test_a_step_between_later_rounds_reads_no_weights(make_job):
 
 
 @pytest.mark.skipif(not find_spec("transformers"), reason="pip install '.[huggingface]' in a clone")
+@pytest.mark.costly
 def test_the_trainers_schedule_free_optimizer_follows_the_rounds(make_job, tmp_path):
     import transformers
 

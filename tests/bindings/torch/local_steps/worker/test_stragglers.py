@@ -93,6 +93,7 @@ def assert_complete(machines, size=600, epochs=1):
 
 @pytest.mark.parametrize("slow_rank", [0, 1])
 @pytest.mark.parametrize(("seconds", "length", "own_steps"), [(1.5, 3, 2), (2, 3, 1), (6, 9, 1), (10, 15, 1)])
+@pytest.mark.costly
 def test_a_slow_second_machine_adds_to_the_throughput(make_job, caplog, slow_rank, seconds, length, own_steps):
     machines = run(make_job, [seconds, 1] if slow_rank == 0 else [1, seconds])
     fast = machines[1 - slow_rank]
@@ -107,6 +108,7 @@ def test_a_slow_second_machine_adds_to_the_throughput(make_job, caplog, slow_ran
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.costly
 def test_any_mix_of_machines_sees_all_samples_and_outruns_its_fastest(make_job, caplog, seed):
     rng = random.Random(seed)
     seconds = rng.sample([1, *rng.choices([1, 1.2, 2, 3, 5, 12], k=3)], 4)
@@ -117,6 +119,7 @@ def test_any_mix_of_machines_sees_all_samples_and_outruns_its_fastest(make_job, 
 
 
 @pytest.mark.parametrize(("seconds", "size", "length"), [(1, 600, 39), (4, 600, 9), (1, 60, 9)])
+@pytest.mark.costly
 def test_the_long_first_round_of_a_large_model_loses_no_samples(make_job, seconds, size, length):
     large = {"parameters": LARGE_SIZE, "step": [LARGE_STEP, seconds * LARGE_STEP], "latency": EXCHANGE * LARGE_STEP}
     machines = make_job(2, 1, timings=large).parallel(lambda store: Machine(store, size).train())
@@ -125,6 +128,7 @@ def test_the_long_first_round_of_a_large_model_loses_no_samples(make_job, second
     assert sum(len(machine.seen) for machine in machines) <= size + length
 
 
+@pytest.mark.costly
 def test_equal_machines_take_every_step(make_job):
     machines = run(make_job, [1, 1.03, 0.98], size=300, jitter=0.03)
     assert all(list(machine.times) == list(range(1, machine.local.steps + 1)) for machine in machines)
@@ -139,6 +143,7 @@ def test_one_machine_takes_the_steps_that_it_takes_alone(make_job):
 
 
 @pytest.mark.parametrize("slow_rank", [0, 2])
+@pytest.mark.costly
 def test_several_fast_machines_keep_short_rounds_and_a_straggler_stands_by(make_job, caplog, slow_rank):
     machines = run(make_job, [10 if rank == slow_rank else 1 for rank in range(3)])
     assert (machines[1].lengths[200], machines[1].machines[200]) == (3, 2)
@@ -166,6 +171,7 @@ def test_a_machine_on_standby_takes_over_when_the_fast_one_is_lost(make_job):
     assert_reports_multiple([slow, fast], lost_samples=1)
 
 
+@pytest.mark.costly
 def test_a_machine_that_was_slow_only_for_a_while_trains_again(make_job):
     job = make_job(2, 1, timings=timings([1, 6], changes={20: {"step": 1}}))
     fast, recovered = job.parallel(lambda store: Machine(store, **SHORT_ROUNDS).train())
@@ -191,6 +197,7 @@ def test_an_early_stop_ends_the_standby(make_job):
     assert fast == slow and fast[0] < 60
 
 
+@pytest.mark.costly
 def test_a_first_machine_on_standby_writes_the_checkpoints(make_job, tmp_path):
     def train(store):
         machine = Machine(store, size=200, **SHORT_ROUNDS)
@@ -222,6 +229,7 @@ def test_a_straggler_visits_intervals_and_the_ends_of_epochs(make_job, settings)
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 0}, SHORT_ROUNDS], ids=["delayed", "slow", "on standby"])
+@pytest.mark.costly
 def test_a_straggler_visits_the_shares_of_the_job(make_job, settings):
     def train(store):
         machine = Machine(store, size=200, **settings)
@@ -253,6 +261,7 @@ def test_the_wait_for_a_straggler_is_not_logged_as_communication(make_job):
     assert fast["gradkv/waiting_fraction"] == pytest.approx(8 / (10 + EXCHANGE))
 
 
+@pytest.mark.costly
 def test_a_slow_joiner_never_takes_a_whole_round_of_steps(make_job):
     job = make_job(4, 1, max_workers=4, initial_workers=1, min_workers=1, timings=timings([1, 10]))
     fast = Machine(job.stores[0], size=1500).train(until=40)
