@@ -141,7 +141,7 @@ def _final_in(directory: Path) -> PeriodicCheckpoint:
     else:
         advice = (
             "If the job has stopped, and no other machine has taken it over, run its `launch` command again: it "
-            f"resumes from round {periodic[-1].round}"
+            "resumes from its last checkpoint"
         )
     raise CheckpointError(
         f"{directory} has no final weights. A job with local steps writes them when it has finished. {advice}",

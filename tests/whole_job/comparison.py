@@ -191,7 +191,7 @@ class Comparison:
         command, output = self.command, self.job.outputs[self.job.launchers[-1]]
         line = output.splitlines()[-1]
         asked, unit = (command.samples, "samples") if command.samples else (command.steps_alone, "steps")
-        found = re.search(rf"the job has succeeded: ([\d,]+) {unit} trained, {asked:,} asked for(;|$)", output)
+        found = re.search(rf"the job has succeeded: ([\d,]+) {unit} trained, {asked:,} asked for[;.]", output)
         seen = sum(len(one.samples) for one in self.before + self.steps + self.uncertain) if command.samples else asked
         if not found or not asked <= int(found[1].replace(",", "")) <= seen:
             yield f"the machines have trained on {seen} {unit}, and the job ends with {line!r}"

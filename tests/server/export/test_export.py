@@ -68,7 +68,7 @@ def test_a_model_that_training_has_outdated_is_written_with_an_error(saved):
 def test_an_unfinished_job_is_refused(tmp_path):
     assert "does not exist" in export(tmp_path / "typo", code=2)
     (tmp_path / "round-7.0123abcd.server-0-of-1").touch()
-    assert "it resumes from round 7" in export(tmp_path, code=1)
+    assert "run its `launch` command again" in export(tmp_path, code=1)
     (tmp_path / "takeover-0123abcd").mkdir()
     assert f"pass {tmp_path}/takeover-0123abcd" in export(tmp_path, code=1)
     assert not (tmp_path / "model").exists()
