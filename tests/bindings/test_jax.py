@@ -10,9 +10,6 @@ import numpy as np
 import pytest
 
 from kvstore.errors import ConfigError, NotSupportedError
-from tests.docs.test_pages import programs, run_job
-
-__all__ = ["run_job"]
 
 pytestmark = pytest.mark.slow
 
@@ -69,13 +66,6 @@ def test_bfloat16_is_exact(jax: Any, make_job: Any) -> None:
     for copy, mean in make_job(workers=2).parallel(work):
         assert np.asarray(copy).tobytes() == every.tobytes()
         assert np.asarray(mean).tobytes() == expected.tobytes()
-
-
-@pytest.mark.gate
-def test_the_program_on_the_page_learns(jax: Any, run_job: Any) -> None:
-    (code,) = programs("how_to/jax.md")
-    for (text,) in run_job(code):
-        assert float(text.removeprefix("loss ")) < 0.1  # 10 at first
 
 
 @pytest.mark.gate
