@@ -12,7 +12,7 @@ from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel
 
 
 def use_trainer(final_model: FinalModel, trainer: Any) -> None:
-    """Have the next `finish` send the Trainer's files, unless the script has registered others."""
+    """Have `final_model` send the Trainer's files from now on, unless the script has registered others."""
     final_model.is_deferred = False
     final_model.save = final_model.save or partial(_save, final_model, trainer)
 

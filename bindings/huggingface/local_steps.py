@@ -322,23 +322,30 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Make sure that all processes have one model, and leave the Trainer as it was."""
-        if self._run is not None:
+        # The export has to be the last collective: if the link fails during it, a later one would raise.
+        ends_with_finish = self._run is not None and self._admits_joiners()
+        if self._run is not None and ends_with_finish:
             use_trainer(self._cycle.handle.final_model, self._run.trainer)
         if self._started:
             (self._report or self._cycle).finish(self._is_stop_asked())
-        if self._run is not None and self._needs_best_model_broadcast(args):
-            self._cycle.local.restart(self._cycle.local.steps)
+        if self._run is not None and not ends_with_finish:
+            if self._needs_best_model_broadcast(args):
+                self._cycle.local.restart(self._cycle.local.steps)
+            use_trainer(self._cycle.handle.final_model, self._run.trainer)
+            self._cycle.handle.final_model.send()
         if self._report is not None:
             self._report.adopt_best()
         TRAINING_UNFINISHED.clear()
         self._close()
 
+    def _admits_joiners(self) -> bool:
+        """Return whether workers may join the job. They take no part in broadcasts."""
+        store = self._cycle.local.kvstore
+        return (store if isinstance(store, StoreView) else store.checkpoints).workers_replaceable
+
     def _needs_best_model_broadcast(self, args: Any) -> bool:
         """Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that setting."""
         local, has_loaded = self._cycle.local, bool(args.load_best_model_at_end)
-        job = local.kvstore if isinstance(local.kvstore, StoreView) else local.kvstore.checkpoints
-        if job.workers_replaceable:  # a replacement worker takes no part in broadcasts
-            return False
         if local.group_spans_replicas:
             return has_loaded
         return self._cycle.holds_on_any_replica(has_loaded, "load_best_model_at_end")

@@ -54,7 +54,7 @@ class FinalModel:
 
     Attributes:
         save: replaces `save_by_default`.
-        is_deferred: the framework will call `finish` again, when it has chosen its final weights.
+        is_deferred: the framework has yet to choose its final weights, so this replica sends nothing.
     """
 
     def __init__(self, layout: Layout, link: WorkerLink, parameters: Parameters, group_spans_replicas: bool) -> None:

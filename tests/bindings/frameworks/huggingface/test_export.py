@@ -78,7 +78,7 @@ def trainers_of(job, folder, kind, **options):
 
 @pytest.mark.parametrize(("kind", "settings"), [("LoRA, resized", {"min_workers": 1}), ("gpt_neox", {})])
 def test_a_trainer_exports_its_best_model_and_tokenizer(make_job, tmp_path, kind, settings):
-    job = make_job(2, checkpoint_dir=str(tmp_path), **settings)
+    job = make_job(2, checkpoint_dir=str(tmp_path), checkpoint_every="1", **settings)
     best = {"load_best_model_at_end": True, "greater_is_better": True}  # so that the first checkpoint is the best
     trainers = trainers_of(job, tmp_path, kind, eval_strategy="steps", eval_steps=4, save_steps=4, **best)
     job.parallel(lambda store: trainers[store.rank].train())
@@ -91,6 +91,16 @@ def test_a_trainer_exports_its_best_model_and_tokenizer(make_job, tmp_path, kind
     assert files_in(tmp_path / "model") == files_in(tmp_path / "own")
     tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "model")
     assert tokenizer.apply_chat_template([{"role": "user", "content": "5 6"}], return_dict=False) == [32, 5, 6]
+
+
+@pytest.mark.parametrize("settings", [{"min_workers": 1}, {}])
+def test_train_returns_if_the_job_is_lost_during_the_export(make_job, tmp_path, caplog, settings):
+    job = make_job(2, checkpoint_dir=str(tmp_path), **settings)
+    trainers = trainers_of(job, tmp_path, "LoRA", max_steps=2, save_strategy="no")
+    for trainer, store in zip(trainers, job.stores, strict=True):
+        trainer.processing_class.save_pretrained = lambda folder, store=store: store.close()
+    assert job.parallel(lambda store: trainers[store.rank].train().global_step) == [2, 2]
+    assert "the model was not sent" in caplog.text
 
 
 def test_a_script_may_save_to_final_in_the_checkpoint_directory(make_job, tmp_path):
