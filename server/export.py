@@ -137,7 +137,10 @@ def _final_in(directory: Path) -> PeriodicCheckpoint:
     elif not periodic:
         advice = "Pass the job's --checkpoint-dir, on its first machine"
     elif has_finished(periodic[-1]):
-        advice = "This job has finished without them, so take the model that its script has saved"
+        advice = (
+            "This job has finished without them, so take the model that its script has saved. Before 0.9.0, a job "
+            "kept only models of transformers and PEFT"
+        )
     else:
         advice = (
             "If the job has stopped, and no other machine has taken it over, run its `launch` command again: it "
