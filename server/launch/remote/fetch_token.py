@@ -56,8 +56,7 @@ def fetch_token(environment: Mapping[str, str]) -> str:
                 problem += f". {MAY_HAVE_FINISHED}"
             if waited > timeout:
                 raise JoinError(
-                    f"giving up after {timeout:g} s (KVSTORE_JOIN_TIMEOUT): cannot reach the first machine at "
-                    f"{problem}"
+                    f"giving up after {timeout:g} s (KVSTORE_JOIN_TIMEOUT): cannot reach the first machine at {problem}"
                 )
             if problem not in shown and (link.problem or (waited > SILENT and not shown)):
                 shown.add(problem)
