@@ -34,7 +34,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from weakref import proxy
 
 from kvstore.base import BaseStore as BaseStore
-from kvstore.checkpoint.user_state import ScriptState
 from kvstore.errors import NotSupportedError, public
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.runtime.handle import Handle, done_at_once
@@ -43,6 +42,7 @@ from kvstore.timings import Timings, timings_in_environment
 from kvstore.validation import canonical, wrong_parameter
 from kvstore.values.participation import Participation
 from kvstore.values.progress import UserState, replaced_user_state, without_own
+from kvstore.values.user_state import ScriptState
 
 if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half of the time in which they start
     import numpy as np

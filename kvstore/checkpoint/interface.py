@@ -9,11 +9,11 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.placement import Placement
 from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.checkpoint.steps import StepCheckpoints
-from kvstore.checkpoint.user_state import LibraryState
 from kvstore.compat.consensus import Exchange, agreement_exchange
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
+from kvstore.values.user_state import LibraryState
 
 
 class Checkpoints:

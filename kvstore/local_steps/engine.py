@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
-from kvstore.checkpoint.user_state import LibraryState
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
 from kvstore.local_steps.auto_scale.diversity import Diversity
@@ -38,6 +37,7 @@ from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import describe
+from kvstore.values.user_state import LibraryState
 
 log = logging.getLogger("kvstore")
 
@@ -257,7 +257,7 @@ class Engine:
             self.schedule.time.note_step_end(self.clock())
         self.schedule.count_step()
         if not self.schedule.auto.is_saved:  # a later resume with "auto" would take an earlier job's for this one's
-            del self.kvstore.checkpoints.library_state.round_length
+            del LibraryState(self.kvstore.checkpoints.user_state).round_length
         self._catch_up.entered_at_finish = False
         self._phase = Phase.TRAINING
 
