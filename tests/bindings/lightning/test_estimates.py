@@ -89,6 +89,7 @@ def test_the_estimates_follow_a_leave_and_a_resume(fit, tmp_path, divides):
         assert all(0 <= row.by_batches - row.total < EPOCHS for row in rows)
 
 
+@pytest.mark.costly
 def test_max_steps_that_stand_for_one_machines_data(fit):
     rows = fit(2, True, max_steps=STEPS_ALONE)
     assert rows[-1].total < STEPS_ALONE

@@ -98,6 +98,7 @@ def test_everything_happens_at_the_same_share_of_the_data(make_job, tmp_path, se
 
 
 @pytest.mark.parametrize("settings", [{"divide_accumulation": False}, {"arguments": {"max_steps": 9}}])
+@pytest.mark.costly
 def test_the_setting_and_max_steps_keep_the_accumulation(make_job, tmp_path, settings):
     assert set(run_job(make_job, tmp_path, **settings).batches) == {6}
 

@@ -90,6 +90,7 @@ def test_what_comes_from_the_trainer_is_no_setting(callback, name):
         callback(**{name: ()})
 
 
+@pytest.mark.costly
 def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback, make_job, tmp_path):
     from transformers import Trainer, TrainingArguments
 

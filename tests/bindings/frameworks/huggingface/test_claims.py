@@ -37,6 +37,7 @@ def test_a_callback_that_stops_the_job_is_no_shortfall(make_job, tmp_path):
 
 
 @pytest.mark.parametrize("batches", [0, 6])
+@pytest.mark.costly
 def test_a_loop_that_merely_ends_fails_alone(make_job, tmp_path, batches):
     stores = make_job(2, min_workers=1).stores
     first, other = (trainer_of(tmp_path / str(store.rank), store, **QUIET) for store in stores)
@@ -57,6 +58,7 @@ def test_a_loop_that_merely_ends_fails_alone(make_job, tmp_path, batches):
     assert outcome is None and stores[0].participation.tally.missed == 0
 
 
+@pytest.mark.costly
 def test_a_machine_whose_own_data_has_ended_does_not_end_the_others(make_job, tmp_path):
     trainers = []
     for store, size in zip(make_job(2).stores, (160, 40), strict=True):
@@ -93,6 +95,7 @@ class Events(transformers.TrainerCallback):
 
 
 @pytest.mark.parametrize("seconds", [3, 40], ids=["a straggler", "on standby"])
+@pytest.mark.costly
 def test_callbacks_get_every_step_on_a_slow_machine(make_job, tmp_path, seconds):
     class Count(transformers.TrainerCallback):
         steps = 0

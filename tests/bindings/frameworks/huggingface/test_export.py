@@ -38,6 +38,7 @@ def logits(model, case):
 
 
 @pytest.mark.parametrize("kind", CASES)
+@pytest.mark.costly
 def test_the_export_has_the_files_and_outputs_of_save_pretrained(make_job, tmp_path, kind):
     case = train(make_job, tmp_path, kind)
     case.model.save_pretrained(tmp_path / "own")
@@ -49,6 +50,7 @@ def test_the_export_has_the_files_and_outputs_of_save_pretrained(make_job, tmp_p
 
 
 @pytest.mark.parametrize(("kind", "frozen"), [("experts", 0), ("vit", 0), ("LoRA", 0), ("frozen head", 32 * 16 * 4)])
+@pytest.mark.costly
 def test_trained_tensors_are_not_sent_again(make_job, tmp_path, kind, frozen):
     train(make_job, tmp_path, kind, wrap=torch.nn.Sequential)
     export(tmp_path)
@@ -94,6 +96,7 @@ def test_a_trainer_exports_its_best_model_and_tokenizer(make_job, tmp_path, kind
 
 
 @pytest.mark.parametrize("settings", [{"min_workers": 1}, {}])
+@pytest.mark.costly
 def test_train_returns_if_the_job_is_lost_during_the_export(make_job, tmp_path, caplog, settings):
     job = make_job(2, checkpoint_dir=str(tmp_path), **settings)
     trainers = trainers_of(job, tmp_path, "LoRA", max_steps=2, save_strategy="no")
@@ -103,6 +106,7 @@ def test_train_returns_if_the_job_is_lost_during_the_export(make_job, tmp_path, 
     assert "the model was not sent" in caplog.text
 
 
+@pytest.mark.costly
 def test_a_script_may_save_to_final_in_the_checkpoint_directory(make_job, tmp_path):
     [trainer] = trainers_of(make_job(1, checkpoint_dir=str(tmp_path)), tmp_path, "LoRA", max_steps=2)
     trainer.train()

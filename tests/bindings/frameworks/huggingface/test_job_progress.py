@@ -68,6 +68,7 @@ def first_bar(capsys):
     return re.search(r"\| (\d+/\d+) \[", capsys.readouterr().err)[1]
 
 
+@pytest.mark.costly
 def test_shares_of_the_run_follow_a_leave(make_job, tmp_path, capsys):
     shares = {"eval_strategy": "steps", "eval_steps": 0.1, "save_steps": 0.25, "logging_steps": 0.05}
     alone, in_job, stores = Events(), Events(), make_job(2, min_workers=1).stores

@@ -84,6 +84,7 @@ def uninterrupted(trainer, first_step):
 
 @pytest.mark.parametrize("step", [2, 4, 6, 10])
 @pytest.mark.parametrize("options", [{}, {"data": Stream(), "max_steps": 12}], ids=["dataset", "stream"])
+@pytest.mark.costly
 def test_a_resume_reads_the_rest_of_the_data(step, options, site, resumed_job, has_old_loop, caplog):
     trainer = site(resumed_job(step, **options).stores[0], **options)
     trainer.train()
@@ -104,6 +105,7 @@ def test_ignore_data_skip_starts_the_epoch_over(site, resumed_job, new_loop):
 
 
 @pytest.mark.parametrize(("checkpoints", "step"), [((None, 1), 6), ((None, 9), 6), ((5, None), 5)], ids=str)
+@pytest.mark.costly
 def test_the_data_follows_the_checkpoint_that_the_job_takes(checkpoints, step, site, resumed_job, new_loop, tmp_path):
     expected = uninterrupted(site(save_strategy="steps", save_steps=1), step)
     job = resumed_job(6, workers=2)
@@ -128,6 +130,7 @@ def test_a_resume_with_more_epochs_is_no_difference(site, resumed_job, caplog):
 
 
 @pytest.mark.parametrize("attaches", [True, False])
+@pytest.mark.costly
 def test_the_job_continues_without_an_interrupted_trainer(attaches, site, make_job, monkeypatch, request, tmp_path):
     if not attaches:
         request.getfixturevalue("new_loop")

@@ -49,11 +49,13 @@ def sweep(request, make_job, tmp_path):
     return run
 
 
+@pytest.mark.costly
 def test_the_run_after_the_resumed_one_is_whole(sweep):
     sweep(0.01)
     torch.testing.assert_close(sweep(0.01, 0.1), sweep(0.01, 0.1, in_job=False))
 
 
+@pytest.mark.costly
 def test_a_later_checkpoint_goes_only_to_its_own_trainer(sweep):
     sweep(0.01, 0.1)
     with pytest.raises(MismatchError, match=r"later training run of the script \(run 2, '.*/0\.1'\)"):
@@ -61,6 +63,7 @@ def test_a_later_checkpoint_goes_only_to_its_own_trainer(sweep):
     torch.testing.assert_close(sweep(0.1), sweep(0.1, in_job=False))
 
 
+@pytest.mark.costly
 def test_a_finished_run_with_fewer_steps_is_refused(sweep):
     sweep(0.01)
     with pytest.raises(ConfigError, match="choose an empty --checkpoint-dir"):

@@ -31,6 +31,7 @@ def handling(event):
 
 
 @pytest.mark.parametrize("slowness", [3, 100], ids=["straggler", "standby"])
+@pytest.mark.costly
 def test_a_callback_gets_all_its_events_of_a_step_or_none(make_job, tmp_path, caplog, slowness):
     trainers, options = [], {"gradient_accumulation_steps": 2, "save_strategy": "no", "disable_tqdm": True}
     for store in make_job(2, timings={"step": [1, slowness], "exchange": 1}).stores:

@@ -34,11 +34,13 @@ def test_the_named_setting_leaves_each_of_three_machines_a_third(make_job, tmp_p
 
 
 @pytest.mark.parametrize("settings", [{"auto_scale": False}, {"outer_lr": 0.5}, {"kind": Generating}])
+@pytest.mark.costly
 def test_a_job_that_would_refuse_the_setting_does_not_name_it(make_job, tmp_path, told, settings):
     run_job(make_job, tmp_path, arguments=LIMITED, **settings)
     assert told() == [LINE + "lower max_steps"]
 
 
+@pytest.mark.costly
 def test_epochs_a_single_machine_and_an_explicit_choice_get_no_line(make_job, tmp_path, told):
     run_job(make_job, tmp_path, arguments={"num_train_epochs": 0.1})
     run_job(make_job, tmp_path, arguments=LIMITED, divide_accumulation=False)

@@ -46,11 +46,13 @@ def final_loss(make_job):
     + [{"sync_every": "auto", "exchange": steps} for steps in (1, 2, 6, 30)],
     ids=str,
 )
+@pytest.mark.costly
 def test_little_noise_stays_in_the_result(final_loss, settings):
     assert final_loss(**settings) <= 1.5 * final_loss(**settings, compression_params=None)
 
 
 @pytest.mark.parametrize(("settings", "bits"), [({"sync_every": 24}, 4), ({"sync_every": 2}, 2)], ids=str)
+@pytest.mark.costly
 def test_few_rounds_get_four_bits_both_ways_and_a_chosen_codec_keeps_its_own(final_loss, settings, bits):
     chosen = {2: {"type": "auto"}, 4: {"type": "auto", "bits": 4}}
     losses = {final_loss(**settings, compression_params=params): number for number, params in chosen.items()}

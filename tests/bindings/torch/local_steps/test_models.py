@@ -59,6 +59,7 @@ def test_buffers_and_parameters_of_any_dtype(make_job, tmp_path):
     assert first == second
 
 
+@pytest.mark.costly
 def test_copies_casts_compilation_and_skipped_steps(make_job, caplog):
     """Rank 1's GradScaler skips the second step, and rank 0's does not."""
 

@@ -59,6 +59,7 @@ def plain_loop(workers: int, every: int, rounds: int, lr: float, momentum: float
 
 
 @pytest.mark.parametrize(("lr", "momentum"), [(0.7, 0.9), (1.0, 0.0)])
+@pytest.mark.costly
 def test_the_weights_of_a_plain_loop(make_job: Any, lr: float, momentum: float) -> None:
     """Buffers too: each worker's are its own."""
     torch.set_num_threads(1)

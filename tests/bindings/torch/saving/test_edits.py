@@ -65,6 +65,7 @@ def test_each_edit_gives_the_weights_of_one_process(make_job, binding, expected,
 
 
 @pytest.mark.parametrize("binding", ["LocalSteps", "delayed"])
+@pytest.mark.costly
 def test_weights_loaded_late_are_neither_compressed_nor_accelerated(make_job, binding):
     """Two bits and a momentum of 0.9: loading after wrapping gives the bits of loading before."""
 
@@ -140,6 +141,7 @@ def test_a_layer_reinitialized_with_other_seeds_becomes_that_of_rank_0(make_job,
 
 
 @pytest.mark.parametrize("binding", ["LocalSteps", "delayed", "servers"])
+@pytest.mark.costly
 def test_a_load_on_rank_0_alone_reaches_all_where_servers_hold_the_weights(make_job, binding):
     def train(store):
         run = Run(binding, store).train(1)
@@ -153,6 +155,7 @@ def test_a_load_on_rank_0_alone_reaches_all_where_servers_hold_the_weights(make_
 
 @pytest.mark.parametrize("editing", [0, 1])
 @pytest.mark.parametrize("binding", ["DistributedOptimizer", "Trainer"])
+@pytest.mark.costly
 def test_after_a_load_on_one_rank_all_continue_from_rank_0(make_job, binding, editing, caplog):
     def train(store):
         run = Run(binding, store).train(3)
@@ -277,6 +280,7 @@ def test_a_checkpoint_without_the_servers_file_is_not_compressed(make_job):
 
 
 @pytest.mark.parametrize("binding", ["LocalSteps", "DistributedOptimizer", "servers"])
+@pytest.mark.costly
 def test_a_resumed_script_that_loads_its_initial_weights_again_keeps_its_progress(make_job, binding, tmp_path, caplog):
     def train(store, steps):
         run = Run(binding, store)

@@ -28,6 +28,7 @@ class Operations(TorchDispatchMode):
 
 
 @pytest.mark.parametrize("layer", [LLAMA_7B, ODD], ids=["7B", "odd"])
+@pytest.mark.costly
 def test_a_step_with_448_tensors_takes_at_most_100_operations(make_job, layer):
     model = torch.nn.ParameterList(torch.ones(shape, dtype=torch.bfloat16) for shape in layer * 32)
     optimizer = torch.optim.AdamW(model.parameters())  # without gradients, it has no operations of its own

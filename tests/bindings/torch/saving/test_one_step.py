@@ -96,6 +96,7 @@ def assert_counted_once(counted, total):
 
 @pytest.mark.parametrize("scheduler_last", [False, True], ids=["", "as under accelerate"])
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=name)
+@pytest.mark.costly
 def test_all_state_is_of_the_same_step(make_job, tmp_path, schedule, scheduler_last):
     has_taken = [threading.Event() for _ in range(25)]
 

@@ -60,6 +60,7 @@ def train(kv, way, save=None, load=None, width=8):
 
 
 @pytest.mark.parametrize("way", ["DistributedOptimizer", "Trainer", "store's optimizer", "LocalSteps"])
+@pytest.mark.costly
 def test_load_and_resume_continue_bit_for_bit_from_either_layout(make_job, tmp_path, way, caplog):
     file, directory, work = tmp_path / "saved", tmp_path / "periodic", partial(train, way=way)
     make_job = partial(make_job, timings=NO_WAITS)

@@ -40,6 +40,7 @@ def assert_resumes_at(make_job, folder, step, **settings):
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=name)
+@pytest.mark.costly
 def test_the_last_round_is_written_without_another_step(make_job, tmp_path, schedule):
     settings = {"scheduler_last": True, **schedule}
     job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER, timings=timings_for(schedule))

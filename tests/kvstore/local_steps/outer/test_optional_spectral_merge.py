@@ -123,6 +123,7 @@ def test_a_row_sparse_key_keeps_the_mean(lazy):
 @pytest.mark.parametrize("sync_every", [5, 50])
 @pytest.mark.parametrize("source", ["periodic", "saved"])
 @pytest.mark.parametrize(("began_with", "step"), [(SPECTRAL, MERGED), ({"outer_momentum": 0}, CHANGE)])
+@pytest.mark.costly
 def test_a_resumed_job_keeps_its_merge(make_job, tmp_path, sync_every, source, began_with, step):
     """`outer_momentum=0` writes the optimizer that was the default for short rounds before there was a merge."""
 

@@ -79,6 +79,7 @@ def replace(job, rank):
 
 
 @each_schedule
+@pytest.mark.costly
 def test_late_worker_catches_up_from_compressed_updates_and_takes_part_again(make_job, caplog, schedule):
     job = make_job(2, 2, chunk_elements=4096, timings=timings_for(schedule))
     punctual, late = job.parallel(lambda store: Trainer(store, round_deadline="300ms", **schedule))
@@ -152,6 +153,7 @@ def test_deadline_ends_with_the_local_steps_that_set_it(make_job):
 
 @each_schedule
 @pytest.mark.parametrize("lost", [0, 1])
+@pytest.mark.costly
 def test_joiner_enters_while_rounds_continue(make_job, schedule, lost):
     job = make_job(2, 2, chunk_elements=4096, min_workers=1, timings=timings_for(schedule))
     trainers = job.parallel(lambda store: Trainer(store, **schedule).train(8))
@@ -177,6 +179,7 @@ def test_joiner_enters_while_rounds_continue(make_job, schedule, lost):
 
 @each_schedule
 @pytest.mark.parametrize("total", [16, 19])
+@pytest.mark.costly
 def test_joiner_runs_no_round_after_the_others_have_finished(make_job, schedule, total):
     job = make_job(2, 2, chunk_elements=4096, min_workers=1, timings=timings_for(schedule))
     other, _ = job.parallel(lambda store: Trainer(store, **schedule).train(8))

@@ -112,6 +112,7 @@ def test_a_large_pseudo_gradient_counts_if_the_factor_allows_it(make_job, factor
 
 @pytest.mark.parametrize("codec", [None, "auto", TOP_K])
 @pytest.mark.parametrize("scales", [(1, 0, 0), (1, 1, 1, 10, 0.001, 0, 1)])
+@pytest.mark.costly
 def test_healthy_runs_are_bit_identical(make_job, codec, scales):
     def update(weights, rank, step):
         for array in weights.values():

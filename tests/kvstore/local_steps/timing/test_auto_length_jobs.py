@@ -85,6 +85,7 @@ def test_a_worker_that_joins_has_the_same_rounds(make_job, settings, lost_at):
 
 @each_setting
 @pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.costly
 def test_a_resumed_job_begins_with_its_rounds(make_job, tmp_path, settings, workers):
     def train(store):
         trainer = Auto(store, **settings)
@@ -153,6 +154,7 @@ def test_eight_distant_machines_hide_their_first_rounds_and_then_split_the_model
     assert schedule.time.blocked_seconds == 0
 
 
+@pytest.mark.costly
 def test_a_large_model_that_restarts_at_a_later_step_gets_the_estimate_too(make_job):
     def train(store):
         trainer = Auto(store, untrained=LARGE_MODEL)
@@ -167,6 +169,7 @@ def test_a_large_model_that_restarts_at_a_later_step_gets_the_estimate_too(make_
     ("settings", "length"), [({}, 39), ({"fragments": 1}, 39), ({"fragments": 4}, 12), ({"delay": 0}, 99)], ids=str
 )
 @pytest.mark.parametrize("lost_at", [1, 3, 8])
+@pytest.mark.costly
 def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, settings, length, lost_at):
     job = make_job(2, 2, min_workers=2, timings=LARGE_TIMINGS)
     joiner = assert_a_joiner_agrees(job, lost_at, 300, **settings)
@@ -174,6 +177,7 @@ def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, settings, leng
 
 
 @pytest.mark.parametrize("saved_at", [2, 3, 8])
+@pytest.mark.costly
 def test_a_large_model_is_saved_in_its_first_round(make_job, tmp_path, saved_at):
     jobs = [make_job(2, 1, timings=LARGE_TIMINGS) for _ in range(2)]
     assert_a_loaded_job_continues(*jobs, tmp_path / "store", saved_at)

@@ -133,6 +133,7 @@ def test_a_worker_that_joins_has_the_same_fragments(make_job, lost_at):
 
 @pytest.mark.parametrize("saved_at", [EVERY + 1, SPLIT_AT - 1, SPLIT_AT + 4])
 @pytest.mark.parametrize("is_new_job", [False, True])
+@pytest.mark.costly
 def test_a_checkpoint_loads_whatever_the_fragments_are(make_job, tmp_path, saved_at, is_new_job):
     def save(store):
         trainer = Trainer(store).train(saved_at)

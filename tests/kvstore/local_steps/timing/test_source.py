@@ -101,6 +101,7 @@ def test_a_delay_hides_the_exchange_and_fragments_divide_it(make_job):
     ("timings", "choice"),
     [({"exchange": 1}, (6, 2)), ({"exchange": 2}, (15, 5)), ({"exchange": 0.5, "overhead": 0.5}, (15, 2))],
 )
+@pytest.mark.costly
 def test_the_automatic_length_follows_the_model(make_job, timings, choice):
     job = make_job(2, 1, timings={"step": 0.5} | timings)
     for choices, _ in job.parallel(lambda store: train(store, 90, sync_every="auto")):

@@ -108,6 +108,7 @@ def test_a_missing_or_foreign_file_is_an_error_on_all_ranks_unless_allowed(make_
     ("steps", "warning"),
     [((5, 5), None), ((5, None), "replica 1 did not"), ((None, 4), "replica 0 did not"), ((5, 6), "replica 0 did not")],
 )
+@pytest.mark.costly
 def test_an_incomplete_checkpoint_is_reported_after_the_next_round(
     make_job, tmp_path, caplog, settings, steps, warning
 ):
@@ -124,6 +125,7 @@ def test_an_incomplete_checkpoint_is_reported_after_the_next_round(
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 1, "fragments": 2}])
 @pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.costly
 def test_the_first_replica_may_load_what_another_has_saved(make_job, tmp_path, settings, workers):
     def first(store):
         run = Run(store, **settings).train(6)
@@ -277,6 +279,7 @@ def test_files_of_version_1_continue_the_training_that_wrote_them(make_job):
 
 
 @pytest.mark.parametrize("how", ["load", "resume", "load_checkpoint"])
+@pytest.mark.costly
 def test_files_with_the_notice_keys_of_earlier_releases_and_without_the_facts_load(make_job, tmp_path, caplog, how):
     from kvstore.checkpoint.layouts import SavedFile, resume_text_of
 

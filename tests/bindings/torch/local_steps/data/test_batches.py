@@ -66,6 +66,7 @@ def train(local, loader, steps=None):
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 2}])
+@pytest.mark.costly
 def test_each_batch_of_each_epoch_is_trained_although_a_worker_is_lost(make_job, settings):
     def work(store):
         local, loader = start(loader_of(by_parity, np.random.default_rng(store.rank)), store, **settings)
@@ -88,12 +89,14 @@ def test_one_worker_keeps_a_fixed_order_and_its_short_last_batch():
     assert train(*start(in_order(7))) == 2 * [tuple(DATA[first : first + 7]) for first in DATA[::7]]
 
 
+@pytest.mark.costly
 def test_workers_beside_vacant_slots_follow_a_fixed_order_roughly(make_job):
     job = make_job(4, max_workers=4, initial_workers=2, min_workers=1)
     for seen in job.parallel(lambda store: train(*start(in_order(1), store), steps=580)):
         assert np.corrcoef(np.ravel(seen), range(580))[0, 1] > 0.9
 
 
+@pytest.mark.costly
 def test_a_loader_that_prefetches_whole_epochs_still_trains_for_two(make_job):
     def work(store):
         batches = BatchSampler(SequentialSampler(DATA), 10, drop_last=False)
@@ -201,6 +204,7 @@ def test_a_joiner_gets_the_batch_size_of_a_sequential_job(make_job):
     assert len(batch) == 6 and batch[:4] in list(divisible(4).batch_sampler)[10:]
 
 
+@pytest.mark.costly
 def test_a_sequential_job_resumes_with_another_batch_size(make_job, tmp_path):
     (store,) = make_job(checkpoint_dir=str(tmp_path), checkpoint_every=2).stores
     train(*start(divisible(4), store), 12)

@@ -157,6 +157,7 @@ def test_a_resumed_job_keeps_its_batch(make_job, tmp_path, machines, batches, ro
 
 
 @pytest.mark.parametrize("until", [7, 8, 13, 18, 30])
+@pytest.mark.costly
 def test_a_pinned_job_resumes_bit_for_bit(make_job, tmp_path, until):
     def save(store):
         loop = Loop(store, noise=100).train(until=until)
@@ -184,6 +185,7 @@ def test_a_job_that_was_saved_during_its_first_round_stays_divided(make_job, tmp
 
 
 @each_length
+@pytest.mark.costly
 def test_a_pinned_job_continues_a_periodic_checkpoint(make_job, tmp_path, rounds):
     """After "auto", its rounds begin at the multiples of its own length."""
     settings = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 1, "timings": TIMINGS}
@@ -200,6 +202,7 @@ def test_a_pinned_job_continues_a_periodic_checkpoint(make_job, tmp_path, rounds
     assert_one_epoch(make_job(4, 1, resume=resume_text(latest_whole(tmp_path)), **settings).parallel(resume))
 
 
+@pytest.mark.costly
 def test_the_outer_momentum_of_a_pinned_job_survives_a_periodic_checkpoint(make_job, tmp_path):
     rounds = {"sync_every": 6, "compression_params": None}
     job = make_job(4, 1, checkpoint_dir=str(tmp_path), checkpoint_every=1)
@@ -225,6 +228,7 @@ def test_a_fixed_length_refuses_a_division_after_loading(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["periodic", "saved"])
+@pytest.mark.costly
 def test_a_checkpoint_of_an_earlier_release_keeps_its_rule(make_job, tmp_path, kind):
     make_job = partial(make_job, timings={"step": 1, "overhead": 0.5})  # rounds of 6 steps, as in the checkpoint
     earlier_rule = by_hand(make_job, sync_every=6)[-1]

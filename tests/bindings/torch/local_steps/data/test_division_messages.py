@@ -20,6 +20,7 @@ def train(make_job, accumulations, timings=TIMINGS, **settings):
 
 @each_length
 @pytest.mark.parametrize("accumulations", [(8, 1), (1, 8)])
+@pytest.mark.costly
 def test_a_machine_without_accumulation_is_named(make_job, caplog, accumulations, rounds):
     loops = train(make_job, accumulations, rounds=rounds, epochs=0.3)
     assert [loop.batches for loop in loops] == [[batches] for batches in accumulations]
@@ -51,6 +52,7 @@ def test_a_machine_that_is_too_slow_is_named(make_job, caplog):
 
 
 @each_length
+@pytest.mark.costly
 def test_the_hint_has_the_gain_that_opting_in_gives(make_job, caplog, rounds):
     kept, divided = (train(make_job, (8, 4, 4), divide=divide, rounds=rounds)[0] for divide in (DEFAULT, True))
     assert (kept.local.steps, divided.local.steps) == (50, 100)
@@ -68,6 +70,7 @@ def test_the_hint_has_the_gain_that_opting_in_gives(make_job, caplog, rounds):
         ((4, 4), {"rounds": ADAPTIVE, "optimizer": torch.optim.SGD}),
     ],
 )
+@pytest.mark.costly
 def test_no_hint_is_given_if_it_was_declined_or_would_gain_nothing(make_job, caplog, accumulations, settings):
     train(make_job, accumulations, epochs=0.3, **{"divide": DEFAULT} | settings)
     assert HINT not in caplog.text and "cannot divide" not in caplog.text

@@ -92,6 +92,7 @@ def test_a_limit_from_the_length_leaves_room_for_the_data_of_a_lost_worker(make_
 
 
 @pytest.mark.parametrize(("workers", "min_workers", "acted", "warned"), [(2, 0, 2, 0), (1, 1, 2, 0), (2, 1, 0, 2)])
+@pytest.mark.costly
 def test_a_loop_that_reads_the_length_once_is_right_or_warned(make_job, caplog, workers, min_workers, acted, warned):
     def train(store):
         loop = Loop(store, accumulation=1)
@@ -136,6 +137,7 @@ def test_a_stop_at_a_limit_that_has_become_too_low_is_a_shortfall(make_job, capl
 
 
 @pytest.mark.parametrize(("steps", "falls_short"), [(23, False), (24, True), (25, False)])
+@pytest.mark.costly
 def test_only_an_exit_at_the_limit_is_a_shortfall(make_job, steps, falls_short):
     def train(store):
         return Loop(store).continuing(10).train(until=steps, has_limit=False)

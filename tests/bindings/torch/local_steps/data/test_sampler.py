@@ -122,6 +122,7 @@ def test_save_checkpoint_continues_with_the_same_samples(make_job, tmp_path, ste
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("periodic", [False, True])
+@pytest.mark.costly
 def test_a_job_with_other_workers_reads_the_rest(make_job, tmp_path, periodic, workers):
     def save(store):
         script = Script(store).train(24)

@@ -85,6 +85,7 @@ def test_replicas_of_different_sizes_see_each_sample_once_per_epoch(make_job):
         ({0: 2, 150: 24}, [6, 90]),
     ],
 )
+@pytest.mark.costly
 def test_every_sample_is_seen_while_the_rounds_change_their_length(make_job, latencies, lengths, balance):
     """The `latencies` are in steps. The first slow rounds split the model, and then the job goes through `lengths`."""
     changes = {step: {"latency": 10 * steps} for step, steps in latencies.items()}
@@ -108,6 +109,7 @@ def test_the_schedule_is_stretched_over_the_job(make_job):
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 2, "fragments": 2}])
+@pytest.mark.costly
 def test_the_others_take_more_steps_for_a_lost_worker(make_job, settings):
     def train(store):
         script = Script(store, **settings).train(until=22 if store.rank == 0 else None)
@@ -124,6 +126,7 @@ def test_the_others_take_more_steps_for_a_lost_worker(make_job, settings):
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 2}, {"delay": "auto", "every": 8}])
+@pytest.mark.costly
 def test_a_joiner_skips_the_past_epochs_and_has_the_rates_of_the_others(make_job, settings):
     job = make_job(2, min_workers=2, timings={"step": 1})  # the automatic delay is shorter than the plan assumes
     first, _ = job.parallel(lambda store: Script(store, **settings).train(until=82))
@@ -151,6 +154,7 @@ def test_a_job_resumes_with_fewer_workers_at_its_rate(make_job, tmp_path):
     assert 0 < resumed.rates[resumed.local.steps - 1] < 0.01
 
 
+@pytest.mark.costly
 def test_a_checkpoint_continues_with_the_same_batches_and_rates(make_job, tmp_path):
     def save(store):
         script = Script(store).train(until=70)

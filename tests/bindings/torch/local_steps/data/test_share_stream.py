@@ -117,6 +117,7 @@ def test_the_samples_of_a_killed_worker_and_of_a_faulty_round_are_read_again(mak
     assert set().union(*make_job(4, min_workers=1).parallel(train)) == ALL
 
 
+@pytest.mark.costly
 def test_a_joiner_continues_the_shard_of_the_worker_that_it_replaces(make_job):
     job = make_job(2, min_workers=2)
     first, lost = job.parallel(lambda store: Script(store).train(24))

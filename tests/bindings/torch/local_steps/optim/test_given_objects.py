@@ -30,6 +30,7 @@ def start(store, how="argument", **settings):
     return run
 
 
+@pytest.mark.costly
 def test_given_optimizers_give_the_bits_of_the_search_without_it(make_job, tmp_path):
     def train(store, how):
         with recorded_calls() as calls:
@@ -118,6 +119,7 @@ def test_a_replaced_optimizer_is_freed():
     assert replaced() is None
 
 
+@pytest.mark.costly
 def test_an_optimizer_that_was_not_given_still_trains_and_gets_a_warning(make_job, caplog):
     def train(store, is_given):
         run = start(store, compression_params=None).train(4, own_data=True)

@@ -68,6 +68,7 @@ def test_two_resumes_change_nothing(job):
 
 
 @pytest.mark.parametrize("resumes", [0, 1])
+@pytest.mark.costly
 def test_the_scaled_values_in_a_checkpoint_of_0_6_0_are_repaired(job, monkeypatch, resumes):
     """That release let later hooks see them. Its own resumes then moved them into the optimizer's entry."""
     with monkeypatch.context() as old:

@@ -89,6 +89,7 @@ class Script:
 
 @ORDERS
 @pytest.mark.parametrize("settings", [{}, {"delay": 1}, {"fragments": 2}], ids=str)
+@pytest.mark.costly
 def test_a_joiner_has_the_jobs_rates(make_job, caplog, order, settings):
     job = make_job(2, min_workers=2)
     first, _ = job.parallel(lambda store: Script(store, order, **settings).train(21))
@@ -102,6 +103,7 @@ def test_a_joiner_has_the_jobs_rates(make_job, caplog, order, settings):
 
 @ORDERS
 @pytest.mark.parametrize("membership", [{}, {"max_workers": 2, "initial_workers": 2, "min_workers": 1}])
+@pytest.mark.costly
 def test_the_first_step_after_a_resume_without_files_has_the_jobs_rates(make_job, tmp_path, membership, order):
     settings = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 2, **membership}
     make_job(2, **settings).parallel(lambda store: Script(store, order).train(12))

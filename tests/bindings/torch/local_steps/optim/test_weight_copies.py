@@ -119,6 +119,7 @@ def assert_copies_follow(run, until):
     ("how", "settings", "writes"),
     [("given", {}, 3), ("registered", {"delay": 1, "fragments": 2, "compression_params": {"type": "auto"}}, 5)],
 )
+@pytest.mark.costly
 def test_copies_move_as_the_weights_do(make_job, kind, how, settings, writes):
     counts = make_job(2).parallel(lambda store: assert_copies_follow(Run(store, kind, how, **settings), 12))
     assert counts == [writes, writes]
@@ -130,6 +131,7 @@ def test_copies_in_the_state_of_an_optimizer_that_was_not_passed_move_too(make_j
 
 
 @pytest.mark.parametrize(("kind", "how"), [("inside", "given"), ("beside", "given"), ("beside", "unknown")])
+@pytest.mark.costly
 def test_named_copies_of_the_same_dtype_train_as_no_copies_do(make_job, kind, how):
     def plain(store):
         run = Run(store, "inside", "unknown", dtype=torch.float32)
@@ -257,6 +259,7 @@ def test_a_resumed_job_ends_as_the_undisturbed_one(make_job, tmp_path, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.costly
 def test_a_replacement_fits_the_state_of_an_older_checkpoint_to_the_jobs_weights(make_job, tmp_path, kind):
     job = make_job(2, min_workers=1, checkpoint_dir=str(tmp_path), checkpoint_every=3)
     runs = job.parallel(lambda store: Run(store, kind).train(12))
@@ -277,6 +280,7 @@ def test_masters_of_a_replacement_without_a_checkpoint_get_the_jobs_weights(make
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.costly
 def test_copies_of_a_late_worker_catch_up(make_job, kind):
     punctual, late = make_job(2).parallel(lambda store: Run(store, kind, round_deadline=0.1))
     punctual.train(12)
@@ -285,6 +289,7 @@ def test_copies_of_a_late_worker_catch_up(make_job, kind):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("factor", [float("nan"), 1e6])
+@pytest.mark.costly
 def test_a_faulty_worker_recovers(make_job, kind, factor):
     def train(store):
         run = Run(store, kind).train(6)
@@ -301,6 +306,7 @@ def test_a_faulty_worker_recovers(make_job, kind, factor):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("call", ["set_weights", "load_checkpoint", "restart"])
+@pytest.mark.costly
 def test_copies_follow_weights_that_are_loaded_without_them(make_job, tmp_path, kind, call):
     def train(store):
         run = Run(store, kind, "given", seed=3)

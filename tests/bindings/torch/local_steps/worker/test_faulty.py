@@ -25,6 +25,7 @@ OPTIMIZERS = {
     ("name", "factor"),
     [("adamw", float("nan")), ("adagrad", float("nan")), ("momentum", float("inf")), ("momentum", 1e6)],
 )
+@pytest.mark.costly
 def test_a_worker_with_an_unregistered_optimizer_recovers(make_job, name, factor):
     def train(store):
         net = torch.nn.Sequential(torch.nn.Linear(5, 16), torch.nn.BatchNorm1d(16), torch.nn.Linear(16, 1))

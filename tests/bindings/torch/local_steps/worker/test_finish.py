@@ -68,6 +68,7 @@ def assert_all_equal(results, source=0):
 
 @JOBS
 @pytest.mark.parametrize("settings", [{}, {"delay": 2, "fragments": 2}, {"detect_edits": False}])
+@pytest.mark.costly
 def test_buffers_and_an_ema_teacher_become_those_of_rank_0(make_job, job, settings, caplog):
     def work(store):
         run = Run(store, **settings)
@@ -169,6 +170,7 @@ def test_waiting_for_a_rank_that_does_not_finish_ends(make_job):
         ((5, 99, 99), {"round_deadline": 60}, 8),
     ],
 )
+@pytest.mark.costly
 def test_a_loop_that_ends_early_stops_the_job_after_the_next_round(make_job, job, ends, settings, last):
     def work(store):
         run = Run(store, **settings)

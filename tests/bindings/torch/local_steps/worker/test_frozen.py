@@ -38,6 +38,7 @@ class Run:
 @pytest.mark.parametrize(
     "settings", [{}, {"compression_params": None}, {"outer_momentum": None}, {"outer_merge": "spectral"}, {"delay": 1}]
 )
+@pytest.mark.costly
 def test_a_layer_frozen_at_the_end_of_a_round_keeps_its_weights(make_job, dtype, settings):
     def train(store):
         run, assigned, set_value = Run(store, dtype, **settings), [], store.set_value
@@ -66,6 +67,7 @@ def test_the_last_shorter_round_does_not_move_it(make_job):
 
 
 @pytest.mark.parametrize("settings", [{}, {"fragments": 2, "delay": 1}])
+@pytest.mark.costly
 def test_progress_before_freezing_is_averaged_once(make_job, settings):
     def train(store):
         run = Run(store, **settings)

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.slow
         ((1, 1), {"balance": True, "fragments": 2, "delay": 1}, False),
     ],
 )
+@pytest.mark.costly
 def test_only_a_faulty_worker_is_named(make_job, caplog, gradients, settings, is_named):
     """Under `balance`, worker 1 takes 12 steps for each of worker 0."""
 

@@ -87,6 +87,7 @@ def test_steps_below_the_jobs_precision_add_up(make_job):
 
 @PAIRS
 @pytest.mark.parametrize("lost", [0, 1])
+@pytest.mark.costly
 def test_a_joiner_of_another_dtype_trains(make_job, dtypes, lost):
     job = make_job(2, 2, min_workers=2, chunk_elements=4096)
     other = job.parallel(lambda kv: Run(kv, dtypes[0]).train(4))[1 - lost]
@@ -97,6 +98,7 @@ def test_a_joiner_of_another_dtype_trains(make_job, dtypes, lost):
 
 @PAIRS
 @SCHEDULES
+@pytest.mark.costly
 def test_a_job_resumes_with_the_dtypes_swapped(make_job, tmp_path, dtypes, schedule):
     job = make_job(2, snapshot_dir=str(tmp_path), snapshot_every=2)
     job.parallel(lambda kv: wait_for_snapshot(Run(kv, dtypes[kv.rank], **schedule).train(11).store))
@@ -113,6 +115,7 @@ def test_a_job_resumes_with_the_dtypes_swapped(make_job, tmp_path, dtypes, sched
     [((F32, BF16), (F32, F32)), ((F32, F32), (F32, BF16)), ((BF16, F32), (F32, F32)), ((F32, F32), (BF16, BF16))],
     ids=str,
 )
+@pytest.mark.costly
 def test_a_checkpoint_between_rounds_keeps_each_workers_progress(make_job, tmp_path, saved, loaded, delay):
     def save(kv):
         Run(kv, saved[kv.rank], delay=delay).train(6, kv.rank * STEP).local.save_checkpoint(tmp_path)

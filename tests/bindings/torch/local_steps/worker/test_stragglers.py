@@ -180,6 +180,7 @@ def test_a_machine_that_was_slow_only_for_a_while_trains_again(make_job):
 
 
 @pytest.mark.parametrize("settings", [{}, SHORT_ROUNDS], ids=["auto", "fixed"])
+@pytest.mark.costly
 def test_a_machine_whose_first_steps_were_slow_soon_takes_every_step(make_job, settings):
     job = make_job(2, 1, timings=timings([1, 200], changes={4: {"step": 1}}))
     fast, compiled = job.parallel(lambda store: Machine(store, size=200, **settings).train())

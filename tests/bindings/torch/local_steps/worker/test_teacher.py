@@ -132,6 +132,7 @@ def periodic_job(make_job, folder, work, workers=2, every=2):
     ],
     ids=str,
 )
+@pytest.mark.costly
 def test_a_resumed_job_ends_with_the_teacher_of_the_undisturbed_one(make_job, tmp_path, caplog, options):
     wanted, resume = periodic_job(make_job, tmp_path, lambda store: Run(store, **options).train(14).values())
 
@@ -146,6 +147,7 @@ def test_a_resumed_job_ends_with_the_teacher_of_the_undisturbed_one(make_job, tm
 
 @pytest.mark.parametrize("place", ["model", "apart"])
 @pytest.mark.parametrize(("late", "stopped", "began"), [(False, 8, 8), (True, 5, 4), (True, 8, 4), (True, 9, 8)])
+@pytest.mark.costly
 def test_so_does_one_that_was_stopped_by_sigterm(make_job, tmp_path, place, late, stopped, began):
     """A round counts once its teacher has been updated."""
     job = make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
@@ -198,6 +200,7 @@ def test_the_synchronous_bindings_resume_and_load_it(make_job, tmp_path, kind):
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 3, "sync_frozen": False}], ids=str)
+@pytest.mark.costly
 def test_explicit_checkpoints_have_it_and_pass_it_on(make_job, tmp_path, settings):
     def first(store):
         run = Run(store, **settings).train(9)
@@ -340,6 +343,7 @@ def test_a_job_without_joiners_or_faults_posts_nothing(make_job, monkeypatch):
     ],
     ids=str,
 )
+@pytest.mark.costly
 def test_a_faulty_worker_gets_a_healthy_one(make_job, options, most):
     def work(store):
         run = Run(store, **options | ({"nan_at": None} if store.rank else {})).train(26)
