@@ -41,7 +41,8 @@ def test_the_first_hint_of_status_works_and_both_machines_report_success(command
     hint = re.search(r"^  gradkv join TOKEN -- gradkv (\w+)$", CliRunner().invoke(cli, ["status"]).stderr, re.M)
     commands.start_joiner(token, [*GRADKV, hint[1]]).finish()
     for command in (commands.join("", token, TAKES_PART), launcher):
-        assert command.finish().endswith("gradkv: the job has succeeded\n")
+        place = "The model is only where your command has saved it, on the machines that trained"
+        assert command.finish().endswith(f"gradkv: the job has succeeded. {place}\n")
 
 
 @pytest.mark.parametrize("options", ["--local-steps --max-workers 3 --max-restarts 1", "--max-workers 3"])
