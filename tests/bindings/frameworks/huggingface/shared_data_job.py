@@ -113,10 +113,10 @@ def check_the_launchers_callback_is_attached_once_and_only_to_a_trainer_without_
 
 
 def check_a_worker_leaves_an_output_directory_to_the_one_that_has_it():
+    trainer = trainer_for(model=Model(), data=DATA)
     if dist.get_rank() == 1:  # stands for another worker
         assert automatic._is_free(Path("taken"), may_lock=True)
     dist.barrier()
-    trainer = trainer_for(model=Model(), data=DATA)
     trainer.args.output_dir = "taken"
     with mock.patch.dict(os.environ, KVSTORE_LOCAL_STEPS="{}", DMLC_WORKER_ID="3"):
         automatic.attach(trainer)
