@@ -19,6 +19,12 @@ def test_each_program_of_the_guides_is_frozen_and_has_results():
         assert json.loads(program.with_name("results.json").read_text())
 
 
+@pytest.mark.parametrize(("page", "counts"), [("huggingface", [2, 2]), ("accelerate", [3, 4]), ("lightning", [2])])
+def test_a_guide_adds_only_a_few_lines_to_a_script(page, counts):
+    blocks = python_blocks((ROOT / f"docs/how_to/{page}.md").read_text())
+    assert [block.count("  # added") for block in blocks if block.startswith("# ")] == counts
+
+
 def test_the_lines_for_local_steps_in_the_lightning_guide_give_a_frozen_program():
     program, replacement = python_blocks((ROOT / "docs/how_to/lightning.md").read_text())
     lines = iter(filter(None, replacement.splitlines()))
