@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from functools import cached_property, lru_cache, partial
 from statistics import median_high
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
@@ -36,6 +37,7 @@ _IS_SENT, _IS_KEPT, _OWNER, _CURSOR = 0, 1, 2, 16
 """The lowest bit of each field in a shard's cell. A column for each would make the table four times as large."""
 _STAGES = 64
 """In an epoch: more than the number of times that a shard can be halved."""
+T = TypeVar("T")
 
 
 class BatchCount(int):
@@ -60,7 +62,20 @@ class Goal(msgspec.Struct, frozen=True):
     tapering: int
 
 
-class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
+def _memoized(method: Callable[[Ledger, int, int], T]) -> cached_property[Callable[[int, int], T]]:
+    """Cache a method of a shard and a cursor across rounds. Each round asks about all shards, and few have moved.
+
+    The method may depend only on the ledger's size, goal and number of shards.
+    """
+
+    @lru_cache(4)
+    def of_job(kind: type[Ledger], size: int, shards: int, goal: Goal | None) -> Callable[[int, int], T]:
+        return lru_cache(4 * SHARDS)(partial(method, kind(size, 0, 0, 0, [0] * shards, [], goal=goal)))
+
+    return cached_property(lambda ledger: of_job(ledger.__class__, ledger.size, len(ledger.cursors), ledger.goal))
+
+
+class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     """The state of a dataset of `size` samples after `version` rounds, in a job with ranks 0 to `workers` - 1.
 
     `cursors`: by shard, how many of its samples have counted, in all epochs. `owners`: the rank that may draw from it.
@@ -143,12 +158,14 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
             cursors.append(epochs * self.length(shard) + in_last_epoch)
         return msgspec.structs.replace(self, cursors=cursors).dealt_evenly(self.workers)
 
+    @_memoized
     def missing(self, shard: int, cursor: int) -> int:
         """Return how many samples a shard has from `cursor` to the goal; 0 without one."""
         if self.goal is None:
             return 0
         return max(self.goal.epochs * self.length(shard) - cursor, 0)
 
+    @_memoized
     def remaining(self, shard: int, cursor: int) -> int:
         """Return how many samples a shard has from `cursor` to the end of that stage."""
         length = self.length(shard)
@@ -158,6 +175,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
             return rest - (1 << (rest.bit_length() - 1)) + 1
         return rest
 
+    @_memoized
     def urgency(self, shard: int, cursor: int) -> tuple[int, int, int]:
         """Return the key by which shards are read: the earliest stage first, and there those that are begun.
 
@@ -222,11 +240,12 @@ class _Dealer:
     """Assigns the free shards. `speeds` has the ranks that took part in the round."""
 
     def __init__(self, ledger: Ledger, free: Sequence[int], speeds: Mapping[int, int]) -> None:
-        self._ledger, self._present = ledger, list(speeds)
+        self._present = list(speeds)
         self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
         self._typical_supply = ledger.length(0)
+        self._remaining = list(map(ledger.remaining, ledger.shards, ledger.cursors))
         if ledger.goal is not None and free:
-            supplies = [ledger.remaining(shard, ledger.cursors[shard]) for shard in free]
+            supplies = [self._remaining[shard] for shard in free]
             self._typical_supply = median_high(supplies)
             # Present ranks that run short begin later epochs, even beyond the goal. Joiners take the lowest slots.
             spare = max(sum(supplies) // 2 - sum(speeds.values()), 0)
@@ -244,8 +263,8 @@ class _Dealer:
 
         def order(shard: int) -> tuple[int, ...]:
             # An absent rank may be drawing already, so its shards are the last of their stage to be taken.
-            stage, *rest = urgency[shard]
-            return stage, ledger.owners[shard] not in speeds, *rest
+            stage, place, _ = urgency[shard]
+            return stage, ledger.owners[shard] not in speeds, place, shard
 
         self._free = deque(sorted(free, key=order))
 
@@ -263,23 +282,25 @@ class _Dealer:
 
     def _fill(self, ranks: Sequence[int], rounds: float) -> None:
         """Give each shard to the rank that would complete it first, until all have enough for so many rounds."""
-        length = self._typical_supply
-        heap = sorted((self._rounds(rank, length), rank) for rank in ranks)
+        length, supply, speeds = self._typical_supply, self._supply, self._speeds
+        heap = sorted(((supply[rank] + length) / speeds[rank], rank) for rank in ranks)
         while self._free and heap:
-            _, rank = heapq.heappop(heap)
+            _, rank = heap[0]
             if self._rounds(rank) < rounds and self._may_take(rank):
                 self._give(self._free.popleft(), rank)
-                heapq.heappush(heap, (self._rounds(rank, length), rank))
+                heapq.heapreplace(heap, ((supply[rank] + length) / speeds[rank], rank))
+            else:
+                heapq.heappop(heap)
 
     def _may_take(self, rank: int) -> bool:
         """Whether a shard is left afterwards for each rank that has none."""
         return rank in self._without_shard or len(self._free) > len(self._without_shard)
 
-    def _rounds(self, rank: int, more: int = 0) -> float:
-        """Return how long a rank's supply lasts, with so many more samples."""
-        return (self._supply[rank] + more) / self._speeds[rank]
+    def _rounds(self, rank: int) -> float:
+        """Return how long a rank's supply lasts."""
+        return self._supply[rank] / self._speeds[rank]
 
     def _give(self, shard: int, rank: int) -> None:
         self._owners[shard] = rank
         self._without_shard.discard(rank)
-        self._supply[rank] += self._ledger.remaining(shard, self._ledger.cursors[shard])
+        self._supply[rank] += self._remaining[shard]

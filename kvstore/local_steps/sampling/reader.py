@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import TypeAlias
 
 import msgspec
@@ -188,4 +189,10 @@ class Reader(msgspec.Struct):
         if ledger.owners[shard] == self.rank:
             return ledger.urgency(shard, self.next[shard])
         stage, order, _ = ledger.urgency(shard, self.next[shard])
-        return stage, order, shuffled(shard, len(self.cursors), self.rank, 0)  # several ranks may borrow at once
+        return stage, order, _borrowing_order(len(self.cursors), self.rank)[shard]
+
+
+@cache
+def _borrowing_order(shards: int, rank: int) -> Sequence[int]:
+    """Return each shard's place in an order of this rank's own, since several ranks may borrow at once."""
+    return [shuffled(shard, shards, rank, 0) for shard in range(shards)]
