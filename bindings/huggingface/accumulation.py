@@ -49,7 +49,7 @@ class JobAccumulation:
 def may_divide(trainer: Any, loader: Any, asked: bool | None) -> bool | None:
     """Return the argument `divide_accumulation` for this Trainer's loader. Raises ConfigError.
 
-    Trainers that generate, as for GRPO or distillation, load a whole step as one batch, and cut it up themselves.
+    Trainers that generate, as for distillation, load a whole step as one batch, and cut it up themselves.
     """
     size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
     if not isinstance(size, int) or size <= trainer.args.train_batch_size:

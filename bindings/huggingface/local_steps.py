@@ -33,6 +33,7 @@ from kvstore.bindings.huggingface.internals import (
     optimizers_of,
 )
 from kvstore.bindings.huggingface.own_data import continue_data_at
+from kvstore.bindings.huggingface.prompts import compares_completions
 from kvstore.bindings.huggingface.publishing import configured_output_dir
 from kvstore.bindings.huggingface.shared_data import SharedData
 from kvstore.bindings.huggingface.state import load_state, save_state
@@ -220,7 +221,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             if self._data is None:
                 self._cycle.handle.add_hyperparameters({LAST_STEP: state.max_steps})
             around_event(run, run.trainer, "on_step_begin", self._begin_step)
-            if self._data is not None:  # the loss of a trainer that cannot share its data, as GRPO's, need not fall
+            if self._data is not None and not compares_completions(args):  # GRPO's loss need not fall
                 run.around_training_step(self._record_loss)
             run.save_first_replica()
             if local.group_spans_replicas:

@@ -20,6 +20,7 @@ from kvstore.bindings.frameworks.patches import Patches, require_version
 from kvstore.bindings.frameworks.step_limit import explain_step_limit
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.huggingface.accumulation import JobAccumulation, may_divide
+from kvstore.bindings.huggingface.prompts import prompt_loader
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.data.batches import InOrder
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like
@@ -55,13 +56,20 @@ class SharedData:
         if self._epochs is not None or divides:
             _check_single_scheduler(trainer)
         self._completed_epochs = 0
+        self._has_prompts = False
+        """Whether a batch holds the prompts of a whole step. The trainer then gets it once for each backward pass."""
         self._patches = Patches()
         internals.around_train_loader(self._patches, trainer, self._replace_loader)
         internals.override_arguments(self._patches, trainer, ignore_data_skip=True)  # the job knows the position
         internals.replace_log_lines(self._patches, self._log_lines)
 
     def __iter__(self) -> Iterator[Any]:
-        return self.loader.batches()
+        repeats = self._trainer.args.gradient_accumulation_steps if self._has_prompts else 1
+        return (batch for batch in self.loader.batches() for _ in range(repeats))
+
+    @property
+    def _batches_per_step(self) -> int:
+        return 1 if self._has_prompts else int(self._trainer.args.gradient_accumulation_steps)
 
     def before_callbacks(self) -> None:
         """The Trainer has set up its loop. Trackers are about to record its arguments, so it gets the user's back."""
@@ -72,7 +80,7 @@ class SharedData:
             internals.keep_epoch_length(self._of_run, self._trainer, longest)
         if self._epochs is not None and isinstance(getattr(self._original, "dataset", None), Sized):
             # Until the job is known, callbacks see the length of the run without other workers.
-            per_epoch = math.ceil(len(self._original) / (args.world_size * args.gradient_accumulation_steps))
+            per_epoch = math.ceil(len(self._original) / (args.world_size * self._batches_per_step))
             state.max_steps, state.num_train_epochs = math.ceil(self._epochs * per_epoch), math.ceil(self._epochs)
             state.compute_steps(args, state.max_steps)
 
@@ -82,12 +90,12 @@ class SharedData:
         seed = args.seed
         if args.data_seed is not None:
             seed = args.data_seed
-        divides = may_divide(self._trainer, self._original, self._divides)
+        divides = self._divides if self._has_prompts else may_divide(self._trainer, self._original, self._divides)
         self.loader = cycle.share_data(
             self._original,
             epochs=self._epochs,
             steps=self._steps,
-            accumulation_steps=args.gradient_accumulation_steps,
+            accumulation_steps=self._batches_per_step,
             seed=seed,
             divide_accumulation=divides,
         )
@@ -95,14 +103,14 @@ class SharedData:
         self.dataset = self.loader.dataset
         sampler = self._original.sampler
         is_plain = type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(self.dataset)
-        if is_plain and self._trainer.accelerator.use_seedable_sampler:
+        if is_plain and not self._has_prompts and self._trainer.accelerator.use_seedable_sampler:
             order = partial(internals.shuffled_by_trainer, len(self.dataset), seed)
             self.loader.set_framework_order(lru_cache(_OVERLAPPING_EPOCHS)(order))
 
     def start_schedule(self, cycle: LocalTraining) -> None:
         """Give the Trainer the job's schedule. Call it after a checkpoint has been restored."""
         trainer, state = self._trainer, self._trainer.state
-        if self.loader.divides_accumulation:
+        if self.loader.divides_accumulation and not self._has_prompts:
             self._accumulation = JobAccumulation(self._of_run, trainer, lambda: self.loader.accumulation_steps)
         # So `warmup_steps` counts one machine's steps in a job that divides them. Otherwise it counts optimizer steps,
         # for as long as the job has the workers that began it.
@@ -155,7 +163,10 @@ class SharedData:
 
     def _replace_loader(self, get_train_dataloader: Callable[[], Any]) -> SharedData:
         trainer = self._trainer
-        self._original = _with_its_batches(unprepared_loader(trainer.accelerator, get_train_dataloader), trainer)
+        loader = unprepared_loader(trainer.accelerator, get_train_dataloader)
+        if (prompts := prompt_loader(loader, trainer.args)) is not None:
+            loader, self._has_prompts = prompts, True
+        self._original = _with_its_batches(loader, trainer)
         if self._epochs is not None:
             # Without a length the Trainer needs `max_steps`, and ends an epoch after so many. None is that long.
             longest = 1

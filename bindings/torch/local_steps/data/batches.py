@@ -90,8 +90,8 @@ class Batches:
         draws = Counter(index for batch in first for index in _flattened(msgpack.decode(batch)))
         if min(draws.values(), default=0) > 1:
             raise self._refused(
-                "a sampler that does not repeat every sample, as GRPO's does, since the repeats could go to different "
-                f"machines. Give each machine data or a seed of its own, with {setting('share_data', False)}"
+                "a sampler that does not repeat every sample, since the repeats could go to different machines. "
+                f"Give each machine data or a seed of its own, with {setting('share_data', False)}"
             )
 
     def _refused(self, allowed: str) -> ParameterError:

@@ -32,6 +32,7 @@ from kvstore.bindings.frameworks.local_training import _using_job
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
 from kvstore.bindings.huggingface.known_trainers import KNOWN_TRAINERS, is_known
 from kvstore.bindings.torch import LocalSteps
+from kvstore.errors import ConfigError
 
 RANK = int(os.environ["RANK"])
 REPLICA = [0, 1] if RANK < 2 else [2]
@@ -126,6 +127,25 @@ def check_grpo_gathers_from_all_machines_and_says_so():
     trainer = trl_trainer("grpo", LocalStepsCallback(sync_every=7), arguments=arguments, **options)
     assert_gathers_from_all_and_says_so(trainer)
     assert same_on_all_ranks(torch.tensor([trainer.state.num_input_tokens_seen]))
+
+
+def check_grpo_divides_its_prompts_if_each_process_has_whole_groups():
+    def reward(number, completions, **others):
+        read.append(number)
+        return [float(len(text)) for text in completions]
+
+    def trainer(size):
+        data = Dataset.from_list([{"prompt": "a", "number": number} for number in range(12)])
+        options = {"num_generations": size, "max_completion_length": 1, "max_steps": -1, "num_train_epochs": 1}
+        callback = LocalStepsCallback(sync_every=2, share_data=True)
+        return trl_trainer("grpo", callback, arguments={"reward_funcs": reward}, data=data, **options)
+
+    read, by_rank = [], [None] * 3
+    with pytest.raises(ConfigError, match="whole groups of num_generations=3 completions, but it generates 2"):
+        trainer(3).train()
+    train(trainer(2))
+    dist.all_gather_object(by_rank, read)
+    assert sorted(group for groups in by_rank for group in groups) == [[number] * 2 for number in range(12)]
 
 
 def check_only_subclasses_that_leave_the_step_alone_are_known():

@@ -1,0 +1,74 @@
+"""Shared data for trainers that generate completions, such as TRL's for GRPO and RLOO.
+
+Their sampler repeats each prompt for its group of completions, and each batch for the gradient accumulation. The job
+divides the plain prompts and repeats them afterwards, so that a group stays on one process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from kvstore.bindings.torch.local_steps.data.datasets_internals import files_mixed
+from kvstore.bindings.torch.local_steps.data.shared_loader import loader_like
+from kvstore.errors import ConfigError
+from kvstore.wording import setting
+
+
+def compares_completions(args: Any) -> bool:
+    """Return whether the trainer with these arguments ranks a group of completions for each prompt."""
+    return hasattr(args, "steps_per_generation") and (getattr(args, "num_generations", None) or 1) > 1
+
+
+def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
+    """Return a loader with one batch for each optimizer step, or None if the trainer's own is to be shared.
+
+    Raises:
+        ConfigError: dividing the data would break up a group of completions, or skip prompts.
+    """
+    if not compares_completions(args) or not isinstance(loader, DataLoader):
+        return None
+    if isinstance(loader.dataset, IterableDataset):
+        _check_stream(loader.dataset, args)
+        return None
+    sampler, accumulation = loader.sampler, args.gradient_accumulation_steps
+    if type(sampler).__name__ != "RepeatSampler":  # a subclass may have an order of its own, such as a curriculum
+        return None
+    if sampler.repeat_count != accumulation:
+        raise _refused(
+            f"each optimizer step must generate once, but steps_per_generation x num_iterations is "
+            f"{sampler.repeat_count} and gradient_accumulation_steps is {accumulation}",
+            "leave steps_per_generation, generation_batch_size and num_iterations at their defaults",
+        )
+    prompts, rest = divmod(loader.batch_size, sampler.mini_repeat_count)
+    if rest:
+        raise _refused(
+            f"each process needs whole groups of num_generations={sampler.mini_repeat_count} completions, but it "
+            f"generates {loader.batch_size} at a time",
+            "make per_device_train_batch_size x gradient_accumulation_steps a multiple of num_generations",
+        )
+    plain = loader_like(loader, batch_size=prompts, shuffle=sampler.shuffle, drop_last=True)
+    plain.collate_fn = partial(_collate_groups, loader.collate_fn, sampler.mini_repeat_count)
+    return plain
+
+
+def _collate_groups(collate: Callable[..., Any], size: int, rows: list[Any]) -> Any:
+    return collate([deepcopy(row) for row in rows for _ in range(size)])  # trainers append to a row's messages
+
+
+def _check_stream(dataset: Any, args: Any) -> None:
+    """Refuse a stream unless each step reads whole generations from one shard. TRL has repeated its rows already."""
+    spans_steps = args.gradient_accumulation_steps % (args.steps_per_generation * getattr(args, "num_iterations", 1))
+    if spans_steps or args.world_size > 1 or files_mixed(dataset) > 1:
+        raise _refused("the repeats of a streamed prompt would be separated", "load the dataset without streaming")
+
+
+def _refused(cause: str, remedy: str) -> ConfigError:
+    return ConfigError(
+        f"the job cannot divide this trainer's prompts: {cause}. Either {remedy}, or set "
+        f"{setting('share_data', False)} and give each machine its own seed"
+    )
