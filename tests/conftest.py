@@ -25,7 +25,7 @@ from kvstore.runtime.thread import avoid_preempting
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from scripts.tools.fake_cuda import counters
 from tests.plugins import failures, gate, skips
-from tests.preloaded import GC_THRESHOLD, GRADKV_SERVER, SEED, imports, server
+from tests.preloaded import GC_THRESHOLD, GRADKV_SERVER, SEED, TRAINER_SERVER, imports, server
 
 QUICK = "not slow and not gpu"
 """What `scripts/test` selects by default."""
@@ -35,6 +35,8 @@ GATE, REAL_CLOCK = "gate and slow and not gpu", "real_clock and not gpu"
 """What `scripts/test --gate` and `scripts/test --real-clock` select."""
 PYTORCH_SERVER = "GRADKV_TEST_PYTORCH_SERVER"
 """The variable with the socket of the fork server for the fixture `preloaded`."""
+SPARE_SERVER = "GRADKV_TEST_SPARE_SERVER"
+"""The same for the fixture `forked_trainers`."""
 FIRST = (
     "cuda", "saves", "combinations", "server/command", "scripts", "server/launch", "spot", "cases/distributed",
     "kvstore/network", "kvstore/launchers", "server/scheduler", "server/status", "bindings", "resume", "whole_job",
@@ -71,6 +73,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[PYTORCH_SERVER] = stack.enter_context(server.started(preload))
         if sys.platform == "linux":  # elsewhere a relay would not find its parent
             os.environ[GRADKV_SERVER] = stack.enter_context(server.started(imports.gradkv))
+            os.environ[SPARE_SERVER] = stack.enter_context(server.started(imports.trainers))
     if getattr(config.option, "hypothesis_seed", "") is None:
         from hypothesis import HealthCheck, settings
 
@@ -158,6 +161,13 @@ def preloaded() -> list[str]:
     if find_spec("torch") is None:
         pytest.skip("PyTorch is not installed: scripts/test installs it")
     return server.client_command(os.environ[PYTORCH_SERVER])
+
+
+@pytest.fixture
+def forked_trainers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spare the training scripts of `launch --local-steps` the import of PyTorch, also under `fresh_processes`."""
+    if SPARE_SERVER in os.environ:
+        monkeypatch.setenv(TRAINER_SERVER, os.environ[SPARE_SERVER])
 
 
 @pytest.hookimpl(wrapper=True)

@@ -38,7 +38,7 @@ def job_on_the_host():
     ],
     ids=["sound", "decoding", "encoding"],
 )
-def test_the_verdict(fault, verdict, texts, monkeypatch):
+def test_the_verdict(fault, verdict, texts, monkeypatch, forked_trainers):
     pytest.importorskip("peft")
 
     def run_job(*args, cpu_offload):

@@ -29,7 +29,7 @@ BIN = Path(sys.executable).parent
 
 
 @pytest.fixture
-def variables(tmp_path, monkeypatch):
+def variables(tmp_path, monkeypatch, forked_trainers):
     from huggingface_hub import snapshot_download
 
     snapshot_download(PYTHIA, allow_patterns=["*.json", "*.safetensors"])  # Slurm's nodes reach only each other

@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
+from importlib.util import find_spec
 
 GRADKV = (
     "encodings.idna",  # by getaddrinfo
@@ -72,6 +73,14 @@ def frameworks(program):
     with suppress(ImportError):
         _load_hugging_face()
         _import("lightning")
+
+
+def trainers(program):
+    """What Hugging Face's libraries import, without those themselves."""
+    _load_pytorch()
+    _load_bitsandbytes()
+    with suppress(ImportError):
+        _import("aiohttp", "pandas", "pyarrow.dataset", "sklearn.metrics")
 
 
 def trl(program):
@@ -145,9 +154,17 @@ def _load_pytorch():
 @cache
 def _load_hugging_face():
     _import(*HUGGING_FACE)
+    _load_bitsandbytes()
     # Transformers 5 compiles hundreds of patterns when a process first saves, loads or adapts a model.
     if conversions := sys.modules.get("transformers.conversion_mapping"):
         conversions.get_checkpoint_conversion_mapping("llama")
+
+
+def _load_bitsandbytes():
+    """PEFT imports it for its first adapter, which takes seconds since it imports PyTorch's compiler."""
+    if find_spec("bitsandbytes"):
+        # With PyTorch's CUDA build it would initialize CUDA, which no fork could then use.
+        _import("torch._inductor.compile_fx" if sys.modules["torch"].version.cuda else "bitsandbytes")
 
 
 def _let_fsdp2_run_on_cpus(torch):

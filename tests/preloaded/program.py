@@ -5,10 +5,11 @@ import os
 import random
 import runpy
 import sys
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
-from tests.preloaded import SEED
+from tests.preloaded import SEED, TRAINER_SERVER
 
 
 def run(arguments):
@@ -71,3 +72,12 @@ def _run(arguments):
 def _set_path(first):
     folders = [str(first), *os.environ.get("PYTHONPATH", "").split(os.pathsep), *sys.path[1:]]
     sys.path[:] = dict.fromkeys(filter(None, folders))
+    if "KVSTORE_LOCAL_STEPS" in os.environ and os.environ.pop(TRAINER_SERVER, None):
+        _run_other_sitecustomize()
+
+
+def _run_other_sitecustomize():
+    """Run that of `launch --local-steps` in this process too. Ours would hide any that follows it on the path."""
+    sys.path.remove(str(Path(__file__).with_name("site")))
+    del sys.modules["sitecustomize"]
+    import_module("sitecustomize")

@@ -20,9 +20,9 @@ def column(report, name):
 
 
 @pytest.mark.parametrize("name", sorted(path.name.partition(".")[0] for path in ARCHIVES.glob("*.tar.xz")))
-def test_the_job_trains_on_the_rest_of_its_data(name, preloaded, tmp_path):
+def test_the_job_trains_on_the_rest_of_its_data(name, preloaded, forked_trainers, tmp_path):
     expected, loop = unpack(name, tmp_path, ARCHIVES), name.partition("-")[2]
-    python = [sys.executable] if "--local-steps" in OPTIONS[loop] else preloaded  # a fork would miss `sitecustomize`
+    python = [sys.executable] if "--local-steps" in OPTIONS[loop] else preloaded  # it has imported the Trainer
     reports, output = finish(python, tmp_path, loop)
 
     trained = Counter()

@@ -1,5 +1,6 @@
 """TRL's own commands under `launch --local-steps`, with a pretrained model."""
 
+import os
 import shlex
 import sys
 from dataclasses import replace
@@ -8,10 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tools.unchanged.scenario import run
+from scripts.tools.unchanged.scenario import PROBE, run
 from scripts.tools.unchanged.tools import TOOLS
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("trl"), reason="pip install '.[trl]' in a clone")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.fresh_processes,
+    pytest.mark.usefixtures("forked_trainers"),
+    pytest.mark.skipif(not find_spec("trl"), reason="pip install '.[trl]' in a clone"),
+]
 
 
 @pytest.mark.parametrize("name", ["trl-sft", "trl-qlora", "trl-dpo"])
@@ -21,4 +27,6 @@ def test_two_machines_train_one_model_through_a_join_a_preemption_and_a_resume(n
     program = tmp_path / "load.py"
     program.write_text(shlex.split(TOOLS[name].load)[-1])
     tool = replace(TOOLS[name], load=shlex.join([*preloaded, str(program)]))
+    if name != "trl-sft":  # README's command starts exactly as it does for users
+        tool = replace(tool, variables=tool.variables | {"PYTHONPATH": f"{os.environ['PYTHONPATH']}:{PROBE}"})
     assert run(tool, Path(sys.executable), tmp_path).startswith("one model, 2.")

@@ -23,6 +23,7 @@ import psutil
 from scripts.tools.unchanged.tools import EPOCHS, RECORDS, Tool
 
 JOIN_AT, PREEMPT_AT, NO_LIMIT = 20, 64, 1 << 30
+PROBE = Path(__file__).with_name("probe")
 STUCK = 300.0
 """Seconds without output or steps after which a run is given up."""
 MOST_REPEATED = 0.25
@@ -40,7 +41,7 @@ class Machine:
         self._environment = os.environ | _NO_TELEMETRY
         self._environment |= {
             "PATH": f"{python.parent}{os.pathsep}{os.environ['PATH']}",
-            "PYTHONPATH": str(Path(__file__).with_name("probe")),
+            "PYTHONPATH": str(PROBE),
             "KVSTORE_STATE_DIR": str(folder / "state"),
             "HF_DATASETS_CACHE": str(folder / "datasets"),
             "HF_UPDATE_DOWNLOAD_COUNTS": "0",

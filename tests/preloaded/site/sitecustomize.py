@@ -4,7 +4,7 @@ import gc
 import os
 import sys
 
-from tests.preloaded import GC_THRESHOLD, GRADKV_SERVER
+from tests.preloaded import GC_THRESHOLD, GRADKV_SERVER, TRAINER_SERVER
 
 
 def belongs_to_a_job(arguments):
@@ -12,14 +12,19 @@ def belongs_to_a_job(arguments):
         case ["-m", module, *_] | ["-P", "-m", module, *_]:
             return module.startswith("kvstore.")
         case [first, *_] if first in ("-c", "-uc") or first.endswith(".py"):
-            # `launch --local-steps` has a sitecustomize too, which would not run in a fork.
             return "DMLC_PS_ROOT_URI" in os.environ and "KVSTORE_LOCAL_STEPS" not in os.environ
     return False
 
 
-if GRADKV_SERVER in os.environ:
-    gc.set_threshold(GC_THRESHOLD)
-    if belongs_to_a_job(sys.orig_argv[1:]):
-        from tests.preloaded.client import hand_over
+def is_training_script(arguments):
+    """A wrapper such as `trl` is not forked: its children have to stay in the worker's process group."""
+    return "KVSTORE_LOCAL_STEPS" in os.environ and arguments and arguments[0].endswith((".py", "-c"))
 
-        hand_over(os.environ[GRADKV_SERVER], sys.orig_argv[1:])
+
+for variable, is_client in ((TRAINER_SERVER, is_training_script), (GRADKV_SERVER, belongs_to_a_job)):
+    if variable in os.environ:
+        gc.set_threshold(GC_THRESHOLD)
+        if is_client(sys.orig_argv[1:]):
+            from tests.preloaded.client import hand_over
+
+            hand_over(os.environ[variable], sys.orig_argv[1:])

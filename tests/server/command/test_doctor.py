@@ -106,7 +106,7 @@ def test_a_job_that_crashes_or_hangs_fails(program, timeout, texts, monkeypatch)
 
 
 @pytest.mark.slow
-@pytest.mark.fresh_processes  # a forked worker would not run the `sitecustomize` of --local-steps
+@pytest.mark.fresh_processes
 def test_a_machine_without_a_gpu_passes(monkeypatch, tmp_path):
     pytest.importorskip("peft")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")

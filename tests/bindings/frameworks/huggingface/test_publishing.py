@@ -65,7 +65,7 @@ def hub():
 
 
 @pytest.mark.gate
-def test_an_unchanged_command_publishes_once(hub, tmp_path):
+def test_an_unchanged_command_publishes_once(hub, forked_trainers, tmp_path):
     variables = {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "home"), "no_proxy": "127.0.0.1"}
     variables |= {"HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
     command = [sys.executable, "-c", SCRIPT, tmp_path / "out"]
