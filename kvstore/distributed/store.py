@@ -559,6 +559,7 @@ class DistStore(KVStore):
             self._closed = True
             self._calls.close(leave=not failed)
             self._keys.clear()
+            self._checkpoints.finish_writing()
 
     # --- for the sum within a machine (`hierarchy/`) ------------------------------------------------------------------
 

@@ -164,6 +164,10 @@ class DistCheckpoints(Checkpoints):
             self._watch.close()
         self._writer.latest = None
 
+    def finish_writing(self) -> None:
+        """Wait for this worker's files. After closing its store, a program may resume from them or copy them."""
+        self._writer.finish(self._config.timeout)
+
     def skip_missed(self) -> None:
         self._writer.skip_missed()
 

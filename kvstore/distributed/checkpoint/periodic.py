@@ -186,6 +186,18 @@ class PeriodicWriter:
         for taken in self._writers:
             taken.join(max(deadline - time.monotonic(), 0.0))
 
+    def finish(self, timeout: float) -> None:
+        """Like `join`, but end the writers' pauses, since training is over."""
+        if not any(writer.is_being_written for writer in self._writers):
+            return
+        was_in_a_hurry = in_a_hurry.is_set()
+        in_a_hurry.set()
+        try:
+            self.join(timeout)
+        finally:
+            if not was_in_a_hurry:
+                in_a_hurry.clear()
+
     def _on_other_stops(self, request: WriteSnapshot | None) -> None:
         """The store's background thread calls it."""
         if request is not None and request.round is None:

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.format import in_a_hurry, write_checkpoint
 from kvstore.checkpoint.periodic import latest_whole, worker_files_in
 from kvstore.config import read_config
 from kvstore.distributed.checkpoint.taken import Taken
@@ -157,3 +158,21 @@ def test_files_are_written_while_the_interpreter_shuts_down(monkeypatch):
     taken = Taken(1, write := Mock())
     taken.start()
     assert taken.join(0) and write.call_count == 1
+
+
+def test_close_waits_for_the_workers_files_and_ends_their_pauses(start, tmp_path, monkeypatch):
+    def write_after_a_pause(*arguments):
+        assert in_a_hurry.wait(30)
+        write_checkpoint(*arguments)
+
+    monkeypatch.setattr("kvstore.distributed.checkpoint.own_files.write_checkpoint", write_after_a_pause)
+    in_a_hurry.clear()
+    (kv,) = start(every=2).stores
+    kv.set_optimizer("sgd")
+    kv.keep(NAME, lambda: STATE, replicated=False)
+    kv.init("w", ONES)
+    for _ in range(3):
+        kv.pushpull("w", ONES)
+    assert not worker_files_in(tmp_path)
+    kv.close()
+    assert [file.round for file in worker_files_in(tmp_path)] == [2]
