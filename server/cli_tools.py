@@ -298,7 +298,7 @@ def plan(
 ) -> int:  # fmt: skip
     """Recommend a training method for your network.
 
-    Predicts each method's step time, utilization (the fraction of time spent computing) and traffic per machine.
+    Predicts each method's step time, utilization (the fraction of time spent computing) and traffic.
     Estimates the speed-up of local steps over one machine. Where the machines' links differ, describe the slowest.
     """
     from kvstore.server.measure import plan as planning
@@ -326,7 +326,7 @@ def plan(
         accumulation,
     )
     codecs = {text: planning.measure_codec(text, workers) for text in chosen}
-    if job.first_bandwidth is None:  # the table assumes a server on every machine
+    if job.first_bandwidth is None:  # the table's other methods assume equal links
         planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
     for name, codings in codecs.items():
         console().print(planning.launch_verdict(job, name, *codings))

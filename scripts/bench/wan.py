@@ -49,7 +49,7 @@ SYSTEMS = {
 PLANNED = {
     "hook": "codec_hook, auto",
     "optimizer": "servers, auto",
-    "local": "50 local steps, auto",
+    "local": "local steps, auto",
     "powersgd": f"PowerSGD hook, rank {plan.POWERSGD_RANK}",
     "ddp": "DistributedDataParallel",
 }
@@ -255,7 +255,7 @@ def exchange(
                 job.workers, blocks * BLOCK_SIZE, 0, link.up * 125e3, link.rtt, link.loss, link.down * 125e3
             )
             way = next(way for way in plan.ways(planned, codecs, powersgd) if way.name == PLANNED[system])
-            predicted = "" if job.launch else f"{way.round_seconds(planned):.2f}"
+            predicted = f"{way.round_seconds(planned):.2f}" if job.launch == isinstance(way, plan.Launched) else ""
             click.echo(
                 f"| `{profile}` | {label} | {least:.2f} | {found.seconds:.2f} | {found.seconds / least:.1f} "
                 f"| {found.start_up:.1f} | {8 * found.sent / (blocks * BLOCK_SIZE):.2f} | {predicted} |"

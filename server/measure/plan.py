@@ -2,8 +2,8 @@
 
 A round takes `bytes / bandwidth + trips * latency`, or longer if TCP's window limits its connections. TCP's slow start
 and retransmissions add to that, and `computing` seconds to encode and decode. Gradients that are sent during the
-backward pass overlap with it, which hides up to two thirds of a batch. Local steps have one round in `every` steps.
-It is counted as blocking, which `delay="auto"` can only improve on. Bytes are those of the busiest link, in one
+backward pass overlap with it, which hides up to two thirds of a batch. Local steps are those of `gradkv launch` with
+`sync_every="auto"`: the job's own rule chooses their length and their overlap. Bytes are the busiest link's, in one
 direction. The workers of a machine share its link. Our methods sum among them first, which is taken to cost no time.
 `scripts/bench/wan.py` compares the predictions with real runs.
 """
@@ -28,7 +28,7 @@ from kvstore.distributed.session.lane import FAR_MESSAGES
 from kvstore.local_steps.auto_scale.division import Division, next_division
 from kvstore.local_steps.footprint import Footprint
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
-from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule
+from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, Agreement, Costs, LengthRule, longest_delay
 from kvstore.network.bandwidth import FAR
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.codecs import measure, parse_codec
@@ -54,7 +54,6 @@ HANDLING = 1.5
 UNEVEN = 1.2
 """How much longer gloo's all-to-all takes than its bytes need: its streams share a link unevenly, and all wait for the
 slowest. A ring has one stream per link, and the servers' connections limit their buffers to prevent it."""
-DAY = 86_400.0
 PACKET = 1448
 """Bytes of payload in a TCP packet."""
 FIRST_WINDOW, LARGEST_WINDOW = 10 * PACKET, 3e6
@@ -145,7 +144,7 @@ class Coding:
 
 @dataclass(frozen=True)
 class Way:
-    """One way of training. `code`: what switches it on. `every`: steps from one round to the next.
+    """A way of training that exchanges gradients in every step. `code`: what switches it on.
 
     `gathered`: the share of the gradients that is computed before the first of them leaves. `uneven`: see `UNEVEN`.
     `connections`: the most that a worker sends over. `for_comparison`: it is listed, but never recommended.
@@ -157,7 +156,6 @@ class Way:
     bytes: float
     trips: float
     computing: float = 0.0
-    every: int = 1
     gathered: float = 0.0
     uneven: float = 1.0
     connections: int = 1
@@ -177,19 +175,69 @@ class Way:
 
     def seconds(self, job: Job) -> float:
         """Predict the time of a step."""
-        round_seconds = self.round_seconds(job)
-        if self.every > 1:
-            return job.step + round_seconds / self.every
         hidden = job.step / job.accumulation * BACKWARD * (1 - self.gathered)  # only the last batch sends gradients
-        return job.step + max(round_seconds - hidden, 0.0)
+        return job.step + max(self.round_seconds(job) - hidden, 0.0)
 
-    def bytes_per_day(self, job: Job) -> float:
-        """Predict what a machine's link carries in one direction while the job runs."""
-        return HEADERS * self.bytes / self.every * DAY / self.seconds(job)
+    def traffic(self, job: Job) -> str:
+        """Predict what each machine sends."""
+        return gigabytes_per_hour(self.bytes, self.seconds(job))
 
 
-def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float = 0.0) -> list[Way]:
-    """Return all ways that are compared, with servers on the workers' hosts.
+@dataclass(frozen=True)
+class Launched:
+    """Local steps under `gradkv launch`, with `sync_every="auto"`. `codec` is a text such as 'qsgd,bits=8'."""
+
+    codec: str
+    push: Coding
+    pull: Coding
+
+    @property
+    def name(self) -> str:
+        return f"local steps, {self.codec}"
+
+    @property
+    def title(self) -> str:
+        return self.name
+
+    @property
+    def code(self) -> str:
+        """What switches it on."""
+        option = "" if self.codec == DEFAULT_CODEC else f" --local-steps-option compression_params={self.codec}"
+        argument = "" if self.codec == DEFAULT_CODEC else f", compression_params={codec_fields(self.codec)}"
+        return (
+            f"gradkv launch --local-steps{option} for a fine-tuning tool or a Trainer script, or gradkv launch with "
+            f"LocalSteps(model, optimizer=optimizer, sync_every='auto'{argument}) in your own loop"
+        )
+
+    def round_seconds(self, job: Job) -> float:
+        """Predict the time of an exchange of the whole model."""
+        return launched_round(job, self.push, self.pull)
+
+    def length(self, job: Job) -> int:
+        """Predict the optimizer steps of a round."""
+        return launched_length(job, self.round_seconds(job))
+
+    def period(self, job: Job) -> float:
+        """Predict the seconds from round to round: steps, copies, and the part of the exchange that no delay hides."""
+        exchange, step = self.round_seconds(job), job.step / job.parts
+        agreed = _agreement(job, exchange)
+        hidden = (STALENESS_DIVISOR if agreed.split_at else 1) * longest_delay(agreed.after) * step
+        return agreed.after * step + BLOCKED_PER_PARAMETER * job.elements + max(exchange - hidden, 0.0)
+
+    def seconds(self, job: Job) -> float:
+        """Predict the time of a step of the script, with its whole accumulation."""
+        return self.period(job) / self.length(job) * job.parts
+
+    def traffic(self, job: Job) -> str:
+        """Predict what the first machine sends."""
+        return gigabytes_per_hour((job.machines - 1) * 4 * job.elements * self.pull.share, self.period(job))
+
+
+Method = Way | Launched
+
+
+def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float = 0.0) -> list[Method]:
+    """Return all ways that are compared. `DistributedOptimizer` has a server on each worker's host.
 
     `codecs` has the codings of pushes and of pulls, by texts such as 'qsgd,bits=8'. `powersgd` is the result of
     `measure_powersgd`.
@@ -201,12 +249,11 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
     far = job.latency >= FAR  # then our methods have a stream of many connections to every other host
     ours = partial(Way, connections=(n - 1) * (MAX_CONNECTIONS if far else 1))
 
-    def servers(push: Coding, pull: Coding, outer: bool = False) -> tuple[float, float, float]:
+    def servers(push: Coding, pull: Coding) -> tuple[float, float, float]:
         """Bytes, trips and seconds of a round. TCP takes about one trip more to come up to speed."""
-        # A server holds 1/n of the model. It decodes n pushes of that, and encodes one pull for all. With an outer
-        # optimizer it also decodes that pull, to keep the workers' copy.
-        worker, server = push.encode + pull.decode, push.decode + (pull.encode + outer * pull.decode) / n
-        worker /= 1 if outer else job.per_machine  # with gradients, each worker encodes and decodes only its share
+        # A server holds 1/n of the model. It decodes n pushes of that, and encodes one pull for all.
+        server = push.decode + pull.encode / n
+        worker = (push.encode + pull.decode) / job.per_machine  # each worker encodes and decodes only its share
         return others * size * (push.share + pull.share), 2.0, HANDLING * size * (worker + server)
 
     def all_reduce(push: Coding) -> tuple[float, float, float]:
@@ -220,7 +267,7 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
         return (n - 1) * size * push.share, 2 if far else 2 / bucket, encode + n * decode
 
     wrapped = "DistributedOptimizer(optimizer, model.named_parameters()"
-    found = [
+    found: list[Method] = [
         Way("DistributedDataParallel", "no code change", ring_bytes, ring_trips / bucket, gathered=bucket),
         _powersgd(job, powersgd),
         ours("servers, raw", f"{wrapped})", *servers(Coding(), Coding()), for_horovod=True),
@@ -233,14 +280,7 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
             found.append(ours(f"codec_hook, {name}", hook, *all_reduce(push), gathered=bucket, uneven=uneven))
         code = f"{wrapped}, compression_params={params})"
         found.append(ours(f"servers, {name}", code, *servers(push, pull), for_horovod=push.suits_hook))
-        option = "" if name == DEFAULT_CODEC else f" --local-steps-option compression_params={name}"
-        argument = "" if name == DEFAULT_CODEC else f", compression_params={params}"
-        code = (
-            f"gradkv launch --local-steps{option} for a fine-tuning tool or a Trainer script, or "
-            f"LocalSteps(model, optimizer=optimizer, sync_every='auto'{argument}) in your own loop"
-        )
-        for every in (50, 100, 500):
-            found.append(ours(f"{every} local steps, {name}", code, *servers(push, pull, True), every=every))
+        found.append(Launched(name, push, pull))
     return found
 
 
@@ -268,22 +308,20 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
 
 def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
     """Say how long such a round takes with the codec of this `name`, what limits it, the traffic and the gain."""
-    seconds = launched_round(job, push, pull)
+    way = Launched(name, push, pull)
+    seconds, length = way.round_seconds(job), way.length(job)
     text = (
-        f"Under gradkv launch, all traffic crosses the first machine's link. With the codec {name}, the exchange in a "
-        f"round of local steps then takes {seconds:.1f} s, the time of {seconds / job.step:.1f} steps."
+        f"With local steps and the codec {name}, workers compute {_percent(job.step / way.seconds(job))} of the time. "
+        f"An exchange takes {seconds:.1f} s in the background, and all traffic crosses the first machine's link."
     )
     enough = (job.machines - 1) * job.bandwidth
     faster = launched_round(replace(job, first_bandwidth=enough), push, pull)
     if faster < 0.75 * seconds:
-        text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, it takes {faster:.1f} s."
-    length = launched_length(job, seconds)
-    size, round_seconds = 4 * job.elements, length * job.step / job.parts
+        text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, an exchange takes {faster:.1f} s."
     divided = f", each with {round(job.accumulation / job.parts)} of the {job.accumulation} batches" * (job.parts > 1)
     text += (
         f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
-        f"{gigabytes_per_hour(size * push.share, round_seconds)}, and the first one "
-        f"{gigabytes_per_hour((job.machines - 1) * size * pull.share, round_seconds)}."
+        f"{gigabytes_per_hour(4 * job.elements * push.share, way.period(job))}, and the first one {way.traffic(job)}."
     )
     if name != DEFAULT_CODEC:  # no other was timed, and error feedback turns the scaling off
         return f"{text} The speed-up is estimated only for the default codec, {DEFAULT_CODEC}."
@@ -303,13 +341,18 @@ def describe_needs(job: Job) -> str:
 
 def launched_length(job: Job, exchange_seconds: float) -> int:
     """Predict the steps of a round under `sync_every="auto"`, by the job's own rule."""
+    return _agreement(job, exchange_seconds).after
+
+
+def _agreement(job: Job, exchange_seconds: float) -> Agreement:
     rule = LengthRule(may_split=True, parts=job.parts)
     costs = Costs(
         flight=exchange_seconds / job.step,
         overhead=BLOCKED_PER_PARAMETER * job.elements / job.step,
         flight_seconds=exchange_seconds,
     )
-    return rule.decide(rule.first(), [costs.in_steps_of(job.parts)]).after
+    first = rule.first()  # its pivot is 0, and a split at step 0 would read as none
+    return rule.decide(first._replace(pivot=first.after), [costs.in_steps_of(job.parts)])
 
 
 def _powersgd(job: Job, seconds_per_byte: float) -> Way:
@@ -323,13 +366,18 @@ def _powersgd(job: Job, seconds_per_byte: float) -> Way:
     return Way(f"PowerSGD hook, rank {POWERSGD_RANK}", "", sent, trips, computing, gathered=1.0, for_comparison=True)
 
 
-def best_first(found: Sequence[Way], job: Job) -> list[Way]:
-    """Sort by predicted time; of equal ways, the one that exchanges gradients more often comes first."""
-    return sorted(found, key=lambda way: (round(way.seconds(job), 4), way.every))
+def best_first(found: Sequence[Method], job: Job) -> list[Method]:
+    """Sort by predicted time; of equal ways, those that exchange in every step come first."""
+    return sorted(found, key=lambda way: (round(way.seconds(job), 4), isinstance(way, Launched)))
 
 
-def recommended(found: Sequence[Way], job: Job) -> Way:
-    """The way that exchanges most often among those that keep the machines `BUSY`; if none does, the fastest.
+def _best_for_every_step(found: Sequence[Method], job: Job) -> Way:
+    offered = (way for way in found if isinstance(way, Way) and not (way.for_comparison or way.for_horovod))
+    return min(offered, key=lambda way: way.seconds(job))
+
+
+def recommended(found: Sequence[Method], job: Job) -> Method:
+    """Apply the `RULE`. Among codecs for local steps, the one with the shortest rounds wins.
 
     Workers that train by themselves for long drift apart, so more steps between rounds than a link needs cost accuracy.
     So the hook comes first on a local network. Distant machines get local steps, since the hook would expose every step
@@ -338,32 +386,27 @@ def recommended(found: Sequence[Way], job: Job) -> Way:
     """
     if job.step / found[0].seconds(job) >= BUSY:
         return found[0]
-    ordered = [way for way in best_first(found, job) if not (way.for_comparison or way.for_horovod)]
-    if job.latency >= FAR:
-        ordered = [way for way in ordered if way.every > 1]
-    busy = [way for way in ordered if job.step / way.seconds(job) >= BUSY]
-    return min(busy, key=lambda way: way.every) if busy else ordered[0]
+    exact = _best_for_every_step(found, job)
+    local = [way for way in found if isinstance(way, Launched)]
+    if not local or (job.latency < FAR and job.step / exact.seconds(job) >= BUSY):
+        return exact
+    return min(local, key=lambda way: (way.length(job), way.seconds(job)))
 
 
-def verdict(found: Sequence[Way], job: Job) -> str:
+def verdict(found: Sequence[Method], job: Job) -> str:
     """Say which way to take, how to switch it on, and what limits the others."""
     way = recommended(found, job)
-    use = job.step / way.seconds(job)
-    if way.every == 1:
-        return f"Recommended: {way.title}: {way.code}. Workers then compute {_percent(use)} of the time."
-    text = (
-        f"Recommended: local steps: {way.code}. In the row '{way.title}', workers compute {_percent(use)} of the time."
-    )
-    every_step = (other for other in found if other.every == 1 and not (other.for_comparison or other.for_horovod))
-    exact = min(every_step, key=lambda other: other.seconds(job))
-    exact_use = job.step / exact.seconds(job)
-    if exact_use >= BUSY:
+    if isinstance(way, Way):
+        return (
+            f"Recommended: {way.title}: {way.code}. Workers then compute {_percent(job.step / way.seconds(job))} of "
+            "the time. The rest applies only if you need local steps because machines may come and go."
+        )
+    text, exact = f"Recommended: local steps: {way.code}.", _best_for_every_step(found, job)
+    use = job.step / exact.seconds(job)
+    if use >= BUSY:
         method = "The hook" if exact.name.startswith("codec_hook") else "DistributedOptimizer"
-        text += f" {method} would keep the workers busy too, but every step would depend on all distant machines."
-    elif exact_use < use:
-        text += f" Synchronizing every step, {_bottleneck(exact, job)} would limit that to {_percent(exact_use)}."
-    text += " The table's rounds block. A real job overlaps them with training, and chooses their length."
-    return text + " It usually sends far more than that row, so budget for the traffic below."
+        return f"{text} {method} would keep the workers busy too, but every step would depend on all distant machines."
+    return f"{text} Synchronizing every step, {_bottleneck(exact, job)} would limit utilization to {_percent(use)}."
 
 
 def _bottleneck(way: Way, job: Job) -> str:
@@ -430,21 +473,20 @@ def _link(job: Job) -> str:
     return f"{rates} and {job.latency * 1000:g} ms" + (f" with {job.loss * 100:g}% packet loss" if job.loss else "")
 
 
-def print_plan(job: Job, found: Sequence[Way]) -> None:
+def print_plan(job: Job, found: Sequence[Method]) -> None:
     """Print what was assumed, a row for each way, and the code that switches the recommended one on."""
     count = f"{job.elements / 1e9:g} billion" if job.elements >= 1e9 else f"{job.elements / 1e6:g} million"
     machines = f" on {job.machines} machines" if job.per_machine > 1 else ""
     console().print(
         f"{job.workers} workers{machines}, links of {_link(job)}, "
-        f"{count} parameters, {job.step:g} s per step. See --help to change these. "
-        "Methods with servers assume one on each worker's machine, as under torchrun and Slurm."
+        f"{count} parameters, {job.step:g} s per step. See --help to change these."
     )
-    shown = table("Predicted, fastest first", ("method",), ("s/step", "utilization", "GB/day"))
+    shown = table("Predicted, fastest first", ("method",), ("s/step", "utilization", "first machine sends"))
     best = recommended(found, job)
     for way in best_first(found, job):
-        seconds, day = way.seconds(job), way.bytes_per_day(job) / 1e9
+        seconds = way.seconds(job)
         name = f"> {way.title}" if way is best else way.title
-        shown.add_row(name, f"{seconds:.3f}", _percent(job.step / seconds), f"{day:.0f}")
+        shown.add_row(name, f"{seconds:.3f}", _percent(job.step / seconds), way.traffic(job))
     console().print(shown)
     if job.throughput(1) < job.rate:
         console().print(
@@ -454,7 +496,7 @@ def print_plan(job: Job, found: Sequence[Way]) -> None:
     if job.loss > 0.05:
         console().print("Above 5 % packet loss TCP stalls in retransmission timeouts: expect much longer steps.")
     console().print("PowerSGD is listed for comparison: it needs more steps to reach the same loss.")
-    console().print("The rows named servers are DistributedOptimizer, which is for Horovod scripts.")
+    console().print("The rows named servers are DistributedOptimizer, for Horovod scripts, with one on each machine.")
     console().print(
         f"\n{RULE} Here, distant means a round trip of {FAR * 1000:g} ms or more, and fast a utilization of "
         f"{BUSY:.0%}. If the hook stays below that, use local steps."

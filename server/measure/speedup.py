@@ -5,11 +5,15 @@ docs/measured/speedup.md says which runs each constant comes from, and compares 
 
 from __future__ import annotations
 
+import math
+
 from kvstore.local_steps.timing.auto_length_rule import LengthRule
 from kvstore.local_steps.timing.speeds import worth_of
 
-DIVIDED, UNDIVIDED = 0.8, 0.6
-"""What an added machine gains in the shortest rounds: with a part of the accumulation per machine, and with none."""
+GAIN = 0.8
+"""What an added machine gains in the shortest rounds, if each has a part of the accumulation."""
+UNDIVIDED_EXPONENT = 0.25
+"""At worst, n machines that share one part count as n to this power. At best, all of them count."""
 SPREAD = 0.25
 """Timed runs differ from the estimate by up to this share."""
 POOR_EFFICIENCY = 0.5
@@ -20,9 +24,9 @@ MOST_MACHINES, LONGEST_ROUND = 8, 30
 
 def speedup_range(machines: int, length: int, parts: float) -> tuple[float, float]:
     """Return the range for rounds of `length` optimizer steps, of which `parts` make up one step of the script."""
-    gain = UNDIVIDED + (DIVIDED - UNDIVIDED) * (parts - 1) / (machines - 1)
-    middle = 1 + gain * (worth_of(machines, length / LengthRule().allowed(1)) - 1)
-    return (1 - SPREAD) * middle, min((1 + SPREAD) * middle, machines)
+    fewest, longer = parts * math.pow(machines / parts, UNDIVIDED_EXPONENT), length / LengthRule().allowed(1)
+    worst, best = (1 + GAIN * (worth_of(count, longer) - 1) for count in (fewest, machines))
+    return (1 - SPREAD) * worst, min((1 + SPREAD) * best, machines)
 
 
 def describe_speedup(machines: int, length: int, parts: float) -> str:
@@ -34,11 +38,12 @@ def describe_speedup(machines: int, length: int, parts: float) -> str:
     )
     if machines > MOST_MACHINES or length > LONGEST_ROUND:
         text += f" It is extrapolated: those had at most {MOST_MACHINES} machines and rounds of {LONGEST_ROUND} steps."
-    if parts <= machines / 2:
+    if parts < machines:
         text += (
-            " It assumes a small batch, such as 512 tokens. A large one gains far less, unless it is accumulated from "
-            f"at least {machines} batches (--accumulation)."
+            " Expect the low end with a large batch at one machine's best learning rate, and the high end with a small "
+            f"batch or a low rate. Accumulating each step from {machines} batches, or a multiple of that, narrows the "
+            "range (--accumulation)."
         )
-    if low < 1 or (low + high) / 2 < POOR_EFFICIENCY * machines:
+    if low < max(1, (1 - SPREAD) * POOR_EFFICIENCY * machines):
         text += " More machines may not pay here: consider one larger GPU."
     return text

@@ -32,4 +32,21 @@ def test_a_divided_accumulation_has_more_rounds_and_more_traffic(monkeypatch):
     monkeypatch.setattr(plan, "measure_merge", lambda: 2e-9)
     text = plan.launch_verdict(plan.Job(8, 40e6, 12, 100 * MBIT, 0.15, 0.001, accumulation=8), "auto", AUTO, AUTO)
     assert "rounds of about 6 steps, each with 1 of the 8 batches" in text
-    assert "the first one 31 GB per hour" in text  # 400 rounds of 7 times 10.5 MB, and headers
+    assert "the first one 30 GB per hour" in text  # 390 rounds of 7 times 10.5 MB, and headers
+
+
+@pytest.mark.parametrize(
+    ("exchange", "length", "wait"), [(0.5, 3, 0), (1.1, 3, 0.1), (8, 9, 0)], ids=["hidden", "late", "in-fragments"]
+)
+def test_a_round_costs_its_copies_and_what_the_delay_does_not_hide(monkeypatch, exchange, length, wait):
+    monkeypatch.setattr(plan, "launched_round", lambda *_: exchange)
+    job, way = plan.Job(4, 10e6, 4, 100 * MBIT, 0.1, accumulation=4), plan.Launched("auto", AUTO, AUTO)
+    assert way.length(job) == length
+    assert way.seconds(job) == pytest.approx(4 * (length + 0.06 + wait) / length)
+
+
+def test_the_codec_with_the_shortest_rounds_is_recommended():
+    job = plan.Job(8, 40e6, 1, 20 * MBIT, 0.15)
+    found = plan.ways(job, {"2bit": (AUTO, plan.Coding()), "auto": (AUTO, AUTO)})
+    assert plan.best_first(found, job)[0].name == "local steps, 2bit", "its long rounds copy less often"
+    assert plan.recommended(found, job).name == "local steps, auto"

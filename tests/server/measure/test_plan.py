@@ -9,15 +9,19 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.server.cli import cli
-from kvstore.server.measure.plan import HEADERS, Coding, Job, recommended, verdict, ways
+from kvstore.server.measure.plan import HEADERS, Coding, Job, Way, recommended, verdict, ways
 
 SLOW = Job(workers=4, elements=12.5e6, step=0.4, bandwidth=12.5e6 * HEADERS, latency=0.0)  # 100 Mbit/s of payload
 TWO_BITS = Coding(share=1 / 16)
 AUTO = {"auto": (TWO_BITS, TWO_BITS)}
 
 
+def every_step(job: Job, codecs: dict[str, tuple[Coding, Coding]]) -> list[Way]:
+    return [way for way in ways(job, codecs) if isinstance(way, Way)]
+
+
 def seconds(job: Job) -> dict[str, float]:
-    return {way.name: way.seconds(job) for way in ways(job, AUTO)}
+    return {way.name: way.seconds(job) for way in every_step(job, AUTO)}
 
 
 def test_a_step_takes_what_its_busiest_link_carries() -> None:
@@ -28,12 +32,11 @@ def test_a_step_takes_what_its_busiest_link_carries() -> None:
     )
     assert found["servers, raw"] == pytest.approx(6 + 0.4 / 3)
     assert found["servers, auto"] == pytest.approx(6 / 16 + 0.4 / 3)
-    assert found["100 local steps, auto"] == pytest.approx(0.4 + 6 / 16 / 100)
 
 
 def test_the_hook_sends_what_servers_do_unless_it_has_to_all_gather() -> None:
     codecs = {**AUTO, "topk": (replace(TWO_BITS, two_stages=False), Coding())}
-    found = {way.name: way.bytes for way in ways(replace(SLOW, workers=8), codecs)}
+    found = {way.name: way.bytes for way in every_step(replace(SLOW, workers=8), codecs)}
     assert found["codec_hook, auto"] == found["servers, auto"] == 2 * 7 / 8 * 50e6 / 16
     assert found["codec_hook, topk"] == 7 * 50e6 / 16
 
@@ -89,7 +92,7 @@ def test_across_an_ocean_only_many_connections_fill_the_link() -> None:
 
 def test_the_workers_of_a_machine_share_one_link_and_cross_it_once() -> None:
     single, shared = replace(SLOW, workers=2), replace(SLOW, workers=8, per_machine=4)
-    one, four = ({way.name: way.bytes for way in ways(job, AUTO)} for job in (single, shared))
+    one, four = ({way.name: way.bytes for way in every_step(job, AUTO)} for job in (single, shared))
     assert four.pop("DistributedDataParallel") == 1.75 * one.pop("DistributedDataParallel")
     assert four.pop("PowerSGD hook, rank 4") == pytest.approx(1.75 * one.pop("PowerSGD hook, rank 4"))
     assert four == one
@@ -104,7 +107,7 @@ def test_the_slower_direction_decides() -> None:
 
 def test_powersgd_is_never_recommended() -> None:
     job = replace(SLOW, bandwidth=1e5)
-    found = [way for way in ways(job, AUTO) if way.every == 1]
+    found = every_step(job, AUTO)
     assert min(found, key=lambda way: way.seconds(job)).name == "PowerSGD hook, rank 4"
     assert recommended(found, job).name == "codec_hook, auto"
 
@@ -140,15 +143,15 @@ def test_a_wrong_link_is_refused(option: str, text: str, error: str) -> None:
     [
         (1.25e9, "DistributedDataParallel"),
         (100e6, "codec_hook, auto"),
-        (25e6, "50 local steps, auto"),  # not the servers, although they would do
-        (2.5e6, "50 local steps, auto"),
+        (25e6, "local steps, auto"),  # not the servers, although they would do
+        (2.5e6, "local steps, auto"),
     ],
 )
 def test_recommends_the_most_frequent_exchange_that_keeps_the_machines_busy(bandwidth: float, name: str) -> None:
     job = replace(SLOW, bandwidth=bandwidth, latency=0.001)
     found = ways(job, AUTO)
     assert recommended(found, job).name == name
-    assert name in verdict(found, job)
+    assert verdict(found, job).startswith(f"Recommended: {name.replace('steps, auto', 'steps')}: ")
 
 
 def test_a_small_model_on_a_fast_network_stays_with_what_it_has() -> None:
@@ -183,7 +186,7 @@ def test_an_ambiguous_bandwidth_names_the_choices() -> None:
 def test_says_when_the_processors_are_the_limit() -> None:
     slow = Coding(1 / 16, encode=1e-8, decode=1e-8)
     found = ways(SLOW, {"auto": (slow, slow)})
-    assert "encoding and decoding would limit that to" in verdict(found, SLOW)
+    assert "encoding and decoding would limit utilization to" in verdict(found, SLOW)
 
 
 def test_the_command_reads_units_and_knows_that_2bit_pulls_raw() -> None:

@@ -82,9 +82,24 @@ def test_another_codec_gets_its_option_and_no_estimate(run_plan):
     assert "Estimated speed-up" not in output and "only for the default codec" in output
 
 
-def test_a_job_without_accumulation_gains_less():
-    assert speedup_range(8, 3, parts=1) == pytest.approx((3.9, 6.5))
-    assert speedup_range(8, 3, parts=8) == pytest.approx((4.95, 8))
+@pytest.mark.parametrize("options", ["", EMULATED_JOB, f"{EMULATED_JOB} {HOME}", "--codec 2bit"])
+def test_the_table_and_the_text_describe_one_job(run_plan, options):
+    output = run_plan(f"--workers 8 --latency 150ms {options}")
+    ((mark, use, traffic),) = re.findall(r"(\S+) local steps, \w+ [\d.]+ (\d+%) (\S+ GB per hour)", output)
+    assert mark == ">" and f"workers compute {use} of the time" in output and f"the first one {traffic}" in output
+
+
+@pytest.mark.parametrize(("machines", "worst"), [(4, 1.1), (8, 1.4)])
+def test_without_accumulation_the_range_includes_the_worst_job_and_the_best(machines, worst):
+    low, high = speedup_range(machines, 3, parts=1)
+    assert 0.8 * worst < low < worst and high == machines
+
+
+@pytest.mark.parametrize(("parts", "low"), [(1, 1.16), (2, 1.85), (4, 3.0), (6, 4.02), (8, 4.95)])
+def test_accumulation_narrows_the_range(parts, low):
+    assert speedup_range(8, 3, parts) == pytest.approx((low, 8), abs=0.005)
+    text = describe_speedup(8, 3, parts)
+    assert ("best learning rate" in text) == ("narrows the range" in text) == (parts < 8)
 
 
 @pytest.mark.parametrize(
