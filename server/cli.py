@@ -464,7 +464,14 @@ def _read_token() -> str:
     return getpass.getpass("token: ") if sys.stdin.isatty() else sys.stdin.read()
 
 
+def _report_unless_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
+    """A SIGINT may reach a process that is ending anyway within a finalizer, where Python prints a traceback."""
+    if not issubclass(unraisable.exc_type, KeyboardInterrupt):
+        sys.__unraisablehook__(unraisable)
+
+
 def main() -> None:
+    sys.unraisablehook = _report_unless_interrupt
     # Fill standard streams that are closed (descriptors 0 to 2) with the null device.
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass  # it was closed, as by `<&-`: what is opened next would take its place, and be lost to children

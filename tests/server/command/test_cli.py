@@ -533,3 +533,16 @@ def test_a_quoted_command_that_cannot_run_gets_the_right_advice(given: str, advi
 
 def test_codecs_says_that_a_store_has_none_by_default() -> None:
     assert "A store compresses nothing until you set a codec" in " ".join(run("codecs").output.split())
+
+
+@pytest.mark.slow
+def test_an_interrupt_in_a_finalizer_prints_no_traceback() -> None:
+    program = """
+import atexit, signal
+from kvstore.server.cli import main
+atexit.register(signal.default_int_handler, signal.SIGINT, None)
+atexit.register(int, "another error")
+main()
+"""
+    errors = subprocess.run([sys.executable, "-c", program, "--version"], capture_output=True, text=True).stderr
+    assert "another error" in errors and "KeyboardInterrupt" not in errors
