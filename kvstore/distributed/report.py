@@ -79,7 +79,7 @@ class Reporter:
             server_link_suffices=self._participation.server_link_suffices,
             samples=self._participation.samples, first_step=self._participation.first_step, is_remote=self._is_remote,
             tally=self._participation.tally, has_finished=self._participation.has_finished,
-            failed_checkpoints=self._failed_checkpoints(),
+            failed_checkpoints=self._failed_checkpoints(), shortfall=self._participation.shortfall,
             throughput=self._participation.throughput, overhead_seconds=self._participation.overhead_seconds,
         )  # fmt: skip
 

@@ -244,6 +244,8 @@ class LoopEngine(Engine):
         self.note_training()
         steps, time, balancer = self.steps, self.schedule.time, self.schedule.balancer
         self._checks.note_step(steps, optimizer_settings)
+        if optimizer_settings:  # they begin with the first group's learning rate and beta1
+            self.schedule.auto.note_optimizer(*optimizer_settings[:2])
         if self._ledger is not None:
             self._ledger.time_step(self.clock())
         if balancer is not None:

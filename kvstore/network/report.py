@@ -48,7 +48,7 @@ class Report(Entry, frozen=True):
     `server_link_suffices`: a faster link at the servers would gain its local steps little. `samples`, `tally`,
     `has_finished`, `first_step` and `straggler_seconds`: see `Participation`. `is_remote`: its store is synchronous,
     and reaches a server over a network. `failed_checkpoints`: how many of the latest have failed, and the last cause.
-    `throughput` and `overhead_seconds`: see `Participation` too.
+    `throughput`, `overhead_seconds` and `shortfall`: see `Participation` too.
     """
 
     seconds: float = 0.0
@@ -79,6 +79,7 @@ class Report(Entry, frozen=True):
     failed_checkpoints: tuple[Count, str] = (0, "")
     throughput: Throughput | None = None
     overhead_seconds: float = 0.0
+    shortfall: str = ""
 
     @property
     def sent_bytes(self) -> int:

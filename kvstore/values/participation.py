@@ -38,6 +38,8 @@ class Participation:
     """How long the CPU work of rounds has blocked its local steps, encoding included. Its reports say so."""
     has_finished = False
     """Whether its local steps have called `finish`, and taken no step since. Its reports say so."""
+    shortfall = ""
+    """Why the model of its last finished run may be worse than one machine's, and the remedy. Its reports say so."""
     raised_at: float | None = None
     """The monotonic time at which an exception ended its training loop, unless it has trained or finished since."""
     first_step: int | None = None

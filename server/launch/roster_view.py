@@ -105,6 +105,12 @@ class RosterView:
         return max((report.failed_checkpoints for report in reports), default=(0, ""))
 
     @property
+    def shortfall(self) -> str:
+        """The warning of the worker that has seen the most of the training to its end, or ''."""
+        reports = [slot.report for slot in self.slots if slot.report is not None and slot.report.has_finished]
+        return min(reports, key=lambda report: report.first_step or 0).shortfall if reports else ""
+
+    @property
     def failed_after_training(self) -> bool:
         """Whether no worker is left or has ended well, and a script has raised an error after its last round."""
         states = {slot.state for slot in self.slots if slot.role is Role.WORKER}

@@ -372,6 +372,8 @@ class Supervision:
         count, cause = self.roster.failed_checkpoints
         if count:
             text += f". But its last {f'{count} checkpoints have' if count > 1 else 'checkpoint has'} failed: {cause}"
+        if shortfall := self.roster.shortfall:
+            text += f". {'And' if count else 'But'} {shortfall}"
         return text
 
     def _describe_training(self) -> list[str]:

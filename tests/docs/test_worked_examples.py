@@ -6,9 +6,11 @@ import numpy as np
 import pytest
 
 from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
-from kvstore.local_steps.auto_scale.machine_count import _describe
+from kvstore.local_steps.auto_scale.gain import next_gain, usual_gain
+from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
+from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing.auto_length_rule import LengthRule, Load
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers, worth_of
 
@@ -19,16 +21,14 @@ REFERENCE = (DOCS / "reference/local_steps.md").read_text()
 
 
 def test_scaling_by_the_diversity():
-    same, some, full = (scaling_for(8, 6, diversity) for diversity in (1.0, 3.0, 4.5))
-    assert (same.lr_factor, same.beta1_power, same.outer_momentum) == (1, 1, 0) and full == scaling_for(8, 6, 8.0)
-    rates = " | ".join(
-        f"{2 * one.lr_factor:.2f}e-4 (\N{MULTIPLICATION SIGN} {one.lr_factor:.2f})" for one in (some, full)
-    )
-    assert f"| learning rate | 2e-4 | {rates} |" in SCALING
-    assert f"| outer momentum | 0 | {some.outer_momentum:.2f} | {full.outer_momentum:.2f} |" in SCALING
-    assert f"0.9² = {0.9**some.beta1_power:.2f} | 0.9⁸ = {0.9**full.beta1_power:.2f} |" in SCALING
+    gains, measured = [1.0] * 3, [(2, -0.2), (7, 0), (2, 0.6)]
+    for _ in range(5):
+        gains = [next_gain(gain, 8, 1, *one, may_raise=True) for gain, one in zip(gains, measured, strict=True)]
+    assert f"| gain | {' | '.join(f'{gain:.2f}' for gain in gains)} |" in SCALING
+    full = scaling_for(8, 6, 2)
+    assert f"is then {full.outer_momentum:.2f}, and β₁ is 0.9⁸ = {0.9**full.beta1_power:.2f}" in SCALING
     assert f"took 3, N is {count_machines([6, 6, 3])}" in SCALING
-    assert _describe(scaling_for(8.0, 1), (1, 1)) in GUIDE
+    assert AutoScale(0, 8, 8, TimeSplit(0)).take_report(3, False, (1, 1), may_raise=True) in GUIDE
 
 
 def test_dividing_the_accumulation():
@@ -37,7 +37,7 @@ def test_dividing_the_accumulation():
         division = next_division(division, 8, 8, diversity)
         batches = batches_per_step(8, division.parts)
         length = LengthRule(parts=division.parts).length_for(Load(0.6 * division.parts))
-        one = scaling_for(8, length, diversity, division.parts)
+        one = scaling_for(8, length, diversity, division.parts, gain=usual_gain(8, division.parts))
         factors = f"\N{MULTIPLICATION SIGN} {one.lr_factor:.2f} | {one.outer_momentum:.2f} | {0.9**one.beta1_power:.2f}"
         assert f"| {division.parts:g} | {batches} | {8 * batches} | {factors} | {length} |" in SCALING
 

@@ -1,4 +1,4 @@
-"""A job says at its end that its checkpoints have been failing."""
+"""A job says at its end that its checkpoints have been failing, or that its model may be worse."""
 
 import re
 import sys
@@ -45,3 +45,21 @@ def test_the_servers_success_does_not_hide_a_workers_failure():
         failures.note("own files", number, "full")
         failures.note("servers", number)
     assert failures.worst() == (2, "full")
+
+
+OVERSHOOTS = """
+import numpy as np, kvstore
+local = kvstore.LocalSteps(kvstore.create("dist_sync"), {"w": np.zeros(64, np.float32)}, 3, auto_scale="diversity")
+weights = local.start
+for step in range(18):
+    weights = local.step({"w": weights["w"] + (-1) ** (step // 3)})
+local.finish(weights)
+"""
+
+
+@pytest.mark.slow
+def test_a_job_that_could_not_make_up_for_its_steps_says_so():
+    with Commands() as commands:
+        command = [sys.executable, "-c", OVERSHOOTS]
+        output = commands.start_launcher(["-n", 3], command, KVSTORE_TIMINGS='{"step": 12}').finish()
+    assert re.search(r"has succeeded.*But the model may be worse .* more gradient accumulation", output), output

@@ -6,16 +6,20 @@ without the codec, so all workers derive one G from the round's table.
 
 It is averaged over sections of the model. Otherwise one layer on which all workers agree would set it, such as the
 output embeddings of rare tokens.
+
+The same coordinates give the cosine between the mean pseudo-gradients of successive rounds. Each worker sends the
+projection of its own onto the last round's mean, so the cosine too follows from one table.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import numpy as np
 
 from kvstore.local_steps.arrays import read
+from kvstore.local_steps.auto_scale.division import GAIN_VERSION, RULE_VERSION
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import Key
 from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
@@ -29,25 +33,29 @@ _SIGNIFICANT_BITS = 6
 """Of a section's largest coordinate. More would hardly change G, and far links compress the zeros that follow."""
 _LARGEST = 2.0**10
 """With it, the sum of thousands of workers fits the table's integers."""
+_WIDTH = COORDINATES // SECTIONS
+_PROJECTION, _LACKS_DIRECTION, _NORMS = range(_WIDTH, _WIDTH + 3)
 
 
 class Diversity(Piggyback):
-    """The table has a row for each section: the sum of each coordinate, then the bits of each rank's squared norm."""
+    """The table has a row for each section: the sum of each coordinate, the sum of the projections, the number of
+    workers without a direction, and then the bits of each rank's squared norm.
+
+    `direction` has the last round's sums as int8, or is empty.
+    """
 
     def __init__(self, rank: int, workers: int) -> None:
-        self._width = COORDINATES // SECTIONS
-        super().__init__("diversity", (SECTIONS, self._width + workers))
+        super().__init__("diversity", (SECTIONS, _NORMS + workers))
+        self.direction = b""
         self._rank = rank
 
-    def sample(self, gradients: Mapping[Key, PseudoGradient | DevicePseudoGradient], step: int) -> None:
-        """Take evenly spaced coordinates for the round that begins at this step."""
-        # An odd distance does not keep to a few columns of a matrix.
-        distance = -(-sum(gradient.size for gradient in gradients.values()) // COORDINATES) | 1
-        first, parts = step % distance, {}
-        for key in sorted(gradients, key=str):
-            if first < gradients[key].size:
-                parts[key] = gradients[key].elements(slice(first, None, distance))
-            first = (first - gradients[key].size) % distance
+    def sample(
+        self, gradients: Mapping[Key, PseudoGradient | DevicePseudoGradient], step: int, version: int = RULE_VERSION
+    ) -> None:
+        """Take the coordinates for the round that begins at this step."""
+        sizes = {key: gradients[key].size for key in sorted(gradients, key=str)}
+        slices = _moving_slices(sizes, step) if version < GAIN_VERSION else _fixed_slices(sizes)
+        parts = {key: gradients[key].elements(part) for key, part in slices}
         on_host = dict(read(parts))
         self.set_coordinates(np.concatenate([np.zeros(0), *(on_host[key].astype(np.float64) for key in parts)]))
 
@@ -57,16 +65,58 @@ class Diversity(Piggyback):
         _, bits = np.frexp(np.abs(sections).max(axis=1, keepdims=True))
         unit = np.ldexp(1.0, np.maximum(bits - _SIGNIFICANT_BITS, 0))
         sections = np.rint(sections / unit) * unit
-        self.own[:, : self._width] = sections
-        self.own[:, self._width + self._rank] = np.square(sections).sum(axis=1).view(np.int64)
+        self.own[:, :_WIDTH] = sections
+        self.own[:, _NORMS + self._rank] = np.square(sections).sum(axis=1).view(np.int64)
+        direction = np.frombuffer(self.direction or bytes(COORDINATES), np.int8).reshape(SECTIONS, -1).astype(float)
+        norms = np.sqrt(np.square(direction).sum(axis=1))
+        self.own[:, _PROJECTION] = (sections * direction).sum(axis=1) / np.maximum(norms, 1)
+        self.own[:, _LACKS_DIRECTION] = norms == 0
+
+    def keep_direction(self) -> None:
+        """Compare the next round with the last one."""
+        sums = self.result[:, :_WIDTH]
+        largest = np.maximum(np.abs(sums).max(axis=1, keepdims=True), 1)
+        self.direction = np.rint(sums / largest * np.iinfo(np.int8).max).astype(np.int8).tobytes()
+
+    def cosine(self) -> float | None:
+        """Return that between the last two rounds' means. None if a worker did not know the earlier one."""
+        by_section = [
+            row[_PROJECTION] / math.sqrt(sum(cell * cell for cell in row[:_WIDTH]))
+            for row in self.result.tolist()
+            if any(row[:_WIDTH]) and not row[_LACKS_DIRECTION]
+        ]
+        return math.fsum(by_section) / len(by_section) if by_section else None
 
     def value(self, machines: float) -> float | None:
         """Return G of the last round, which so many machines have trained. None if no sampled weight has moved."""
         by_section = []
         for row in self.result:
             # Both sums are exact, so machines of any kind get the same result.
-            squares = math.fsum(row[self._width :].view(np.float64))
-            square_of_sum = sum(cell * cell for cell in row[: self._width].tolist())
+            squares = math.fsum(row[_NORMS:].view(np.float64))
+            square_of_sum = sum(cell * cell for cell in row[:_WIDTH].tolist())
             if squares:
                 by_section.append(min(max(machines * squares / max(square_of_sum, 1), 1.0), machines))
         return math.fsum(by_section) / len(by_section) if by_section else None
+
+
+def _fixed_slices(sizes: Mapping[Key, int]) -> Iterator[tuple[Key, slice]]:
+    """No array counts for more than the third largest. The two embeddings may hold most weights, and the rows of rare
+    tokens move steadily at any learning rate."""
+    most = max([COORDINATES, *sorted(sizes.values())[-3:][:1]])
+    total = max(sum(min(size, most) for size in sizes.values()), COORDINATES)
+    end = 0
+    for key, size in sizes.items():
+        start, end = end, end + min(size, most)
+        if count := end * COORDINATES // total - start * COORDINATES // total:
+            distance = (size // count - 1) | 1  # an odd one does not keep to a few columns of a matrix
+            yield key, slice(distance // 2, count * distance, distance)
+
+
+def _moving_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, slice]]:
+    """Evenly spaced coordinates, for jobs that gradkv 0.7 or 0.8 has begun."""
+    distance = -(-sum(sizes.values()) // COORDINATES) | 1
+    first = step % distance
+    for key, size in sizes.items():
+        if first < size:
+            yield key, slice(first, None, distance)
+        first = (first - size) % distance

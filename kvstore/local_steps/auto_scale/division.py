@@ -11,10 +11,10 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-RULE_VERSION = 2
-"""Of this rule and that of `auto_scale`. Jobs that gradkv 0.6 has begun keep 0, and those of 0.7 keep 1."""
-PINNED_RULE_VERSION = 1
-"""A job with a fixed `sync_every` was pinned so that its runs repeat."""
+RULE_VERSION = 3
+"""Of this rule and that of `auto_scale`. Jobs that gradkv 0.6, 0.7 and 0.8 have begun keep 0, 1 and 2."""
+GAIN_VERSION = 3
+"""The first whose learning rate follows the `gain`."""
 AGREEING = 0.5
 ORTHOGONAL = 0.9
 """The parts double below the first value of `disagreement`, and halve above the second."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvstore.local_steps.auto_scale.division import RULE_VERSION
+from kvstore.local_steps.auto_scale.gain import full_gain
 from kvstore.local_steps.auto_scale.rule import Scaling, count_machines, scaling_for
 from kvstore.local_steps.time_split import LapTimer, TimeSplit
 from kvstore.piggyback import Piggyback
@@ -41,11 +42,16 @@ class AutoScale(Piggyback):
         return self.outer_obstacle or self.inner_obstacle
 
     def scaling(
-        self, sync_every: int, diversity: float | None = None, parts: float = 1.0, version: int = RULE_VERSION
+        self,
+        sync_every: int,
+        diversity: float | None = None,
+        parts: float = 1.0,
+        version: int = RULE_VERSION,
+        gain: float = 1.0,
     ) -> Scaling:
         if self.obstacle:
             return Scaling()
-        return scaling_for(self.machines, sync_every, diversity, parts, version)
+        return scaling_for(self.machines, sync_every, diversity, parts, version, gain)
 
     def before_round(self) -> NDArray:
         self.own[self._rank] = self._laps.take().own_steps
@@ -59,12 +65,17 @@ class AutoScale(Piggyback):
     def after_reset(self) -> None:
         self._laps.take()
 
-    def take_report(self, sync_every: int, is_round: bool, accumulation: tuple[int, int] | None = None) -> str | None:
+    def take_report(
+        self, sync_every: int, is_round: bool, accumulation: tuple[int, int] | None = None, may_raise: bool = False
+    ) -> str | None:
         """Return what the job applies, the first time and after a marked change. Call it in each step.
 
         `accumulation`: the batches of a step and the script's, in a job that follows the gradient diversity.
+        `may_raise`: the job raises a low learning rate up to the `full_gain`.
         """
         current = self.obstacle or self.scaling(sync_every if accumulation is None else 1)  # then only the bounds
+        if may_raise and isinstance(current, Scaling):
+            current = current._replace(lr_factor=full_gain(self.machines, parts=1, diversity=1))
         divides = accumulation is not None and accumulation[0] < accumulation[1] and self.machines > 1
         if divides and not self.has_reported_division:
             self._reported = None

@@ -4,9 +4,9 @@ N machines take 1/N of the steps each, so a round has to go up to N times as far
 gives up to sqrt(N). The inner learning rate and the outer momentum each add a factor of N^(1/4). Adam's beta1 is raised
 to the power N, so that it averages over as many of the job's samples as on one machine.
 
-That holds for orthogonal updates. Under `sync_every="auto"`, the gradient `diversity` says how many machines count as
-independent, and they take the place of N. A job that takes more steps by a `division` into parts needs only N / parts
-for its factors, and has noisier steps.
+That holds for orthogonal updates. A job that measures the gradient `diversity` multiplies the learning rate by the
+`gain` instead. A job that takes more steps by a `division` into parts needs only N / parts for its factors, and has
+noisier steps.
 
 N is the sum of the machines' speeds, with the fastest as 1. For N = 1 nothing changes.
 """
@@ -17,7 +17,8 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from kvstore.local_steps.auto_scale.division import AGREEING, RULE_VERSION, disagreement
+from kvstore.local_steps.auto_scale.division import AGREEING, GAIN_VERSION, RULE_VERSION, disagreement
+from kvstore.local_steps.auto_scale.gain import limited_gain
 
 SHORT_ROUND = 6
 """In longer rounds the outer momentum decays per step as it does in these. A longer memory would overshoot."""
@@ -47,10 +48,16 @@ class Scaling(NamedTuple):
 
 
 def scaling_for(
-    machines: float, sync_every: int, diversity: float | None = None, parts: float = 1.0, version: int = RULE_VERSION
+    machines: float,
+    sync_every: int,
+    diversity: float | None = None,
+    parts: float = 1.0,
+    version: int = RULE_VERSION,
+    gain: float = 1.0,
 ) -> Scaling:
     """Return the factors for so many machines, and rounds of so many steps."""
-    independent = machines if diversity is None else _independent_machines(machines, diversity)
+    is_earlier_rule = version < GAIN_VERSION
+    independent = _independent_machines(machines, diversity) if diversity and is_earlier_rule else machines
     factor = max(min(independent, machines / parts), 1.0) ** 0.25
     rate_exponent, momentum_exponent = _exponents(sync_every, version)
     momentum = 1 - 1 / (factor * parts**momentum_exponent)  # lengthens a steady step by that divisor
@@ -59,6 +66,7 @@ def scaling_for(
     power = round(machines)
     if diversity is not None:
         power = min(power, 1 << round(math.log2(max(independent, parts))))
+        factor = factor if is_earlier_rule else limited_gain(gain, machines, parts, diversity)
     return Scaling(machines, factor * parts**-rate_exponent, power, faded_momentum)
 
 
@@ -70,7 +78,7 @@ def _exponents(sync_every: int, version: int) -> tuple[float, float]:
 
 
 def _independent_machines(machines: float, diversity: float) -> float:
-    """The cube keeps the factors small where updates mostly agree. Longer steps make such a job unstable."""
+    """Return what replaces N in jobs that gradkv 0.7 or 0.8 has begun. It is small where updates mostly agree."""
     if machines == 1:
         return 1.0
     return 1 + (machines - 1) * min(disagreement(diversity, machines) / AGREEING, 1.0) ** 3

@@ -122,7 +122,8 @@ class Fragment:
                 round.take_snapshot(self._spare)
             found = pseudo_gradients(round, origins, self.global_weights, self._device, on_device, chunk_elements)
             if self.index == 0 and self._schedule.diversity is not None:
-                self._schedule.diversity.sample(found, self.last_start(steps))
+                version = self._schedule.auto.agreement.rule_version
+                self._schedule.diversity.sample(found, self.last_start(steps), version)
             gradients.update(found)
             return True
 

@@ -185,6 +185,7 @@ class LedgerPiggyback(Piggyback):
     def offer(self, accumulation: int) -> None:
         """Let the job divide so many batches of this worker's step. With 1, it keeps the script's accumulation."""
         self.accumulation = self.schedule.auto.accumulation = accumulation
+        self.schedule.auto.keeps_steps = self._planner is not None and self._planner.epochs is None
 
     @property
     def divides(self) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import replace
-from statistics import median
 
 from kvstore.errors import listed_ranks
-from kvstore.local_steps.auto_scale.division import batches_per_step, disagreement
+from kvstore.local_steps.auto_scale.division import batches_per_step
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.shortfall import Shortfall, reach
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import TimeSplit
 from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, STALENESS_DIVISOR, Load
@@ -30,8 +30,6 @@ STRAGGLER_SPEED = 0.7
 """Relative to the fastest worker."""
 HARMLESS_LENGTH = 6
 """In longer rounds, added machines are worth markedly less."""
-REDUNDANT = 0.3
-"""Below this `disagreement`, machines that cannot divide their accumulation are worth less than half their number."""
 STEADY_ROUNDS = 5
 """The first choice rests on the first rounds, which are slow. One that has lasted so many rounds is worth pinning."""
 
@@ -51,14 +49,15 @@ class Advisor:
         self._has_reported_few_rounds = False
         self._has_reported_standby = False
         self._reported_links: set[int] = set()
-        self._disagreements: list[float] = []
-        self._has_reported_redundancy = False
+        self._shortfall = Shortfall()
+        self._has_reported_shortfall = False
         self._reported_limits: set[tuple[int, int]] = set()
         self._rounds_as_one = 0
 
     def after_round(self, workers: int) -> str | None:
         """Return what is due after a round of fragment 0, in a job that has so many workers now."""
         schedule, text = self._schedule, None
+        self._note_reach()
         if not schedule.length_adapts:
             if schedule.delay_adapts and schedule.max_delay:
                 text = self._long_exchange(schedule.auto)
@@ -66,7 +65,7 @@ class Advisor:
                 text = self._hint.after_round(schedule.time)
         if text is None and self.last_step is not None:
             text = self.too_few_rounds(self.last_step, workers)
-        return text or self._held_by_straggler() or self._redundant_machines()
+        return text or self._held_by_straggler() or self._early_shortfall()
 
     def pinning_settings(self, is_last_chance: bool = False) -> str | None:
         """Return, once, the settings that fix what "auto" has chosen. Call it after each round of fragment 0."""
@@ -103,7 +102,9 @@ class Advisor:
             # A division that ends with this round is no news.
             parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.division.most > 1 else 1
             accumulation = batches_per_step(whole, parts), whole
-        return schedule.auto_scale.take_report(schedule.length, schedule.is_at_round, accumulation)
+        return schedule.auto_scale.take_report(
+            schedule.length, schedule.is_at_round, accumulation, schedule.auto.may_raise_gain
+        )
 
     def division_obstacle(self) -> str | None:
         """Return which workers keep the job from dividing its accumulation, if that is new. Call it after a round."""
@@ -225,26 +226,29 @@ class Advisor:
             "skips values. If the script acts at the multiples of a number, pass that to local.add_interval"
         )
 
-    def _redundant_machines(self) -> str | None:
-        """Any job's first updates agree, so this waits for a quarter of the run."""
+    def _note_reach(self) -> None:
         schedule, auto = self._schedule, self._schedule.adaptive
-        if self._has_reported_redundancy or auto is None or schedule.auto_scale is None:
+        if schedule.auto_scale is not None:
+            machines, parts = schedule.auto_scale.machines, schedule.parts_at(schedule.steps)
+            diversity = machines if auto is None else auto.agreement.diversity / FIXED_POINT
+            self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts, diversity))
+
+    def shortfall(self, remaining_steps: int = 0) -> str | None:
+        """Return a warning if the job cannot make up for its fewer steps."""
+        schedule = self._schedule
+        if schedule.auto_scale is None or schedule.time.training_seconds < HINT_AFTER_SECONDS:
             return None
-        machines = schedule.auto_scale.machines
-        if round(machines) < 2 * auto.agreement.division.parts:
-            self._disagreements.clear()
+        return self._shortfall.describe(remaining_steps, schedule.auto_scale.obstacle)
+
+    def _early_shortfall(self) -> str | None:
+        """Once. A run whose end is unknown is taken to go on for a few more rounds."""
+        if self._has_reported_shortfall:
             return None
-        self._disagreements.append(disagreement(auto.agreement.diversity / FIXED_POINT, machines))
-        del self._disagreements[: -2 * FEW_ROUNDS]
-        is_early = 4 * schedule.steps < (self.last_step or 0) or schedule.time.training_seconds < HINT_AFTER_SECONDS
-        if is_early or len(self._disagreements) < FEW_ROUNDS or (typical := median(self._disagreements)) >= REDUNDANT:
-            return None
-        self._has_reported_redundancy = True
-        return (
-            f"added machines hardly pay at this batch size: the updates of {machines:.0f} machines agree so much that "
-            f"they count as {1 + typical * (machines - 1):.1f}. Use a smaller batch per device and more gradient "
-            f"accumulation, which the job can divide among its machines with {setting('divide_accumulation', True)}"
-        )
+        schedule = self._schedule
+        end = self.last_step or schedule.steps + 2 * FEW_ROUNDS * schedule.length
+        text = self.shortfall(max(end - schedule.grid.next_start(schedule.steps), 0))
+        self._has_reported_shortfall = text is not None
+        return text
 
     def _long_exchange(self, auto: AutoLength) -> str | None:
         """Return, once, that the link is too slow to hide the rounds of a fixed length."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import median_high
 from typing import NamedTuple
 
-from kvstore.local_steps.auto_scale.division import PINNED_RULE_VERSION, RULE_VERSION, Division
+from kvstore.local_steps.auto_scale.division import RULE_VERSION, Division
 from kvstore.local_steps.timing.grid import Grid
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers
 
@@ -60,6 +60,10 @@ class Agreement(NamedTuple):
     """The `Division` up to the pivot and from there on. These four are in thousandths."""
     fragment_seed: int = 0
     """Assigns the arrays to the fragments of a split."""
+    gain: int = FIXED_POINT
+    """In thousandths."""
+    rate: int = 0
+    """The script's learning rate at the last round, as the bits of a float32, which keep its order. 0 if unknown."""
 
     @property
     def grid(self) -> Grid:
@@ -144,8 +148,7 @@ class LengthRule:
 
     def first(self) -> Agreement:
         """The first round is as early as it can be, because speeds and costs are unknown until then."""
-        version = RULE_VERSION if self.pinned is None else PINNED_RULE_VERSION
-        return Agreement(*Grid.regular(self.allowed(1)), rule_version=version)
+        return Agreement(*Grid.regular(self.allowed(1)), rule_version=RULE_VERSION)
 
     def estimate(self, parameters: int, step_seconds: float, workers: int = 2) -> int:
         """Return the length for a model of this size, before any exchange."""

@@ -12,17 +12,20 @@ from __future__ import annotations
 import copy
 import math
 from collections import deque
+from collections.abc import Collection
 from dataclasses import replace
 from statistics import median_low
-from typing import Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 import numpy as np
 
 from kvstore.errors import CheckpointError
-from kvstore.local_steps.auto_scale.diversity import Diversity
-from kvstore.local_steps.auto_scale.division import next_division
+from kvstore.local_steps.auto_scale.diversity import COORDINATES, Diversity
+from kvstore.local_steps.auto_scale.division import GAIN_VERSION, next_division
+from kvstore.local_steps.auto_scale.gain import next_gain, persistence
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
+from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
 from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, STALENESS_DIVISOR, Agreement, Costs, LengthRule
@@ -35,6 +38,7 @@ from kvstore.values.progress import SCHEDULE
 MARGIN = 1.5
 """Rounds vary with packet loss, and waiting for one costs more than a few steps of staleness."""
 _RECENT_ROUNDS = 3
+_USUAL_BETA1 = 0.9
 
 
 class _Row(NamedTuple):
@@ -45,33 +49,36 @@ class _Row(NamedTuple):
     """The batches that the job may divide. 0 in the row that brings a checkpoint's agreement."""
     has_new_parts: int = 0
     """1 if the round's steps had other parts. Its diversity would change the parts a second time for one reason."""
+    rate: int = 0
+    beta1: int = 0
+    """The script's values in the round's last step: as in `Agreement.rate`, and in thousandths. 0 if unknown."""
     costs: Costs = Costs()
 
     def cells(self) -> list[int]:
         costs = (math.ceil(cost * FIXED_POINT) for cost in self.costs)
-        return [*self.agreement, self.accumulation, self.has_new_parts, *costs]
+        return [*self.agreement, self.accumulation, self.has_new_parts, self.rate, self.beta1, *costs]
 
     @classmethod
     def of(cls, cells: list[int]) -> _Row:
-        accumulation, has_new_parts, *costs = cells[len(Agreement._fields) :]
+        accumulation, has_new_parts, rate, beta1, *costs = cells[len(Agreement._fields) :]
         agreement = Agreement._make(cells[: len(Agreement._fields)])
-        return cls(agreement, accumulation, has_new_parts, Costs._make(cost / FIXED_POINT for cost in costs))
+        return cls(
+            agreement, accumulation, has_new_parts, rate, beta1, Costs._make(cost / FIXED_POINT for cost in costs)
+        )
 
 
 class _Saved(msgspec.Struct):
-    """In format 1 the agreement ends with `backoff`, and in format 2 with `most_parts`."""
+    """In format 1 the agreement ends with `backoff`, in 2 with `most_parts`, and in 3 with `fragment_seed`."""
 
-    format: Literal[1, 2, 3]
+    format: Literal[1, 2, 3, 4]
     agreement: Agreement
+    direction: Annotated[bytes, msgspec.Meta(min_length=COORDINATES, max_length=COORDINATES)] | None = None
+    """That of `Diversity`."""
 
 
-def _encoded(agreement: Agreement) -> str:
-    return msgspec.json.encode(_Saved(3, agreement)).decode()
-
-
-def _decoded(text: str) -> Agreement:
+def _decoded(text: str) -> _Saved:
     try:
-        return msgspec.json.decode(text, type=_Saved).agreement
+        return msgspec.json.decode(text, type=_Saved)
     except msgspec.DecodeError as error:
         raise CheckpointError(f"the checkpoint's state of sync_every='auto' cannot be read: {error}") from error
 
@@ -86,6 +93,7 @@ class AutoLength(Piggyback):
         balancer, auto_scale, diversity: piggybacks that have to precede this one, if the job has them.
         accumulation: the batches of this worker's step, if the job may divide them. Otherwise 1.
         accumulations: that number of each worker in the last round, by rank.
+        keeps_steps: the job takes the script's number of steps on any number of machines, so it lacks none.
         split: how this worker would split its arrays into fragments.
     """
 
@@ -103,7 +111,9 @@ class AutoLength(Piggyback):
         self.diversity: Diversity | None = None
         self.accumulation = 1
         self.accumulations: dict[int, int] = {}
+        self.keeps_steps = False
         self.split = Split()
+        self._rate = self._beta1 = 0
         self._rank = rank
         self._laps = LapTimer(time)
         self._flight = Flight()
@@ -121,12 +131,27 @@ class AutoLength(Piggyback):
     def initial_table(self, kv: KVStore) -> NDArray:
         """A checkpoint's agreement goes through the servers, so that workers without that checkpoint get it too."""
         agreement = self.rule.first()
+        self._set_direction(None)
         if self.is_saved and (text := kv.checkpoints.library_state.round_length):
-            agreement = self.rule.resumed(_decoded(text))
+            agreement = self._restore(text)
         self._has_loaded = False
         table = np.zeros_like(self.table)
         table[0] = _Row(agreement).cells()
         return table
+
+    def _restore(self, text: str) -> Agreement:
+        saved = _decoded(text)
+        self._set_direction(saved.direction)
+        return self.rule.resumed(saved.agreement)
+
+    def _set_direction(self, direction: bytes | None) -> None:
+        if self.diversity is not None:
+            self.diversity.direction = direction or b""
+
+    def _encoded(self) -> str:
+        """Only a job that repeats bit for bit needs the direction. Others keep their gain for one more round."""
+        direction = self.diversity.direction if self.diversity and self._has_fixed_rounds else None
+        return msgspec.json.encode(_Saved(4, self.agreement, direction or None)).decode()
 
     @property
     def is_at_first_round(self) -> bool:
@@ -139,7 +164,7 @@ class AutoLength(Piggyback):
         self.steps = length
 
     def user_state(self) -> dict[str, str]:
-        return {SCHEDULE: _encoded(self.agreement)} if self.is_saved else {}
+        return {SCHEDULE: self._encoded()} if self.is_saved else {}
 
     def state(self, round_arrived: bool) -> str | None:
         """The user state lacks the decision of a round in flight, which a pinned job needs to repeat bit for bit."""
@@ -149,11 +174,11 @@ class AutoLength(Piggyback):
         later.auto_scale, later.diversity = copy.copy(self.auto_scale), copy.copy(self.diversity)
         for piggyback in (later.auto_scale, later.diversity, later):
             piggyback.after_round()
-        return _encoded(later.agreement)
+        return later._encoded()
 
     def load_state(self, state: str | None) -> None:
         self._has_loaded = True
-        self._loaded_decision = self.rule.resumed(_decoded(state)) if state and self._has_fixed_rounds else None
+        self._loaded_decision = self._restore(state) if state and self._has_fixed_rounds else None
 
     @property
     def _has_fixed_rounds(self) -> bool:
@@ -164,6 +189,15 @@ class AutoLength(Piggyback):
     def follows_diversity(self) -> bool:
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
         return is_scaled and self.diversity is not None and bool(self.agreement.rule_version)
+
+    @property
+    def may_raise_gain(self) -> bool:
+        return self.follows_diversity and self.agreement.rule_version >= GAIN_VERSION and not self.keeps_steps
+
+    def note_optimizer(self, rate: float, beta1: float) -> None:
+        """Take the script's values in a step. Without them a warm-up could pass for a low rate, so none is raised."""
+        if 0 < rate < FIXED_POINT and 0 <= beta1 < 1 and self.may_raise_gain:
+            self._rate, self._beta1 = int(np.float32(rate).view(np.int32)), int(beta1 * FIXED_POINT)
 
     def start_division(self, machines: int, accumulation: int) -> None:
         """Fit the parts to the workers that begin or resume the job, before their first step."""
@@ -183,6 +217,7 @@ class AutoLength(Piggyback):
 
     def forget_rounds(self) -> None:
         """The number of fragments has changed, so earlier rounds say nothing about the link."""
+        self._set_direction(None)  # it has other coordinates
         self._recent.clear()
         self.costs = {}
         self._flight = Flight()
@@ -204,7 +239,8 @@ class AutoLength(Piggyback):
             costs = self._measure()._replace(fragment_share=self.split.largest_share)
         if self.balancer is not None:
             costs = costs._replace(speed=self.balancer.speed)
-        self.own[self._rank] = _Row(agreement, accumulation, has_new_parts, costs).cells()
+        self.own[self._rank] = _Row(agreement, accumulation, has_new_parts, self._rate, self._beta1, costs).cells()
+        self._rate = self._beta1 = 0  # it may go on standby
         return self.own
 
     def _measure(self) -> Costs:
@@ -253,6 +289,7 @@ class AutoLength(Piggyback):
         self.agreement = sent = max(row.agreement for row in rows.values())
         self.accumulations = {rank: row.accumulation for rank, row in rows.items() if row.accumulation}
         if self.accumulations:
+            self._follow_updates(rows.values())
             self._divide(min(self.accumulations.values()), has_changed=any(row.has_new_parts for row in rows.values()))
         ratio = self.agreement.division.parts / self.rule.parts
         self.costs = {rank: cost.in_steps_of(ratio) for rank, cost in self.costs.items()}  # until joiners have measured
@@ -269,6 +306,23 @@ class AutoLength(Piggyback):
             self.steps = math.ceil(MARGIN * max(cost.longest_flight for cost in costs))
         # A worker that misses this table, after a timeout, gets the next one within a third of the current length.
         self.agreement = self.agreement._replace(after=max(self.agreement.after, self.rule.allowed(sent.after / 2)))
+
+    def _follow_updates(self, rows: Collection[_Row]) -> None:
+        """Set the next gain."""
+        agreement = self.agreement
+        if self.auto_scale is None or self.diversity is None or agreement.rule_version < GAIN_VERSION:
+            return
+        machines, parts = self.auto_scale.machines, agreement.parts_before / FIXED_POINT
+        diversity, cosine, gain = self.diversity.value(machines), self.diversity.cosine(), agreement.gain / FIXED_POINT
+        rate, beta1 = max((row.rate, row.beta1 / FIXED_POINT) for row in rows)
+        if diversity is not None and cosine is not None:
+            power = scaling_for(machines, agreement.before, diversity, parts).beta1_power
+            persists = persistence(cosine, (beta1 if rate else _USUAL_BETA1) ** power, agreement.before)
+            gain = next_gain(gain, machines, parts, diversity, persists, may_raise=0 < rate <= agreement.rate)
+        elif diversity is not None:  # a short run cannot wait for a second round
+            gain = max(gain, next_gain(gain, machines, parts, diversity, persists=0, may_raise=False))
+        self.agreement = agreement._replace(gain=round(gain * FIXED_POINT), rate=rate)
+        self.diversity.keep_direction()
 
     def _divide(self, accumulation: int, has_changed: bool) -> None:
         """Set the next parts, and a length that takes as much time with them."""

@@ -50,6 +50,7 @@ class Reports:
             self._kv.participation.overhead_seconds += (lap.blocked_seconds - lap.waited_seconds) / timings.scale
 
     def after_finish(self, workers: int, last_step: int | None) -> None:
+        self._kv.participation.shortfall = self._advisor.shortfall() or ""
         self.tell(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
         self.tell(self._advisor.pinning_settings(is_last_chance=True), is_routine=True)
 

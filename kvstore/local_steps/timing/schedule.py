@@ -81,8 +81,8 @@ class Schedule:
     def scaling(self) -> Scaling:
         if self.auto_scale is None:
             return Scaling()
-        version = self.auto.agreement.rule_version
-        return self.auto_scale.scaling(self.length, self._diversity, self.parts_at(self.steps), version)
+        version, gain = self.auto.agreement.rule_version, self.auto.agreement.gain / FIXED_POINT
+        return self.auto_scale.scaling(self.length, self._diversity, self.parts_at(self.steps), version, gain)
 
     @property
     def _diversity(self) -> float | None:

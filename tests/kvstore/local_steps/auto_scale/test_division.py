@@ -11,7 +11,6 @@ from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.rule import scaling_for
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import Flight
-from kvstore.local_steps.timing.advice import Advisor
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.network.packing import Packer
 from kvstore.values.contribution import PseudoGradient
@@ -40,11 +39,14 @@ def test_the_jobs_batch_stays_when_machines_come_or_go():
     assert next_division(Division(4, 8), 1, 8, 1.0) == (1, 1)
 
 
-def test_equal_updates_are_not_lengthened_and_divided_ones_trade_rate_for_momentum():
-    assert scaling_for(8, 3, diversity=1)[1:] == (1, 1, 0)
-    assert scaling_for(8, 3, diversity=3)[1:] == pytest.approx((1.232, 2, 0.188), abs=1e-3)
-    assert scaling_for(8, 3, diversity=4.5) == scaling_for(8, 3)
-    assert scaling_for(3, 3, diversity=3) == scaling_for(3, 3)
+def test_the_rule_of_release_0_8_does_not_lengthen_equal_updates():
+    assert scaling_for(8, 3, diversity=1, version=2)[1:] == (1, 1, 0)
+    assert scaling_for(8, 3, diversity=3, version=2)[1:] == pytest.approx((1.232, 2, 0.188), abs=1e-3)
+    assert scaling_for(8, 3, diversity=4.5, version=2) == scaling_for(8, 3)
+    assert scaling_for(3, 3, diversity=3, version=2) == scaling_for(3, 3)
+
+
+def test_divided_steps_trade_rate_for_momentum():
     assert scaling_for(8, 9, diversity=3, parts=8)[1:] == pytest.approx((0.287, 8, 0.646), abs=1e-3)
 
 
@@ -132,8 +134,8 @@ class Job:
             piggyback.table[:] = table
             piggyback.after_round()
 
-    def round(self, agree):
-        """Return the parts and the length of the round that has ended."""
+    def round(self, agree, sign=1, rate=0.0):
+        """Return the parts and the length of the round that has ended. `rate`: the script's learning rate."""
         ((parts, length),) = {(one.parts_at(one.steps), one.length) for one in self.schedules}
         self.now += length * STEP_SECONDS / parts
         for rank, schedule in enumerate(self.schedules):
@@ -141,7 +143,8 @@ class Job:
                 schedule.count_step()
             schedule.time.block(self.now)
             schedule.time.unblock(self.now)
-            schedule.diversity.set_coordinates(np.eye(SLOTS)[0 if agree else rank])
+            schedule.auto.note_optimizer(rate, 0.9)
+            schedule.diversity.set_coordinates(sign * np.eye(SLOTS)[0 if agree else rank])
         sent = [[piggyback.before_round() for piggyback in self.piggybacks(one)] for one in self.schedules]
         for schedule in self.schedules:
             self.receive(schedule, list(map(sum, zip(*sent, strict=True))))
@@ -156,7 +159,7 @@ def test_rounds_last_three_exchanges_while_the_parts_change():
     job = Job(8)
     assert job.run(8, agree=True) == [(8, 3), (8, 15)]
     assert job.run(10, agree=False) == [(8, 15), (4, 9), (2, 6), (2, 3), (1, 3)]
-    assert job.schedules[0].scaling == scaling_for(8, 3)
+    assert job.schedules[0].scaling == scaling_for(8, 3)._replace(lr_factor=1.682)
     assert job.run(10, agree=True)[-1] in [(8, 15), (8, 18)]
 
 
@@ -185,16 +188,6 @@ def test_joiners_get_the_parts_and_raise_them():
     del job.schedules[1:]
     assert job.run(6, agree=True)[-1] == (1, 3)
     assert job.schedules[0].scaling == scaling_for(1, 3)
-
-
-@pytest.mark.parametrize(("accumulation", "agree", "times"), [(1, True, 1), (1, False, 0), (8, True, 0)])
-def test_machines_that_hardly_pay_are_reported_once(accumulation, agree, times):
-    job = Job(8, accumulation)
-    advisor, texts = Advisor(job.schedules[0], AUTO), []
-    for _ in range(30):
-        job.round(agree)
-        texts.append(advisor.after_round(8) or "")
-    assert sum("hardly pay" in text and "more gradient accumulation" in text for text in texts) == times
 
 
 def test_keeping_the_parts_keeps_the_length_that_suits_them():

@@ -221,8 +221,16 @@ def test_format_3_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":3,"agreement":[36,12,9,36,0,0,2,2,3500,8000,8000,8000,17]}', tmp_path / "store")
     agreement = local._engine.schedule.auto.agreement
     assert (agreement.rule_version, agreement.fragment_seed) == (2, 17)
-    with pytest.raises(CheckpointError, match="sync_every"):
-        loaded('{"format":4,"agreement":[36,12,21]}', tmp_path / "store")
+
+
+def test_format_4_of_the_saved_state_is_read(tmp_path):
+    text = '{"format":4,"agreement":[36,3,3,0,0,0,1,3,1500,1000,1000,1000,0,2900,961656599],"direction":"%s"}'
+    agreement = loaded(text % ("f4EA" * 341 + "fw=="), tmp_path / "store")._engine.schedule.auto.agreement
+    assert (agreement.rule_version, agreement.gain) == (3, 2900)
+    assert np.int32(agreement.rate).view(np.float32) == np.float32(2e-4)
+    for unknown in (text % "f4EA", '{"format":5,"agreement":[36,12,21]}'):
+        with pytest.raises(CheckpointError, match="sync_every"):
+            loaded(unknown, tmp_path / "store")
 
 
 def test_wrong_settings_are_refused(make_job):

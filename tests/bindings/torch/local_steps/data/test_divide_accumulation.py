@@ -30,6 +30,7 @@ class Loop:
 
     def __init__(self, store, noise=0.0, accumulation=4, divide=True, optimizer=torch.optim.Adam, rounds=PINNED, **end):
         self.weight, self.noise, self.steps = torch.nn.Parameter(torch.zeros(1000)), noise, []
+        self.factors = []
         self.optimizer = optimizer([self.weight], lr=0.01)
         self.local = LocalSteps([("weight", self.weight)], kvstore=store, optimizer=self.optimizer, **rounds)
         self.local.register_state(self.optimizer)
@@ -51,6 +52,7 @@ class Loop:
             self.optimizer.step()
             self.steps.append(samples)
             self.local.step()
+            self.factors.append(self.local.scaling.lr_factor)
             if self.local.kvstore.checkpoints.periodic:
                 wait_for_snapshot(self.local.kvstore)
             samples = []
@@ -73,8 +75,9 @@ def assert_one_epoch(loops):
 @pytest.mark.parametrize(("noise", "batches"), [(0, [1]), (100, [1, 2, 4])])
 def test_the_accumulation_follows_the_machines_agreement(make_job, caplog, noise, batches, rounds):
     loops = make_job(4, 1, timings=TIMINGS).parallel(lambda store: Loop(store, noise, rounds=rounds).train())
-    divided = 4**-0.5 if rounds is PINNED else 4**-0.6
-    assert loops[0].local.scaling.lr_factor == pytest.approx(4**0.25 if noise else divided)
+    # Neither overshoots, so both get the full gain. With noise, that rests on an estimate of the diversity.
+    factor = pytest.approx(4**0.35, rel=0.04) if noise else pytest.approx(2 * 4**-0.6)
+    assert loops[0].local.scaling.lr_factor == factor
     assert ("divide_accumulation=True" in caplog.text) == (rounds is ADAPTIVE), "the settings that pin the choice"
     assert [loop.batches for loop in loops] == [batches] * 4
     assert loops[0].loader.initial_steps == SIZE / 8
@@ -111,7 +114,7 @@ def test_other_jobs_keep_the_scripts_accumulation(make_job, settings):
 
 
 @pytest.mark.parametrize(
-    ("auto_scale", "batches", "factor"), [(None, 4, 1), (True, 4, 2**0.25), ("diversity", 2, 2**-0.5)]
+    ("auto_scale", "batches", "factor"), [(None, 4, 1), (True, 4, 2**0.25), ("diversity", 2, 1.414 * 2**-0.6)]
 )
 def test_a_fixed_length_divides_by_default_only_if_it_follows_the_diversity(make_job, auto_scale, batches, factor):
     rounds = PINNED | {"auto_scale": auto_scale}
@@ -143,7 +146,7 @@ def test_a_loop_that_counts_its_own_batches_keeps_them(make_job, caplog):
 @pytest.mark.costly
 def test_a_resumed_job_keeps_its_batch(make_job, tmp_path, machines, batches, rounds):
     def save(store):
-        loop = Loop(store, noise=100).train(until=15)
+        loop = Loop(store, noise=100).train(until=21)
         loop.local.save_checkpoint(tmp_path)
         return loop.loader.accumulation_steps
 
@@ -173,6 +176,36 @@ def test_a_pinned_job_resumes_bit_for_bit(make_job, tmp_path, until):
         assert later.steps == whole.steps[until:] and torch.equal(later.weight, whole.weight)
 
 
+@pytest.mark.parametrize("until", [8, 11, 12, 15])
+@pytest.mark.costly
+def test_a_raised_rate_resumes_bit_for_bit(make_job, tmp_path, until):
+    def save(store):
+        loop = Loop(store, noise=2, accumulation=1).train(until=until)
+        loop.local.save_checkpoint(tmp_path)
+        return loop.train(until=26)
+
+    def load(store):
+        loop = Loop(store, noise=2, accumulation=1)
+        loop.local.load_checkpoint(tmp_path)
+        return loop.train(until=26)
+
+    whole, later = (make_job(3, 1).parallel(work)[0] for work in (save, load))
+    assert whole.local.scaling.lr_factor > 1.8 and torch.equal(later.weight, whole.weight)
+
+
+@pytest.mark.costly
+def test_at_a_low_rate_four_machines_go_as_far_as_one(make_job):
+    loop, *_ = make_job(4, 1).parallel(lambda store: Loop(store, accumulation=1, steps=400).train())
+    assert loop.local.steps == 100 and 0.85 < -loop.weight.mean().item() / (400 * 0.01) < 1
+
+
+@pytest.mark.costly
+def test_a_job_that_takes_all_steps_does_not_raise_a_low_rate(make_job):
+    settings = {"divide": None, "rounds": PINNED | {"auto_scale": "diversity"}, "steps": 24}
+    loop, _ = make_job(2, 1).parallel(lambda store: Loop(store, **settings).train())
+    assert loop.local.scaling.lr_factor == pytest.approx(1.189)
+
+
 def test_a_job_that_was_saved_during_its_first_round_stays_divided(make_job, tmp_path):
     def load(store):
         loop = Loop(store, rounds=ADAPTIVE)
@@ -195,7 +228,7 @@ def test_a_pinned_job_continues_a_periodic_checkpoint(make_job, tmp_path, rounds
         loop = Loop(store, 100, rounds={"sync_every": 7, "delay": 2})
         began, batches = loop.local.steps, loop.loader.accumulation_steps
         assert began > 30 and batches == 4 and loop.local.next_round % 7 == 0
-        assert loop.local.scaling.lr_factor == pytest.approx(4**0.25)
+        assert loop.local.scaling.lr_factor == earlier[store.rank].factors[: began + 2][-1] > 1, "that round's result"
         loop.steps += earlier[store.rank].steps[:began]
         return loop.train()
 

@@ -57,7 +57,7 @@ def test_it_equals_the_rule_applied_by_hand(make_job, caplog, timing):
 
 def test_automatic_rounds_turn_it_on_and_follow_the_diversity(make_job, caplog):
     found = run(make_job(3, 2), **AUTO)
-    assert caplog.text.count("auto_scale for 3 machines, counted by speed: learning rate up to x 1.32") == 1
+    assert caplog.text.count("auto_scale for 3 machines, counted by speed: learning rate up to x 2.28") == 1
     np.testing.assert_allclose(found, run(make_job(3, 1), sync_every=3, auto_scale="diversity"), rtol=1e-9)
 
 

@@ -1,0 +1,47 @@
+"""`Shortfall`: finds that a job cannot make up for taking fewer steps than one machine would. Pure."""
+
+from __future__ import annotations
+
+import math
+
+from kvstore.local_steps.auto_scale.rule import RATE_EXPONENT, Scaling
+from kvstore.wording import setting
+
+ENOUGH = 0.75
+"""Jobs with a lower mean `reach` were worth as little as a quarter of their machines."""
+
+
+def reach(scaling: Scaling, machines: float, parts: float, diversity: float) -> float:
+    """Return how far a round moves the weights, as a share of what one machine would on the same data."""
+    if round(machines) < max(2 * parts, 3):  # few steps are missing
+        return 1.0
+    gain = scaling.lr_factor * math.pow(parts, RATE_EXPONENT)
+    return min(gain * math.sqrt(diversity) / (1 - scaling.outer_momentum) / machines, 1.0)
+
+
+class Shortfall:
+    """`steps` counts those of the rounds that this worker has seen."""
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self._lost_steps = 0.0
+
+    def note_round(self, steps: int, reach: float) -> None:
+        self.steps += steps
+        self._lost_steps += steps * (1 - reach)
+
+    def describe(self, remaining_steps: int, obstacle: str | None) -> str | None:
+        """Return a warning if the remaining steps cannot make up for it. `obstacle`: why `auto_scale` is off."""
+        if self._lost_steps <= (1 - ENOUGH) * (self.steps + (0 if obstacle else remaining_steps)):
+            return None
+        remedy = (
+            "Use fewer machines, or a smaller batch per device and more gradient accumulation, which the job can "
+            f"divide among its machines with {setting('divide_accumulation', True)}"
+        )
+        if obstacle:
+            remedy = f"Use fewer machines, or let auto_scale apply: {obstacle}"
+        mean = 1 - self._lost_steps / self.steps
+        return (
+            "the model may be worse than one machine's on the same data: the job takes fewer optimizer steps, and "
+            f"could lengthen them to only {100 * mean:.0f} % of what that needs. {remedy}"
+        )
