@@ -2,6 +2,7 @@
 
 \b
     python scripts/accuracy/worth --task lora_2048 --workers 8 --method local --exchange 0.6
+    python scripts/accuracy/worth --task answers --workers 8 --method local --exchange 0.6
     python scripts/accuracy/worth --task tuned --plot worth.png
     python scripts/accuracy/worth --task lora --workers 8 --method local --set sync_every=3 --set delay=1
     python scripts/accuracy/worth --task conv --speeds 1,0.1 --step-time 0.02
@@ -20,7 +21,9 @@ more. Eight machines across an ocean have --exchange 0.6. Otherwise the job meas
 needs steps that are padded to --step-time. That padding also gives the job's samples per second.
 
 Fine-tuned language models also report their loss on unrelated text, beside one machine's at the same held-out loss.
-The tasks dpo, letters_2048, pairs_128, resnet and t5 are held out: do not use them to choose defaults.
+The recipes answers, answers_2x4, intents, clothes, dpo and grpo have the low rates that tutorials use. They report
+their own metrics beside one machine's on all of the data. `distance` is how far the weights end from their start.
+The tasks clothes, dpo, grpo, letters_2048, pairs_128, resnet and t5 are held out: do not use them to choose defaults.
 """
 
 from __future__ import annotations

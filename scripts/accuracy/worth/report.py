@@ -18,6 +18,8 @@ TYPICAL_STEP_SECONDS = 12.0
 TYPICAL_OVERHEAD_SECONDS = 0.3
 TYPICAL_LATENCY_SECONDS = 0.8
 """What an exchange across an ocean takes whatever its size: round trips, TCP's slow start and retransmissions."""
+METRICS = ("accuracy", "margin", "reward", "distance")
+"""A task's own metrics, and how far the weights end from their start."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +30,9 @@ class Report:
     losses_only: bool
 
     def alone(self, run: Run, part: int) -> None:
-        self._print(run, f"alone 1/{part}", _cells(self._baseline(run, part)))
+        result = self._baseline(run, part)
+        metrics = [f"{name} {result[name]:.3g}" for name in METRICS if name in result]
+        self._print(run, f"alone 1/{part}", _cells(result) + metrics)
 
     def local(
         self, run: Run, speeds: Sequence[float], step_time: float, exchange: float | None, settings: dict[str, Any]
@@ -51,6 +55,8 @@ class Report:
             notes.append(f"{result['samples_per_second']:.1f} samples/s")
         if step_time or min(speeds) < 1:
             notes.append(f"own steps {result['own_steps']}")
+        if result.get("shortfall"):
+            notes.append("the job has warned of a worse model")
         if result["overruns"]:
             notes.append(f"{result['overruns']} steps overran --step-time")
         return self._compare(run, f"local x{len(speeds)}", sum(speeds), result, notes)
@@ -77,6 +83,11 @@ class Report:
             cells.insert(0, f"worth {worth:.2f} of {machines:.3g}")
             if "unrelated_loss" in result:
                 cells[-1] += f" (alone {at_same_loss(result['loss'], alone('loss'), alone('unrelated_loss')):.4f})"
+        for name in METRICS:
+            if name in result:
+                cells.append(
+                    f"{name} {result[name]:.3g}" + ("" if self.losses_only else f" (alone {alone(name)(1):.3g})")
+                )
         self._print(run, label, cells + notes)
         return worth
 

@@ -24,11 +24,19 @@ def mean_loss(trainer: Any, samples: list[Sample]) -> float:
     return float(torch.stack(losses).mean())
 
 
+def classification(trainer: Any, samples: list[Sample]) -> dict[str, float]:
+    batch = torch.utils.data.default_collate(samples)
+    output = trainer.model(**batch)
+    is_right = output.logits.argmax(1) == batch["labels"]
+    return {"loss": float(output.loss), "accuracy": 100 * float(is_right.float().mean())}
+
+
 @dataclass(frozen=True)
 class Task:
     """`rate`, `batch` and the further `TrainingArguments` are one machine's.
 
-    `unrelated_loss` takes the trained model, and measures forgetting.
+    `unrelated_loss` takes the trained model, and measures forgetting. `metrics` replaces `loss`, and returns the
+    recipe's own metrics beside it.
     """
 
     model: Any
@@ -40,6 +48,7 @@ class Task:
     make_trainer: Callable[[Any, list[Sample], dict[str, Any]], Any] = plain_trainer
     loss: Callable[[Any, list[Sample]], float] = mean_loss
     unrelated_loss: Callable[[Any], float] | None = None
+    metrics: Callable[[Any, list[Sample]], dict[str, float]] | None = None
 
 
 def split(samples: Sequence[Sample], training: int, held_out: int) -> tuple[list[Sample], list[Sample]]:

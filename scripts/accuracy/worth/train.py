@@ -31,10 +31,17 @@ def trainer_of(task: Task, arguments: dict[str, Any]) -> Iterator[Any]:
         yield trainer
 
 
-def evaluate(task: Task, trainer: Any) -> dict[str, Any]:
+def trained_weights(task: Task) -> torch.Tensor:
+    """Return a flat copy."""
+    return torch.cat([weight.detach().flatten() for weight in task.model.parameters() if weight.requires_grad])
+
+
+def evaluate(task: Task, trainer: Any, start: torch.Tensor) -> dict[str, Any]:
+    """`start`: the `trained_weights` before training."""
     trainer.model.eval()
     with torch.no_grad():
-        result = {"steps": trainer.state.global_step, "loss": task.loss(trainer, task.held_out)}
+        result = {"steps": trainer.state.global_step, "distance": float(trained_weights(task).dist(start))}
+        result |= task.metrics(trainer, task.held_out) if task.metrics else {"loss": task.loss(trainer, task.held_out)}
         if task.unrelated_loss is not None:
             result["unrelated_loss"] = task.unrelated_loss(trainer.model)
     return result

@@ -16,7 +16,7 @@ from typing import Any
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.pace import Pace
 from scripts.accuracy.worth.run import Run
-from scripts.accuracy.worth.train import evaluate, trainer_of
+from scripts.accuracy.worth.train import evaluate, trained_weights, trainer_of
 from scripts.bench.speedup.case import TRAINABLE_PARAMETERS
 
 BARRIER_TIMEOUT = 900.0
@@ -55,7 +55,8 @@ def barrier(path: Path, machine: int) -> None:
 def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float, name: str) -> None:
     run = Run(name, seed)
     task = load_task(run.task_module, seed)
-    count = sum(one.numel() for one in task.model.parameters() if one.requires_grad)
+    start = trained_weights(task)
+    count = len(start)
     if count != TRAINABLE_PARAMETERS[name]:
         raise SystemExit(f"the task trains {count} parameters: update TRAINABLE_PARAMETERS, which scales the link")
     barrier(folder / "loaded", machine)
@@ -68,7 +69,7 @@ def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float,
         record |= {"overruns": pace.overruns, "timeline": pace.timeline}
         barrier(folder / "trained", machine)
         if machine == 0:  # all have the same model
-            record |= evaluate(task, trainer)
+            record |= evaluate(task, trainer, start)
     (folder / f"machine{machine}.json").write_text(json.dumps(record))
 
 

@@ -19,7 +19,7 @@ from kvstore.server.launch.plan import new_job
 from scripts.accuracy.worth.forked import in_processes
 from scripts.accuracy.worth.pace import Pace
 from scripts.accuracy.worth.task import Task
-from scripts.accuracy.worth.train import evaluate, trainer_of
+from scripts.accuracy.worth.train import evaluate, trained_weights, trainer_of
 
 
 def train(
@@ -33,6 +33,7 @@ def train(
 
     With `timings`, the job chooses its rounds by that model, whatever its steps take.
     """
+    start = trained_weights(task)
 
     def worker(job: dict[str, Any], rank: int) -> dict[str, Any]:
         os.environ.update(environment_of(worker_id=rank, **job))
@@ -46,12 +47,13 @@ def train(
             result = {"began": pace.began, "ended": time.monotonic(), "steps": pace.steps, "overruns": pace.overruns}
             assert callback.local is not None
             progress = {"rounds": callback.local.stats()["rounds"], "epochs": trainer.state.epoch}
+            progress["shortfall"] = callback.local.kvstore.participation.shortfall
             if trainer.args.gradient_accumulation_steps > 1:
                 progress["accumulation"] = [(size, len(list(steps))) for size, steps in groupby(pace.batches)]
             callback.local.kvstore.close()
             if rank > 0:  # it has the same parameters
                 return result
-            return {**result, "job": evaluate(task, trainer) | progress}
+            return {**result, "job": evaluate(task, trainer, start) | progress}
 
     with servers(len(step_seconds)) as job:
         workers = in_processes([partial(worker, job, rank) for rank in range(len(step_seconds))])

@@ -35,8 +35,10 @@ def preference(passage: list[int], rng: random.Random) -> Sample:
     return {"prompt_ids": passage[:PROMPT_TOKENS], "chosen_ids": chosen, "rejected_ids": rejected}
 
 
-def preference_loss(trainer: Any, samples: list[Sample]) -> float:
-    return float(trainer.evaluate(datasets.Dataset.from_list(samples))["eval_loss"])
+def preferences(trainer: Any, samples: list[Sample]) -> dict[str, float]:
+    metrics = trainer.evaluate(datasets.Dataset.from_list(samples)) | trainer.state.log_history[-1]
+    accuracy, margin = 100 * metrics["eval_rewards/accuracies"], metrics["eval_rewards/margins"]
+    return {"loss": metrics["eval_loss"], "accuracy": accuracy, "margin": margin}
 
 
 def load() -> Task:
@@ -56,4 +58,4 @@ def load() -> Task:
         )
 
     training, held_out = split(pairs, training=2240, held_out=768)
-    return Task(model, training, held_out, rate=2e-5, batch=4, make_trainer=make_trainer, loss=preference_loss)
+    return Task(model, training, held_out, rate=2e-5, batch=4, make_trainer=make_trainer, metrics=preferences)
