@@ -38,7 +38,8 @@ from kvstore.values.progress import SCHEDULE
 MARGIN = 1.5
 """Rounds vary with packet loss, and waiting for one costs more than a few steps of staleness."""
 _RECENT_ROUNDS = 3
-_USUAL_BETA1 = 0.9
+_USUAL_BETA1 = 900
+"""In thousandths, for a script that does not show its optimizer."""
 
 
 class _Row(NamedTuple):
@@ -51,7 +52,7 @@ class _Row(NamedTuple):
     """1 if the round's steps had other parts. Its diversity would change the parts a second time for one reason."""
     rate: int = 0
     beta1: int = 0
-    """The script's values in the round's last step: as in `Agreement.rate`, and in thousandths. 0 if unknown."""
+    """The script's values in the round's last step: as in `Agreement.rate`, and in thousandths."""
     costs: Costs = Costs()
 
     def cells(self) -> list[int]:
@@ -113,7 +114,7 @@ class AutoLength(Piggyback):
         self.accumulations: dict[int, int] = {}
         self.keeps_steps = False
         self.split = Split()
-        self._rate = self._beta1 = 0
+        self._rate, self._beta1 = 0, _USUAL_BETA1
         self._rank = rank
         self._laps = LapTimer(time)
         self._flight = Flight()
@@ -196,8 +197,10 @@ class AutoLength(Piggyback):
 
     def note_optimizer(self, rate: float, beta1: float) -> None:
         """Take the script's values in a step. Without them a warm-up could pass for a low rate, so none is raised."""
-        if 0 < rate < FIXED_POINT and 0 <= beta1 < 1 and self.may_raise_gain:
-            self._rate, self._beta1 = int(np.float32(rate).view(np.int32)), int(beta1 * FIXED_POINT)
+        if 0 < rate < FIXED_POINT and self.may_raise_gain:
+            self._rate = int(np.float32(rate).view(np.int32))
+        if 0 <= beta1 < 1:
+            self._beta1 = int(beta1 * FIXED_POINT)
 
     def start_division(self, machines: int, accumulation: int) -> None:
         """Fit the parts to the workers that begin or resume the job, before their first step."""
@@ -240,7 +243,7 @@ class AutoLength(Piggyback):
         if self.balancer is not None:
             costs = costs._replace(speed=self.balancer.speed)
         self.own[self._rank] = _Row(agreement, accumulation, has_new_parts, self._rate, self._beta1, costs).cells()
-        self._rate = self._beta1 = 0  # it may go on standby
+        self._rate = 0  # it may go on standby
         return self.own
 
     def _measure(self) -> Costs:
@@ -317,7 +320,7 @@ class AutoLength(Piggyback):
         rate, beta1 = max((row.rate, row.beta1 / FIXED_POINT) for row in rows)
         if diversity is not None and cosine is not None:
             power = scaling_for(machines, agreement.before, diversity, parts).beta1_power
-            persists = persistence(cosine, (beta1 if rate else _USUAL_BETA1) ** power, agreement.before)
+            persists = persistence(cosine, beta1**power, agreement.before)
             gain = next_gain(gain, machines, parts, diversity, persists, may_raise=0 < rate <= agreement.rate)
         elif diversity is not None:  # a short run cannot wait for a second round
             gain = max(gain, next_gain(gain, machines, parts, diversity, persists=0, may_raise=False))
