@@ -12,7 +12,7 @@ from kvstore.shared_types import Count, Entry
 class Work(Entry, frozen=True):
     """A pseudo-gradient holds so many `steps`, of a round of this `length`.
 
-    `is_scaled`: by `auto_scale`, and then with this `diversity`, `parts` and `rule_version`; see `scaling_for`.
+    `is_scaled`: by `auto_scale`, and then with this `diversity`, `parts`, `rule_version` and `gain`; see `scaling_for`.
     """
 
     steps: Count
@@ -21,6 +21,7 @@ class Work(Entry, frozen=True):
     diversity: Annotated[float, Meta(ge=1)] | None = None
     parts: Annotated[float, Meta(ge=1)] = 1.0
     rule_version: Count = 0
+    gain: Annotated[float, Meta(gt=0)] = 1.0
 
 
 class ChunkPushes(NamedTuple):

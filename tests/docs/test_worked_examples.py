@@ -25,8 +25,11 @@ def test_scaling_by_the_diversity():
     for _ in range(5):
         gains = [next_gain(gain, 8, 1, *one, may_raise=True) for gain, one in zip(gains, measured, strict=True)]
     assert f"| gain | {' | '.join(f'{gain:.2f}' for gain in gains)} |" in SCALING
-    full = scaling_for(8, 6, 2)
-    assert f"is then {full.outer_momentum:.2f}, and β₁ is 0.9⁸ = {0.9**full.beta1_power:.2f}" in SCALING
+    columns = [
+        scaling_for(8, 6, one[0], gain=gain, has_gained=gain > 1) for gain, one in zip(gains, measured, strict=True)
+    ]
+    assert f"| outer momentum | {' | '.join(f'{one.outer_momentum:.2g}' for one in columns)} |" in SCALING
+    assert f"| β₁ | {' | '.join(f'{0.9**one.beta1_power:.2f}' for one in columns)} |" in SCALING
     assert f"took 3, N is {count_machines([6, 6, 3])}" in SCALING
     assert AutoScale(0, 8, 8, TimeSplit(0)).take_report(3, False, (1, 1), may_raise=True) in GUIDE
 
@@ -37,7 +40,8 @@ def test_dividing_the_accumulation():
         division = next_division(division, 8, 8, diversity)
         batches = batches_per_step(8, division.parts)
         length = LengthRule(parts=division.parts).length_for(Load(0.6 * division.parts))
-        one = scaling_for(8, length, diversity, division.parts, gain=usual_gain(8, division.parts))
+        gain = usual_gain(8, division.parts)
+        one = scaling_for(8, length, diversity, division.parts, gain=gain, has_gained=gain > 1)
         factors = f"\N{MULTIPLICATION SIGN} {one.lr_factor:.2f} | {one.outer_momentum:.2f} | {0.9**one.beta1_power:.2f}"
         assert f"| {division.parts:g} | {batches} | {8 * batches} | {factors} | {length} |" in SCALING
 

@@ -14,7 +14,7 @@ import math
 
 from kvstore.local_steps.auto_scale.division import ORTHOGONAL, disagreement
 
-PERSISTENT = 0.4
+PERSISTENT = 0.5
 """Above this persistence, the script's rate counts as low. So it does if hardly any share overshoots."""
 OVERSHOOTING = 0.25
 """With a smaller sum of disagreement and persistence, the steps are too long."""

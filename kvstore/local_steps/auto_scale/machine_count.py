@@ -48,10 +48,11 @@ class AutoScale(Piggyback):
         parts: float = 1.0,
         version: int = RULE_VERSION,
         gain: float = 1.0,
+        has_gained: bool = False,
     ) -> Scaling:
         if self.obstacle:
             return Scaling()
-        return scaling_for(self.machines, sync_every, diversity, parts, version, gain)
+        return scaling_for(self.machines, sync_every, diversity, parts, version, gain, has_gained)
 
     def before_round(self) -> NDArray:
         self.own[self._rank] = self._laps.take().own_steps

@@ -5,8 +5,8 @@ gives up to sqrt(N). The inner learning rate and the outer momentum each add a f
 to the power N, so that it averages over as many of the job's samples as on one machine.
 
 That holds for orthogonal updates. A job that measures the gradient `diversity` multiplies the learning rate by the
-`gain` instead. A job that takes more steps by a `division` into parts needs only N / parts for its factors, and has
-noisier steps.
+`gain` instead, and its outer momentum lengthens the steps only while that is above 1. A job that takes more steps by a
+`division` into parts needs only N / parts for its factors, and has noisier steps.
 
 N is the sum of the machines' speeds, with the fastest as 1. For N = 1 nothing changes.
 """
@@ -29,6 +29,9 @@ MOMENTUM_EXPONENT = 0.5
 FRESH_ROUND = 9
 LEAST_MOMENTUM_EXPONENT = 0.3
 """Longer rounds than `FRESH_ROUND` have staler results, which bear less momentum. Their exponent falls to this one."""
+FIRST_BETA1_POWER = 4
+"""The limit until a job `has_gained`. Steps that overshoot need Adam's momentum to damp them. The limit never returns:
+a higher beta1 would keep the oscillation that is in the momentum by then."""
 
 
 class Scaling(NamedTuple):
@@ -54,18 +57,27 @@ def scaling_for(
     parts: float = 1.0,
     version: int = RULE_VERSION,
     gain: float = 1.0,
+    has_gained: bool = False,
 ) -> Scaling:
-    """Return the factors for so many machines, and rounds of so many steps."""
+    """Return the factors for so many machines, and rounds of so many steps.
+
+    `has_gained`: the gain is above 1, or has been.
+    """
     is_earlier_rule = version < GAIN_VERSION
-    independent = _independent_machines(machines, diversity) if diversity and is_earlier_rule else machines
-    factor = max(min(independent, machines / parts), 1.0) ** 0.25
+    for_momentum = for_beta1 = machines
+    if diversity is not None and is_earlier_rule:
+        for_momentum = for_beta1 = _independent_machines(machines, diversity)
+    elif diversity is not None:
+        for_momentum = machines if gain > 1 else 1.0
+        for_beta1 = machines if has_gained else min(machines, FIRST_BETA1_POWER)
+    factor = max(min(for_momentum, machines / parts), 1.0) ** 0.25
     rate_exponent, momentum_exponent = _exponents(sync_every, version)
     momentum = 1 - 1 / (factor * parts**momentum_exponent)  # lengthens a steady step by that divisor
     faded_momentum = momentum ** max(sync_every / parts / SHORT_ROUND, 1)
     # A compiled optimizer recompiles for each new beta, so the power takes only a few values.
     power = round(machines)
     if diversity is not None:
-        power = min(power, 1 << round(math.log2(max(independent, parts))))
+        power = min(power, 1 << round(math.log2(max(for_beta1, parts))))
         factor = factor if is_earlier_rule else limited_gain(gain, machines, parts, diversity)
     return Scaling(machines, factor * parts**-rate_exponent, power, faded_momentum)
 

@@ -105,7 +105,8 @@ class Diloco(MomentumRule[DilocoParams]):
                 diversity = min((work.diversity for work in pushes.work if work.diversity), default=None)
                 parts = min(work.parts for work in pushes.work)
                 version = min(work.rule_version for work in pushes.work)
-                return scaling_for(_machines_of(pushes), length, diversity, parts, version).outer_momentum
+                gain = min(work.gain for work in pushes.work)
+                return scaling_for(_machines_of(pushes), length, diversity, parts, version, gain).outer_momentum
         warmup = self.params.momentum_warmup
         share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)
         return self.params.momentum * share * share

@@ -64,6 +64,8 @@ class Agreement(NamedTuple):
     """In thousandths."""
     rate: int = 0
     """The script's learning rate at the last round, as the bits of a float32, which keep its order. 0 if unknown."""
+    has_gained: int = 0
+    """1 from the first round after which the gain was above 1."""
 
     @property
     def grid(self) -> Grid:

@@ -319,12 +319,14 @@ class AutoLength(Piggyback):
         diversity, cosine, gain = self.diversity.value(machines), self.diversity.cosine(), agreement.gain / FIXED_POINT
         rate, beta1 = max((row.rate, row.beta1 / FIXED_POINT) for row in rows)
         if diversity is not None and cosine is not None:
-            power = scaling_for(machines, agreement.before, diversity, parts).beta1_power
-            persists = persistence(cosine, beta1**power, agreement.before)
+            applied = scaling_for(machines, agreement.before, diversity, parts, has_gained=bool(agreement.has_gained))
+            persists = persistence(cosine, beta1**applied.beta1_power, agreement.before)
             gain = next_gain(gain, machines, parts, diversity, persists, may_raise=0 < rate <= agreement.rate)
         elif diversity is not None:  # a short run cannot wait for a second round
             gain = max(gain, next_gain(gain, machines, parts, diversity, persists=0, may_raise=False))
-        self.agreement = agreement._replace(gain=round(gain * FIXED_POINT), rate=rate)
+        rounded = round(gain * FIXED_POINT)
+        has_gained = int(agreement.has_gained or rounded > FIXED_POINT)
+        self.agreement = agreement._replace(gain=rounded, rate=rate, has_gained=has_gained)
         self.diversity.keep_direction()
 
     def _divide(self, accumulation: int, has_changed: bool) -> None:

@@ -81,8 +81,9 @@ class Schedule:
     def scaling(self) -> Scaling:
         if self.auto_scale is None:
             return Scaling()
-        version, gain = self.auto.agreement.rule_version, self.auto.agreement.gain / FIXED_POINT
-        return self.auto_scale.scaling(self.length, self._diversity, self.parts_at(self.steps), version, gain)
+        agreement, parts = self.auto.agreement, self.parts_at(self.steps)
+        gain, has_gained = agreement.gain / FIXED_POINT, bool(agreement.has_gained)
+        return self.auto_scale.scaling(self.length, self._diversity, parts, agreement.rule_version, gain, has_gained)
 
     @property
     def _diversity(self) -> float | None:
@@ -114,8 +115,8 @@ class Schedule:
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
         if not is_scaled and self.balancer is None:
             return None
-        last, version = self.steps - 1, self.auto.agreement.rule_version
-        return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last), version)
+        last, version, gain = self.steps - 1, self.auto.agreement.rule_version, self.auto.agreement.gain / FIXED_POINT
+        return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last), version, gain)
 
     @property
     def length_adapts(self) -> bool:

@@ -20,6 +20,7 @@ USUAL, FULL = 1.68, 4.76
         pytest.param(1, 2.75, 0, 1, id="neutral"),
         pytest.param(1, 1, -0.5, 1 / USUAL, id="overshooting"),
         pytest.param(1, 1, 0.6, 2.5, id="low rate"),
+        pytest.param(1.53, 3.5, 0.44, 1.68, id="a denoiser at its best rate"),
         pytest.param(3, 1, 1.001, FULL, id="no further than one machine"),
         pytest.param(4, 4, 0.9, 2.73, id="the merge lengthens too"),
         pytest.param(1.5, 5.9, 0.3, 2.14, id="low rate and noise"),
@@ -87,6 +88,27 @@ def test_a_low_rate_is_raised_except_while_the_script_raises_it():
     assert factors(Job(8, 1), [1e-4, 2e-4, 2e-4, 1e-4, 2e-4]) == [1, USUAL, FULL, FULL, USUAL]
 
 
+def momenta(job, signs):
+    """Return the outer momentum and the power of beta1 after each round of equal updates."""
+    found = []
+    for sign in signs:
+        job.round(agree=True, sign=sign, rate=1e-4)
+        (scaling,) = {schedule.scaling for schedule in job.schedules}
+        found.append((round(scaling.outer_momentum, 2), scaling.beta1_power))
+    return found
+
+
+def test_a_job_that_overshoots_gets_no_outer_momentum_and_keeps_more_of_adams():
+    assert momenta(Job(8, 1), [1, -1, 1, -1]) == [(0, 4)] * 4
+
+
+def test_the_outer_momentum_ends_with_the_gain_but_beta1_does_not_rise_again():
+    job = Job(8, 1)
+    assert momenta(job, [1, 1]) == [(0, 4), (0.41, 8)]
+    assert momenta(job, [-1, 1] * 5)[-1] == (0, 8)
+    assert job.schedules[0].work(3).gain == pytest.approx(1 / USUAL, abs=0.01)
+
+
 def test_noise_sets_the_gain_after_the_first_round():
     job = Job(8, 1)
     job.round(agree=False)
@@ -133,8 +155,8 @@ def warnings(job, rounds, agree=True, turns=False):
 
 def test_a_job_that_overshoots_warns_once_it_cannot_catch_up():
     rounds, closing = warnings(Job(8, 1), 30, turns=True)
-    assert rounds == [8]
-    assert "only 13 % of what that needs" in closing and "more gradient accumulation" in closing
+    assert rounds == [7]
+    assert "only 8 % of what that needs" in closing and "more gradient accumulation" in closing
 
 
 def test_a_short_run_warns():

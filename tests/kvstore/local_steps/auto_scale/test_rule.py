@@ -56,6 +56,12 @@ def test_the_momentum_follows_the_jobs_version_of_the_rule(version, momentum):
     assert step.item() == pytest.approx(1 + momentum, abs=1e-3)
 
 
+@pytest.mark.parametrize(("gain", "momentum"), [(0.6, 0), (1.0, 0), (1.2, 0.405)])
+def test_the_momentum_needs_a_gain_above_one(gain, momentum):
+    step = Server(np.zeros(1)).round(np.ones((8, 1)), [Work(3, 3, True, 2.0, 1.0, 3, gain)] * 8)
+    assert step.item() == pytest.approx(1 + momentum, abs=1e-3)
+
+
 @pytest.mark.parametrize("progress", [0.05, 0.5])
 def test_a_converged_model_does_not_drift(progress):
     """The optimum is 0. A round takes each worker this share of the way there, with noise."""
