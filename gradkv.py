@@ -28,5 +28,8 @@ def _real_name(name: str) -> str:
     return "kvstore" + name.removeprefix("gradkv")
 
 
-sys.meta_path.insert(0, _Submodules())
-sys.modules[__name__] = kvstore
+if __name__ == "__main__":  # `python -m gradkv` is the command `gradkv`
+    importlib.import_module("kvstore.server.cli").main()
+else:
+    sys.meta_path.insert(0, _Submodules())
+    sys.modules[__name__] = kvstore

@@ -41,6 +41,12 @@ def test_a_missing_submodule_is_reported_by_the_name_that_was_asked_for():
         import gradkv.missing  # noqa: F401
 
 
+@pytest.mark.slow
+def test_running_the_module_runs_the_command():
+    ended = subprocess.run([sys.executable, "-m", "gradkv", "lunch"], capture_output=True, text=True, timeout=120)
+    assert ended.returncode == 2 and "No such command 'lunch'" in ended.stderr
+
+
 def test_the_version_is_the_first_in_the_changelog():
     newest = re.search(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[1]
     assert kvstore.__version__ == newest
