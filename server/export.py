@@ -50,7 +50,7 @@ def export(directory: Path, output: Path) -> str:
     if (latest := latest_round(directory)) > final.round:
         manifest.problem = f"the job has since trained on to round {latest} without finishing"
 
-    text = f"wrote the model of round {final.round} to {output}: {manifest.source}"
+    text = f"wrote to {output} what the job saved when it finished, after round {final.round}: {manifest.source}"
     if (output / TRAINED).exists():
         text += (
             ". Build the model as your script does, and call "

@@ -84,7 +84,7 @@ class BindingKeys:
             raise ConfigError(
                 f"another binding has set an optimizer in this {self.store.type!r} store, which updates all of its "
                 f"keys: give each binding a torch.optim optimizer, which runs on the worker{apart}. After "
-                "LocalSteps, even a closed one, only another LocalSteps can use the store"
+                "LocalSteps, only another LocalSteps can use the store, once you have called close() on the first"
             )
         count = len(self._sharing.compression)
         self.number, self.prefix = count, f"{count}/" if count else ""
