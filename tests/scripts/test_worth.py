@@ -98,7 +98,13 @@ def test_no_baseline_depends_on_the_product():
 
 @pytest.mark.parametrize(
     "change",
-    [{"seed": 1}, {"rate_factor": 2.0}, {"arguments": {"optim": "sgd"}}, {"options": {"settings": {"delay": 2}}}],
+    [
+        {"seed": 1},
+        {"rate_factor": 2.0},
+        {"merges_batches": True},
+        {"arguments": {"optim": "sgd"}},
+        {"options": {"settings": {"delay": 2}}},
+    ],
 )
 def test_a_change_of_settings_repeats_the_run(tree, change):
     assert [trains(tree, run) for run in (LOCAL, replace(LOCAL, **change), LOCAL)] == [True, True, False]

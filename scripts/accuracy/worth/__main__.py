@@ -13,7 +13,7 @@ are worth N * S machines. With --speeds, N is their sum, with the fastest as 1. 
 
 `local` is a real job on loopback, by default with sync_every="auto". `ddp` has N times the batch, the learning rate
 times the square root of N, a warm-up, and the better of Adam's beta1 and beta1 ** N. `alone` prints one machine's runs.
---rate-factor and --arg apply to all three. A task's number is the size of its step.
+--rate-factor, --one-batch and --arg apply to all three. A task's number is the size of its step.
 
 With --exchange, the job's timings are modelled: it chooses its rounds, fragments and each worker's steps as a job with
 40 million parameters and steps of 12 s would, if the whole model's transfer takes so many steps and each exchange 0.8 s
@@ -95,6 +95,7 @@ def train(run: Run) -> dict[str, Any]:
 @click.option("--set", "settings", multiple=True, callback=parse_pairs, help="NAME=VALUE for LocalStepsCallback.")
 @click.option("--arg", "arguments", multiple=True, callback=parse_pairs, help="NAME=VALUE for TrainingArguments.")
 @click.option("--rate-factor", type=POSITIVE, default=1.0, help="Multiplies the task's learning rate.")
+@click.option("--one-batch", is_flag=True, help="Merge a step's accumulated batches, so that no job can divide them.")
 @click.option("--speeds", "jobs", multiple=True, callback=parse_speeds, help="Such as 1,0.1. Replaces --workers.")
 @click.option("--step-time", type=click.FloatRange(0), default=0.0, help="Pad the fastest worker's steps (seconds).")
 @click.option("--exchange", type=POSITIVE, help="Model an exchange of so many of the fastest worker's steps.")
@@ -110,6 +111,7 @@ def main(
     settings: dict[str, Any],
     arguments: dict[str, Any],
     rate_factor: float,
+    one_batch: bool,
     jobs: list[list[float]],
     step_time: float,
     exchange: float | None,
@@ -131,13 +133,13 @@ def main(
     report = Report(Cache(results, ROOT, train), losses_only)
     if "alone" in methods:
         for seed, task, part in product(seeds, tasks, parts):
-            report.alone(Run(task, seed, rate_factor, arguments), part)
+            report.alone(Run(task, seed, rate_factor, arguments, merges_batches=one_batch), part)
 
     worths: dict[tuple[str, str], dict[float, float]] = {}
     for method, speeds in product(compared, jobs or [[1.0] * count for count in counts]):
         label, medians = f"{method} x{len(speeds)}", []
         for task in tasks:
-            runs = [Run(task, seed, rate_factor, arguments) for seed in seeds]
+            runs = [Run(task, seed, rate_factor, arguments, merges_batches=one_batch) for seed in seeds]
             if method == "ddp":
                 by_seed = [report.ddp(run, len(speeds)) for run in runs]
             else:

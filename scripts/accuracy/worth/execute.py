@@ -18,6 +18,9 @@ from scripts.accuracy.worth.task import Task
 def execute(run: Run) -> dict[str, Any]:
     task = load_task(run.task_module, run.seed)
     task = replace(task, rate=task.rate * run.rate_factor)
+    if run.merges_batches:
+        batch = task.batch * task.arguments.get("gradient_accumulation_steps", 1)
+        task = replace(task, batch=batch, arguments=task.arguments | {"gradient_accumulation_steps": 1})
     method = import_module(run.method_module)
     before = _cpu_seconds()
     result = method.train(task, run.arguments | {"seed": run.seed}, **run.options)

@@ -13,7 +13,7 @@ class Run:
     """`task` and `method` name files in `tasks/` and `methods/`.
 
     `rate_factor` multiplies the task's learning rate, and `arguments` override `TrainingArguments`. `options` are
-    passed to the method's function `train`.
+    passed to the method's function `train`. With `merges_batches`, a step's accumulated batches become one.
     """
 
     task: str
@@ -22,6 +22,7 @@ class Run:
     arguments: dict[str, Any] = field(default_factory=dict)
     method: str = "alone"
     options: dict[str, Any] = field(default_factory=dict)
+    merges_batches: bool = False
 
     @property
     def task_module(self) -> str:
