@@ -87,7 +87,9 @@ class Run:
         return DataLoader(self.data, BATCH, **options)
 
     def optimizer_and_scheduler(self, stride=1):
-        kind = partial(torch.optim.AdamW, betas=(0.0, 0.0)) if self.options.get("adam") else torch.optim.SGD
+        # Weight decay would be equal on all machines, and opposite to the last round. The Trainer has none either.
+        adam = partial(torch.optim.AdamW, betas=(0.0, 0.0), weight_decay=0.0)
+        kind = adam if self.options.get("adam") else torch.optim.SGD
         optimizer = kind(self.net.parameters(), RATE)
         return optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / stride / self.steps)
 
