@@ -1,7 +1,13 @@
 """Records the calls of Python functions in this thread."""
 
+import gc
 import sys
+import threading
 from contextlib import contextmanager
+
+_LOCK = threading.Lock()
+_collector_was_enabled = []
+"""An entry for each recording in progress, in any thread."""
 
 
 class Calls(list):
@@ -20,6 +26,20 @@ class Calls(list):
 
 
 @contextmanager
+def _without_garbage_collection():
+    """In Python 3.11.2, any thread's collection can crash while a profiled generator runs (CPython's gh-101975)."""
+    with _LOCK:
+        _collector_was_enabled.append(gc.isenabled())
+        gc.disable()
+    try:
+        yield
+    finally:
+        with _LOCK:
+            if _collector_was_enabled.pop():  # only the first entry can be true, and it goes last
+                gc.enable()
+
+
+@contextmanager
 def recorded_calls():
     calls = Calls()
 
@@ -28,8 +48,9 @@ def recorded_calls():
             calls.append((frame.f_code.co_filename, frame.f_code.co_name))
 
     earlier = sys.getprofile()
-    sys.setprofile(record)
-    try:
-        yield calls
-    finally:
-        sys.setprofile(earlier)
+    with _without_garbage_collection():
+        sys.setprofile(record)
+        try:
+            yield calls
+        finally:
+            sys.setprofile(earlier)
