@@ -59,14 +59,15 @@ def score(adapter: Path, samples: list[dict[str, str]]) -> str:
 
 @click.command(help=__doc__)
 @click.option("--machines", type=click.IntRange(1), default=1, show_default=True)
-def main(machines: int) -> None:
+@click.option("--samples", "count", type=click.IntRange(1, TRAINING), default=SAMPLES, show_default=True)
+def main(machines: int, count: int) -> None:
     samples = [
         {"prompt": " ".join(text.split()[:WORDS]) + " Topic:", "completion": " " + intent.replace("_", " ")}
         for text, intent in questions()
     ]
     launcher = ["gradkv", "launch", "--local-steps", "-n", str(machines), "--"] if machines > 1 else []
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "train.json").write_text(json.dumps(samples[:SAMPLES]))
+        Path(folder, "train.json").write_text(json.dumps(samples[:count]))
         Path(folder, "sft.yaml").write_text(RECIPE)
         environment = os.environ | {"KVSTORE_TIMINGS": json.dumps(TIMINGS)}
         subprocess.run([*launcher, "trl", "sft", "--config", "sft.yaml"], cwd=folder, env=environment, check=True)

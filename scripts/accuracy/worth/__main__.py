@@ -99,6 +99,8 @@ def train(run: Run) -> dict[str, Any]:
 @click.option("--speeds", "jobs", multiple=True, callback=parse_speeds, help="Such as 1,0.1. Replaces --workers.")
 @click.option("--step-time", type=click.FloatRange(0), default=0.0, help="Pad the fastest worker's steps (seconds).")
 @click.option("--exchange", type=POSITIVE, help="Model an exchange of so many of the fastest worker's steps.")
+@click.option("--join-at", type=click.IntRange(1), help="Half of a job's workers join only after this step.")
+@click.option("--resume-at", type=click.IntRange(1), help="A job fails after this step, and resumes.")
 @click.option("--part", "parts", type=click.IntRange(1), multiple=True, default=[1, 2], help="Divides `alone`'s data.")
 @click.option("--losses-only", is_flag=True, help="Run no baselines, and print no worth.")
 @click.option("--results", type=FILE, default="worth.jsonl", help="Is reused for the same settings and code.")
@@ -115,6 +117,8 @@ def main(
     jobs: list[list[float]],
     step_time: float,
     exchange: float | None,
+    join_at: int | None,
+    resume_at: int | None,
     parts: tuple[int, ...],
     losses_only: bool,
     results: Path,
@@ -127,6 +131,9 @@ def main(
             raise click.UsageError(f"--arg cannot set {name}: {remedy}")
     if jobs and (not (step_time or exchange) or "ddp" in methods):
         raise click.UsageError("--speeds needs --step-time or --exchange, and does not apply to --method ddp")
+    events = {name: step for name, step in (("join_at", join_at), ("resume_at", resume_at)) if step}
+    if len(events) > 1 or (events and (compared != ["local"] or step_time)):
+        raise click.UsageError("give only one of --join-at and --resume-at, with --method local and no --step-time")
     if picture is not None and (losses_only or not compared):
         raise click.UsageError("--plot needs worths: omit --losses-only, and use --method local or ddp")
 
@@ -143,7 +150,8 @@ def main(
             if method == "ddp":
                 by_seed = [report.ddp(run, len(speeds)) for run in runs]
             else:
-                by_seed = [report.local(run, speeds, step_time, exchange, DEFAULTS | settings) for run in runs]
+                options = {"settings": DEFAULTS | settings, **events}
+                by_seed = [report.local(run, speeds, step_time, exchange, options) for run in runs]
             medians.append(median_worth(by_seed))
             worths.setdefault((task, method), {})[sum(speeds)] = medians[-1]
             if len(seeds) > 1 and not losses_only:

@@ -35,10 +35,13 @@ class Report:
         self._print(run, f"alone 1/{part}", _cells(result) + metrics)
 
     def local(
-        self, run: Run, speeds: Sequence[float], step_time: float, exchange: float | None, settings: dict[str, Any]
+        self, run: Run, speeds: Sequence[float], step_time: float, exchange: float | None, options: dict[str, Any]
     ) -> float:
-        """Return the job's worth. `speeds` are relative to the fastest worker, whose steps take `step_time`."""
-        options: dict[str, Any] = {"settings": settings, "step_seconds": [step_time / speed for speed in speeds]}
+        """Return the job's worth. `speeds` are relative to the fastest worker, whose steps take `step_time`.
+
+        `options` are further arguments of the method's function `train`.
+        """
+        options = options | {"step_seconds": [step_time / speed for speed in speeds]}
         if exchange:
             options["timings"] = {
                 "step": [TYPICAL_STEP_SECONDS / speed for speed in speeds],

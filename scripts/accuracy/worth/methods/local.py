@@ -2,24 +2,44 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
+import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
-from pathlib import Path
 from typing import Any
 
-import kvstore
+from transformers import TrainerCallback
+
 from kvstore.bindings.huggingface import LocalStepsCallback
 from kvstore.config import environment_of
-from kvstore.launchers.supervised import Share, Supervised
-from kvstore.server.launch.plan import new_job
 from scripts.accuracy.worth.forked import in_processes
 from scripts.accuracy.worth.pace import Pace
+from scripts.accuracy.worth.servers import TIMEOUT, servers
 from scripts.accuracy.worth.task import Task
 from scripts.accuracy.worth.train import evaluate, trained_weights, trainer_of
+
+
+class Interrupted(Exception):
+    """Ends a worker's training as a crash would, without a last round or a checkpoint."""
+
+
+class FromStep(TrainerCallback):  # type: ignore[misc]  # transformers is not read by mypy
+    """Calls `action` after each step from this one on. A straggler's step count skips values."""
+
+    def __init__(self, step: int, action: Callable[[], None]) -> None:
+        self._step, self._action = step, action
+
+    def on_step_end(self, args: Any, state: Any, *_: Any, **others: Any) -> None:
+        if state.global_step >= self._step:
+            self._action()
+
+
+def interrupt() -> None:
+    raise Interrupted
 
 
 def train(
@@ -28,20 +48,28 @@ def train(
     settings: dict[str, Any],
     step_seconds: list[float],
     timings: dict[str, Any] | None = None,
+    join_at: int = 0,
+    resume_at: int = 0,
 ) -> dict[str, Any]:
     """`settings` are the callback's. `step_seconds` has each worker's shortest time for one of the script's steps.
 
-    With `timings`, the job chooses its rounds by that model, whatever its steps take.
+    With `timings`, the job chooses its rounds by that model, whatever its steps take. Half of the workers join after
+    the step `join_at`. After the step `resume_at` the job fails, and new processes resume it from its checkpoint.
     """
-    start = trained_weights(task)
+    start, count = trained_weights(task), len(step_seconds)
+    initial_workers = count - count // 2 if join_at else count
+    may_join = multiprocessing.get_context("fork").Event()
 
-    def worker(job: dict[str, Any], rank: int) -> dict[str, Any]:
+    def worker(job: dict[str, Any], rank: int, event: FromStep) -> dict[str, Any]:
         os.environ.update(environment_of(worker_id=rank, **job))
         if timings is not None:
             os.environ.update(environment_of(timings=timings))
-        with trainer_of(task, arguments) as trainer:
+        with trainer_of(task, arguments) as trainer, suppress(Interrupted):
             pace, callback = Pace(step_seconds[rank]), LocalStepsCallback(share_data=True, **settings)
             trainer.add_callback(pace)
+            trainer.add_callback(event)
+            if rank >= initial_workers and not may_join.wait(TIMEOUT):
+                raise TimeoutError(f"worker {rank} cannot join: the job has not reached step {join_at} in {TIMEOUT} s")
             callback.attach(trainer)
             trainer.train()
             result = {"began": pace.began, "ended": time.monotonic(), "steps": pace.steps, "overruns": pace.overruns}
@@ -54,9 +82,21 @@ def train(
             if rank > 0:  # it has the same parameters
                 return result
             return {**result, "job": evaluate(task, trainer, start) | progress}
+        return {}
 
-    with servers(len(step_seconds)) as job:
-        workers = in_processes([partial(worker, job, rank) for rank in range(len(step_seconds))])
+    def attempt(event: FromStep, job_settings: dict[str, Any]) -> list[dict[str, Any]]:
+        with servers(count, **job_settings) as job:
+            return in_processes([partial(worker, job, rank, event) for rank in range(count)])
+
+    with tempfile.TemporaryDirectory() as folder:
+        job_settings: dict[str, Any] = {}
+        if join_at:
+            job_settings = {"max_workers": count, "initial_workers": initial_workers, "min_workers": 1}
+        elif resume_at:
+            job_settings = {"snapshot_dir": folder, "snapshot_every": 1}
+            if any(attempt(FromStep(resume_at, interrupt), job_settings)):
+                raise SystemExit(f"--resume-at: the job has ended before step {resume_at}; give an earlier one")
+        workers = attempt(FromStep(join_at, may_join.set), job_settings)
     seconds = max(own["ended"] for own in workers) - min(own["began"] for own in workers)
     result = workers[0]["job"]
     return {
@@ -65,18 +105,3 @@ def train(
         "own_steps": [own["steps"] for own in workers],
         "overruns": sum(own["overruns"] for own in workers),
     }
-
-
-@contextmanager
-def servers(workers: int) -> Iterator[dict[str, Any]]:
-    """Start a scheduler and a server on this machine, and yield the workers' settings."""
-    # They must import this tree's gradkv, not an installed one or the working directory's.
-    paths = [str(Path(kvstore.__file__).parents[1]), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
-    os.environ.update(PYTHONPATH=os.pathsep.join(dict.fromkeys(filter(None, paths))), PYTHONSAFEPATH="1")
-    settings: dict[str, Any] = {"root_uri": "127.0.0.1", "root_port": 0, "num_workers": workers, "num_servers": 1}
-    settings |= {"job": new_job(), "timeout": 600, "dead_after": 300}  # a busy machine is no failure
-    supervisor = Supervised(settings, Share(scheduler=True, servers=(0,)), timeout=600)
-    try:
-        yield settings | supervisor.settings
-    finally:
-        supervisor.stop()
