@@ -25,6 +25,7 @@ from kvstore.bindings.torch.communication.store import (
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.propagation import WeightSync
 from kvstore.bindings.torch.model.parameters import Change, Parameters, Source, refused
+from kvstore.bindings.torch.mxnet_style.step_table import StepTable
 from kvstore.bindings.torch.mxnet_style.stored_weights import StoredWeights
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
@@ -35,7 +36,6 @@ from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.group.mismatch import differences
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import OptimizerSpec, make_spec, spec_to_json
-from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 
@@ -55,8 +55,8 @@ class Trainer:
 
     All ranks must create it at the same point and call `step` the same number of times. They start from rank 0's
     values. Gradients are summed over the workers, then divided by the `batch_size` passed to `step`. Its default, the
-    number of workers, is right for a loss that is a mean. For a loss that is a sum, pass the global batch size. A
-    gradient that is missing on one rank counts as zero there.
+    number of workers, is right for a loss that is a mean. For a loss that is a sum, pass the global batch size. If
+    the ranks pass different sizes, their mean applies. A gradient that is missing on one rank counts as zero there.
 
     If weights are later loaded into the network or modified in place, training continues from them. If the ranks
     make different changes, rank 0's weights are used. If `params` is a module, the Trainer also follows structural
@@ -131,14 +131,17 @@ class Trainer:
             self._registered_state.add(params)
         self._owns_optimizer = isinstance(optimizer, type)
         self._weights: WeightSync | StoredWeights
-        self._flags: Piggyback | None = None
+        self._flags: StepTable | None = None
+        self._updated_with = 0.0  # the batch size of an update since the last exchange
+        self._has_warned_of_sizes = False
         if self.optimizer is None:
             self._weights = StoredWeights(self._keys, self._parameters, detect_edits)
             self._registered_state.after_load(self._loaded)
         else:
             self._weights = WeightSync(store, self._parameters, self._parameters.frozen, self.optimizer, detect_edits)
             if store.num_workers > 1:
-                self._flags = self._keys.define_flags(WeightSync.NUM_FLAGS)
+                self._flags = StepTable(str(self._keys.number), store.rank, store.num_workers)
+                self._flags.define(store)
             _observe_steps(self.optimizer, self._weights)
             self._registered_state.after_load(self._weights.loaded)
 
@@ -170,8 +173,8 @@ class Trainer:
         """
         divisor = self._checked_size(batch_size)
         if not isinstance(self._optimizer, OptimizerSpec):
-            self.allreduce_grads()
-            self.update(divisor)
+            self._allreduce(divisor)
+            self.update((self._flags and self._flags.mean_size()) or divisor)
             return
         if divisor != self._divisor:  # scaling the gradients here would change what a fixed threshold lets through
             self.kvstore.rescale_gradients(self._scale * self._factor(divisor))
@@ -196,6 +199,9 @@ class Trainer:
         Raises:
             ConfigError: the optimizer runs in the store, so workers never see the summed gradients.
         """
+        self._allreduce(batch_size=0.0)
+
+    def _allreduce(self, batch_size: float) -> None:
         optimizer = self._torch_optimizer("allreduce_grads")
         self._follow_model()
         if untracked := self._parameters.untracked(optimizer):
@@ -207,7 +213,7 @@ class Trainer:
         gradients, tables = self._parameters.gradients(), self._parameters.sparse
         assert isinstance(self._weights, WeightSync)
         if self._flags is not None:
-            self._flags.own[:] = self._weights.flags()
+            self._flags.fill(self._weights.flags(), batch_size, self._updated_with)
         if tables.isdisjoint(gradients):
             self._keys.exchange(gradients, flags=self._flags)
         else:
@@ -217,10 +223,25 @@ class Trainer:
                 else:
                     gradients[name].detach().copy_(total)
         if self._flags is not None:
-            self._weights.receive(self._flags.result.tolist())
+            self._keep_ranks_equal(self._weights, self._flags)
+
+    def _keep_ranks_equal(self, weights: WeightSync, table: StepTable) -> None:
+        """`update` learns its size after the exchange, so different sizes show only in the next one."""
+        (is_edited, *others), sizes = table.flags(), table.last_sizes()
+        self._updated_with = 0.0
+        weights.receive([is_edited or len(sizes) > 1, *others])
+        if len(sizes) > 1 and not self._has_warned_of_sizes:
+            self._has_warned_of_sizes = True
+            log.warning(
+                "the ranks passed different values of batch_size to Trainer.update (%g to %g), so all get rank 0's "
+                "weights and optimizer state in the next step, and differ after the last one. Pass the same size on "
+                "every rank, or call step, which takes their mean", sizes[0], sizes[-1],
+            )  # fmt: skip
 
     def update(self, batch_size: float | None = None) -> None:
         """Divide the summed gradients by `batch_size` (see `step`), in place, and update the parameters.
+
+        All ranks must pass the same size.
 
         Raises:
             ConfigError: the optimizer runs in the store; call `step` instead.
@@ -231,6 +252,7 @@ class Trainer:
             scale(gradient, self._factor(divisor))
         self._parameters.release_frozen()
         optimizer.step()
+        self._updated_with = divisor
 
     @property
     def learning_rate(self) -> float:

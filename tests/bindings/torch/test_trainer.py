@@ -115,6 +115,42 @@ def test_batch_sizes_may_change_where_the_store_updates(make_job: Any, regressio
     regression.check(make_job(2, 1).parallel(on_servers), expected)
 
 
+@pytest.mark.parametrize("average", [False, True])
+@pytest.mark.parametrize("optimizer", ["sgd", torch.optim.SGD])
+def test_unequal_batch_sizes_count_as_their_mean(make_job, regression, optimizer, average):
+    def train(store):
+        net = regression.model()
+        trainer = Trainer(net, optimizer, {"lr": 0.1, "momentum": 0.9}, store)
+        for batch, sizes in enumerate([(8, 8), (15, 1), (0.5, 15.5), (8, 8)]):
+            net.zero_grad()
+            (regression.loss(net, batch, store.rank) * 4).backward()
+            trainer.step(sizes[store.rank])
+        return net
+
+    alone = regression.model()
+    reference = torch.optim.SGD(alone.parameters(), 0.1, momentum=0.9)
+    for batch in range(4):
+        alone.zero_grad()
+        regression.loss(alone, batch).backward()
+        reference.step()
+    regression.check(make_job(2, 1, average=average).parallel(train), alone)
+
+
+def test_unequal_sizes_in_update_are_reported_and_the_next_step_has_one_model(make_job, regression, caplog):
+    def train(store):
+        net = regression.model()
+        trainer = Trainer(net, sgd(net.parameters()), None, store)
+        for batch, sizes in enumerate([(8, 2), (8, 4), (8, 8)]):
+            net.zero_grad()
+            regression.loss(net, batch, store.rank).backward()
+            trainer.allreduce_grads()
+            trainer.update(sizes[store.rank])
+        return torch.nn.utils.parameters_to_vector(net.parameters())
+
+    assert torch.equal(*make_job(2, 1).parallel(train))
+    assert caplog.text.count("different values of batch_size to Trainer.update (2 to 8)") == 2
+
+
 def test_gradients_can_be_clipped_between_sum_and_update(make_job: Any, regression: Any) -> None:
     def train(store: Any) -> tuple[float, float]:
         net = regression.model()
