@@ -215,6 +215,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return max(LONG_MESSAGE, (8 + self.num_workers) * self.limits.frame) if self.num_servers else math.inf
 
 
+_FLAGS = {"root_uri": "--root-uri", "root_port": "--root-port", "num_workers": "--workers", "num_servers": "--servers"}
+"""Those of `gradkv scheduler` and `gradkv server` for the required settings."""
 _OF_MXNET = {
     "role": "DMLC_ROLE", "root_uri": "DMLC_PS_ROOT_URI", "root_port": "DMLC_PS_ROOT_PORT",
     "num_workers": "DMLC_NUM_WORKER", "num_servers": "DMLC_NUM_SERVER", "interface": "DMLC_INTERFACE",
@@ -288,6 +290,12 @@ def read_config(
     if "timeout" not in values:
         values.setdefault("peer_timeout", _process_group_timeout() or DEFAULT_PEER_TIMEOUT)
     missing = [name for name in required if name not in values]
+    if missing and (role := str(values.get("role", "")).strip().lower()) in (Role.SCHEDULER, Role.SERVER):
+        listed = "".join(f"\n  {_FLAGS[name]}  (or {ENVIRONMENT[name]})" for name in missing)
+        raise ConfigError(
+            f"`gradkv {role}` needs these missing settings:{listed}\n"
+            f"To start a whole job on this machine:\n  {LAUNCH_HINT}"
+        )
     if missing:
         listed = "\n".join(f"  {ENVIRONMENT[name]}  (or keyword {name}=)" for name in missing)
         command = LAUNCH_HINT.replace("-s 1", "--gossip") if required == REQUIRED_FOR_GOSSIP else LAUNCH_HINT

@@ -60,6 +60,16 @@ class Ending:
             return math.inf  # `check_minimum` has the deadline
         return max(last_change, self._extended_at) + self._policy.return_timeout
 
+    def failure(self) -> str:
+        """Once the job is over, return why it has failed, or '' if it has not."""
+        workers = self._table.workers.values()
+        ended_at = max((slot.changed_at for slot in workers), default=0.0)
+        suspects = [slot for slot in self._table.servers.values() if slot.changed_at <= ended_at]
+        if not (self._policy.tolerates_loss and self._finished_workers()):
+            suspects += workers
+        lost = sorted((slot for slot in suspects if slot.state is SlotState.LOST), key=lambda slot: slot.changed_at)
+        return f"the job has failed: it lost {', '.join(f'{slot.role} {slot.rank}' for slot in lost)}" if lost else ""
+
     def _workers_may_come(self) -> bool:
         if not self._policy.replaces_workers:
             return bool(self._may_return())

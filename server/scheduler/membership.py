@@ -136,6 +136,11 @@ class Membership:
         return self.launcher is not None and (self.launcher.is_ending or self._ends_by_refusal)
 
     @property
+    def failure(self) -> str:
+        """Why a job that is over has failed, or ''."""
+        return self._ending.failure()
+
+    @property
     def is_needed(self) -> bool:
         """Whether a worker is in the job and still connected, or the servers are about to leave a job that is over."""
         if not self.started:

@@ -45,10 +45,11 @@ def run_scheduler(
         config: a job without servers is a gossip job.
         ready: called once with the real endpoint, 'tcp://HOST:PORT', when processes may connect.
         journal: the file from which a restarted scheduler resumes a gossip job; removed when the job is over.
-        is_supervised: a launcher reports and ends a job that does not start. Otherwise see `start_watch`.
+        is_supervised: a launcher reports a job that fails, and ends one that does not start (else see `start_watch`).
 
     Returns:
         0 when the job is over, MUST_RESTART when all of it must be restarted, 128 + n when signal n ended it early.
+        Without a launcher, a job that has failed gives 1.
 
     Raises:
         ConfigError: the address cannot be listened on. CheckpointError: the file is not the journal of this job.
@@ -91,6 +92,9 @@ def run_scheduler(
                 loop.send(Send(STARTER, scheduler.status(LAST, time.monotonic())))  # names the lost workers
                 if file is not None:
                     file.remove()
+                if scheduler.failure and not is_supervised:
+                    _log.error("%s. See the output of those processes", scheduler.failure)
+                    return 1
                 return 0
             loop.perform(scheduler.abandon(f"it was terminated by {cause(caught).name}"))
             return STOPPED + cause(caught)

@@ -93,6 +93,13 @@ def test_without_command_the_role_is_read_from_the_environment(ran: list[Any]) -
     ]
 
 
+@pytest.mark.parametrize("role", ["scheduler", "server"])
+def test_missing_settings_are_named_by_flags_that_the_command_has(role, ran):
+    text = clean(run(role), 2)
+    assert "keyword" not in text and "DMLC_NUM_WORKER" in text
+    assert run(role, *(word for flag in re.findall(r"  (--[a-z-]+)", text) for word in (flag, "1"))).exit_code == 7
+
+
 @pytest.mark.parametrize("role", ["", "worker"])
 def test_without_command_and_role_there_is_help(role: str, ran: list[Any]) -> None:
     result = run(DMLC_ROLE=role)

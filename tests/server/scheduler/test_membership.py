@@ -399,6 +399,30 @@ def training(*ranks, **settings):
     return driver
 
 
+@pytest.mark.parametrize(
+    ("min_workers", "endings", "lost"),
+    [
+        (0, "w0 w1 s0", ""),
+        (0, "w0 w1 s0!", ""),
+        (0, "w1! w0 s0", "worker 1"),
+        (0, "s0! w0 w1", "server 0"),
+        (0, "s0! w1! w0!", "server 0, worker 1, worker 0"),
+        (1, "w1! w0 s0", ""),
+        (1, "w1! w0!", "worker 1, worker 0"),
+    ],
+)
+def test_a_job_has_failed_if_it_lost_a_process_that_it_needed(min_workers, endings, lost):
+    """The processes end in this order. Those with `!` are killed."""
+    driver = training(0, 1, min_workers=min_workers)
+    for now, ending in enumerate(endings.split(), 1):
+        if ending.endswith("!"):
+            role = Role.WORKER if ending[0] == "w" else Role.SERVER
+            driver.receive("launcher", Exited(role=role, rank=int(ending[1]), code=-9), now)
+        else:
+            driver.receive(ending, Leave(sequence=1), now)
+    assert driver.scheduler.failure == (lost and f"the job has failed: it lost {lost}")
+
+
 @pytest.mark.parametrize(("rank", "answer"), [(None, Start), (1, Waiting)])
 def test_a_worker_without_a_rank_replaces_only_one_that_asked_for_none(rank, answer):
     driver = training(0, rank, min_workers=1)

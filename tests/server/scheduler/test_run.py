@@ -147,6 +147,18 @@ def test_job_from_start_to_end(programs: list[subprocess.Popen[str]], participan
 
 
 @pytest.mark.real_clock
+def test_without_a_launcher_it_reports_a_failed_job(capfd, programs, participants):
+    scheduler, port = start_scheduler(programs, 1)
+    worker = start(programs, "worker", port, 1)
+    (server,) = join(participants, port, 1, Role.SERVER)
+    run_until(participants, lambda: server.state is MemberState.ACTIVE)
+    worker.kill()
+    run_until(participants, lambda: scheduler.poll() is not None)
+    assert scheduler.returncode == 1
+    assert "the job has failed: it lost worker 0" in capfd.readouterr().err
+
+
+@pytest.mark.real_clock
 def test_sigint_ends_it_and_all_are_notified(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:
