@@ -12,19 +12,35 @@ It has no operators, no `gluon` and no `Module`. docs/coming_from/mxnet.md compa
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+import logging
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
+import msgspec
 import numpy as np
 
 from kvstore import create as create_store
+from kvstore.bindings import mxnet_arithmetic
 from kvstore.errors import ArrayError, NotSupportedError
-from kvstore.optimizer.schedules import Schedule, make_schedule
+from kvstore.optimizer.schedules import Cosine, Poly, Schedule, make_schedule
 from kvstore.optimizer.spec import OptimizerSpec, make_spec, own_names
 from kvstore.shared_types import Key
 from kvstore.values.rows import RowSparse
+
+log = logging.getLogger("kvstore")
+
+_DEFAULT_BASE_LR = 0.01
+_POSITIONS = {
+    "sgd": ("momentum", "lazy_update"),
+    "nag": ("momentum",),
+    "adam": ("learning_rate", "beta1", "beta2", "epsilon", "lazy_update"),
+    "adagrad": ("eps",),
+    "rmsprop": ("learning_rate", "gamma1", "gamma2", "epsilon", "centered", "clip_weights"),
+    "signum": ("learning_rate", "momentum", "wd_lh"),
+}
+"""The positional arguments of MXNet's optimizers."""
+_WITHOUT_DEFAULT_RATE = ("sgd", "nag", "adagrad", "test")
 
 
 class NDArray(np.ndarray[Any, Any]):
@@ -39,6 +55,21 @@ class NDArray(np.ndarray[Any, Any]):
             return found
         element = super().__getitem__((*index, ...) if isinstance(index, tuple) else (index, ...))
         return element.reshape(1)
+
+    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
+        """Arithmetic among these arrays and scalars follows MXNet. All else follows NumPy."""
+        outs = options.pop("out", ())
+        operands, plain_outs = [_plain(value) for value in inputs], tuple(map(_plain, outs))
+        has_own_operands = all(isinstance(value, NDArray | int | float | np.number) for value in inputs)
+        if ufunc in mxnet_arithmetic.ARITHMETIC and method == "__call__" and has_own_operands and not options:
+            result = mxnet_arithmetic.compute(ufunc, operands, *plain_outs)
+        else:
+            options = {name: _plain(value) for name, value in options.items()}
+            result = getattr(ufunc, method)(*operands, **options, **({"out": plain_outs} if outs else {}))
+        results = result if isinstance(result, tuple) else (result,)
+        given = outs or (None,) * len(results)
+        wrapped = [_as_ndarray(value) if out is None else out for value, out in zip(results, given, strict=True)]
+        return tuple(wrapped) if isinstance(result, tuple) else wrapped[0]
 
     def __float__(self) -> float:
         return float(self.asscalar())
@@ -70,8 +101,10 @@ class NDArray(np.ndarray[Any, Any]):
         """Return the array itself, because all arrays are in host memory."""
         return self
 
-    def copyto(self, other: NDArray) -> NDArray:
-        """Copy the elements into `other`, and return that."""
+    def copyto(self, other: NDArray | str) -> NDArray:
+        """Copy the elements into `other`, and return that. For a device, return a new array."""
+        if isinstance(other, str):
+            return self.copy()
         other[...] = self
         return other
 
@@ -193,20 +226,53 @@ class KVStore:
 
 
 class Scheduler(NamedTuple):
-    """A learning-rate schedule, and the base rate that is used if the optimizer has none."""
+    """A learning-rate schedule, and its base rate."""
 
     base_lr: float
     schedule: Schedule
 
 
+def _named(owner: str, positions: Sequence[str], values: Sequence[Any], keywords: dict[str, Any]) -> dict[str, Any]:
+    """Return all arguments of a call by name."""
+    if len(values) > len(positions):
+        allowed = f"{len(positions)} positional arguments ({', '.join(positions)})" if positions else "only keywords"
+        raise TypeError(f"{owner} takes {allowed}, but got {len(values)} positional ones")
+    if twice := keywords.keys() & positions[: len(values)]:
+        raise TypeError(f"{owner} got {min(twice)!r} both by position and as a keyword")
+    return dict(zip(positions, values, strict=False)) | keywords
+
+
 def _scheduler(name: str, *positions: str) -> Callable[..., Scheduler]:
     """What makes schedules of that name, as a class of `mx.lr_scheduler` would; `positions`: names of its arguments."""
+    positions = (*positions, "warmup_steps", "warmup_begin_lr", "warmup_mode")
 
     def make(*values: Any, **numbers: Any) -> Scheduler:
-        numbers.update(zip(positions, values, strict=False))
-        return Scheduler(numbers.pop("base_lr", 0.01), make_schedule({"name": name, **numbers}))
+        numbers = _named(f"the schedule {name!r}", positions, values, numbers)
+        return Scheduler(numbers.pop("base_lr", _DEFAULT_BASE_LR), make_schedule({"name": name, **numbers}))
 
     return make
+
+
+def _scheduled(name: str, scheduler: Scheduler, params: dict[str, Any]) -> OptimizerSpec:
+    """Return the optimizer with the rates that MXNet uses, if both it and its schedule have one.
+
+    Cosine and polynomial decay, and every warm-up, keep the schedule's. Stepwise decay starts from the optimizer's.
+    """
+    spec, schedule = make_spec(name, **params), scheduler.schedule
+    own_rate, is_given = spec.params["learning_rate"], "learning_rate" in own_names(name, params)
+    base_rate = float(scheduler.base_lr)
+    if isinstance(schedule, Cosine | Poly) or (not is_given and spec.name in _WITHOUT_DEFAULT_RATE):
+        if is_given and own_rate != base_rate:
+            text = "as in MXNet, the schedule's base_lr=%g replaces the optimizer's learning_rate=%g: make them equal"
+            log.warning(text, base_rate, own_rate)
+        return make_spec(spec, schedule=schedule, learning_rate=base_rate)
+    has_warmup = schedule.warmup_steps > 0 and own_rate != base_rate
+    if has_warmup or base_rate not in (own_rate, _DEFAULT_BASE_LR):
+        text = "as in MXNet, the optimizer's learning_rate=%g replaces the schedule's base_lr=%g%s: make them equal"
+        log.warning(text, own_rate, base_rate, " after the warm-up" if has_warmup else "")
+    if has_warmup:
+        schedule = msgspec.structs.replace(schedule, warmup_final_lr=base_rate)
+    return make_spec(spec, schedule=schedule)
 
 
 class _Optimizers:
@@ -214,16 +280,18 @@ class _Optimizers:
 
     @staticmethod
     def create(name: str, lr_scheduler: Scheduler | None = None, **params: Any) -> OptimizerSpec:
-        if lr_scheduler is None:
-            return make_spec(name, **params)
-        if "learning_rate" not in own_names(name, params) and name.lower() in ("sgd", "nag", "adagrad"):
-            params["learning_rate"] = lr_scheduler.base_lr  # others have a rate by default, which wins, as in MXNet
-        return make_spec(name, schedule=lr_scheduler.schedule, **params)
+        return make_spec(name, **params) if lr_scheduler is None else _scheduled(name, lr_scheduler, params)
 
     def __getattr__(self, name: str) -> Callable[..., OptimizerSpec]:
         if name.startswith("_"):
             raise AttributeError(name)
-        return partial(self.create, name)
+
+        def make(*values: Any, **params: Any) -> OptimizerSpec:
+            if len(values) == 1 and isinstance(values[0], Scheduler | None):  # as `create` takes it
+                return self.create(name, *values, **params)
+            return self.create(name, **_named(name, _POSITIONS.get(name.lower(), ()), values, params))
+
+        return make
 
 
 def create(name: str = "local") -> KVStore:
@@ -240,15 +308,24 @@ def gpu(device_id: int = 0) -> str:
     raise NotSupportedError(f"gpu({device_id}): arrays of mx.nd lie in host memory; give CuPy, torch or jax arrays")
 
 
-def array(source: Any, ctx: str | None = None, dtype: Any = None) -> NDArray:
-    """Return a copy of numbers or of an array: float32, unless `source` is an NDArray or `dtype` says otherwise."""
+def array(source: Any = None, ctx: str | None = None, dtype: Any = None, *, source_array: Any = None) -> NDArray:
+    """Return a copy of numbers or of an array: float32, unless `source` is an NDArray or `dtype` says otherwise.
+
+    `source_array` is MXNet's name for `source`.
+    """
+    if (source is None) == (source_array is None):
+        raise TypeError("array needs its values once: as the first argument, or as source_array")
+    source = source_array if source is None else source
     source_dtype = source.dtype if isinstance(source, NDArray) else np.float32
     return np.array(source, dtype or source_dtype).view(NDArray)
 
 
-def full(shape: Any, val: float, ctx: str | None = None, dtype: Any = np.float32) -> NDArray:
-    """Return a new array of that shape, filled with `val`."""
-    return np.full(shape, val, dtype or np.float32).view(NDArray)
+def full(shape: Any, val: float, ctx: str | None = None, dtype: Any = np.float32, out: Any = None) -> NDArray:
+    """Return an array of that shape, filled with `val`: `out`, or a new one."""
+    filled = np.full(shape, val, dtype or np.float32).view(NDArray)
+    if out is not None and out.shape != filled.shape:
+        raise ArrayError(f"full: out has the shape {out.shape}, but shape is {filled.shape}")
+    return filled if out is None else filled.copyto(out)
 
 
 def zeros(shape: Any, ctx: str | None = None, dtype: Any = np.float32, stype: str | None = None) -> Any:
@@ -265,14 +342,19 @@ def sparse_zeros(stype: str, shape: Any, ctx: str | None = None, dtype: Any = np
 
 def row_sparse_array(arg1: Any, shape: Any = None, ctx: str | None = None, dtype: Any = None) -> Any:
     """Return a row-sparse array from a tuple (rows, their ids), from a shape, or from a dense or row-sparse array."""
+    result: Any
     if isinstance(arg1, RowSparseNDArray):
-        arg1, shape = (arg1.data, arg1.indices), arg1.shape
-    if not isinstance(arg1, tuple):
-        return array(arg1, ctx, dtype or getattr(arg1, "dtype", None)).tostype("row_sparse")
-    if all(isinstance(size, int | np.integer) for size in arg1):
-        return zeros(arg1, ctx, dtype, "row_sparse")
-    values, ids = array(arg1[0], ctx, dtype or getattr(arg1[0], "dtype", None)), _integer_ids(arg1[1])
-    return RowSparseNDArray(ids, values, shape or (int(ids.max(initial=-1)) + 1, *values.shape[1:]))
+        result = row_sparse_array((arg1.data, arg1.indices), arg1.shape, ctx, dtype)
+    elif not isinstance(arg1, tuple):
+        result = array(arg1, ctx, dtype or getattr(arg1, "dtype", None)).tostype("row_sparse")
+    elif all(isinstance(size, int | np.integer) for size in arg1):
+        result = zeros(arg1, ctx, dtype, "row_sparse")
+    else:
+        values, ids = array(arg1[0], ctx, dtype or getattr(arg1[0], "dtype", None)), _integer_ids(arg1[1])
+        return RowSparseNDArray(ids, values, shape or (int(ids.max(initial=-1)) + 1, *values.shape[1:]))
+    if shape and tuple(np.atleast_1d(shape)) != result.shape:
+        raise ArrayError(f"row_sparse_array: shape is {shape}, but the first argument gives {result.shape}; omit shape")
+    return result
 
 
 def ones(shape: Any, ctx: str | None = None, dtype: Any = np.float32) -> NDArray:
@@ -320,7 +402,12 @@ def _by_key(key: Any, out: Any) -> list[tuple[Key, Any]]:
 
 def _plain(array: Any) -> Any:
     """Return an `NDArray` as a plain NumPy view, for which the store needs fewer checks."""
-    return array.view(np.ndarray) if type(array) is NDArray else array
+    return array.view(np.ndarray) if isinstance(array, NDArray) else array
+
+
+def _as_ndarray(value: Any) -> Any:
+    """A reduction too gives an array, which has `asscalar`."""
+    return np.asarray(value).view(NDArray) if type(value) is np.ndarray or isinstance(value, np.generic) else value
 
 
 def _required_out(out: Any) -> Any:

@@ -49,6 +49,7 @@ ALIASES = MappingProxyType(
         "local_update_cpu": "local",
         "local_allreduce_cpu": "local",
         "local_allreduce_device": "device",
+        "nccl": "device",
     }
 )
 """Other names that MXNet's guide and examples use, and the store that each stands for."""
@@ -56,7 +57,7 @@ ALIASES = MappingProxyType(
 StoreName: TypeAlias = Literal[
     "local", "device", "dist_sync", "dist_async", "dist_device_sync", "dist_device_async",
     "dist", "dist_sync_device", "dist_async_device",
-    "local_update_cpu", "local_allreduce_cpu", "local_allreduce_device",
+    "local_update_cpu", "local_allreduce_cpu", "local_allreduce_device", "nccl",
 ]  # fmt: skip
 """The names that editors suggest for `create`. Other strings are validated at run time."""
 _Store = TypeVar("_Store", bound=BaseStore)

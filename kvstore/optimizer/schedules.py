@@ -23,11 +23,15 @@ Fraction: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
 
 
 class _Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="name"):
-    """What all schedules share: a warm-up over the updates below `warmup_steps`."""
+    """What all schedules share: a warm-up over the updates below `warmup_steps`.
+
+    It rises towards `warmup_final_lr`, which by default is the optimizer's rate.
+    """
 
     warmup_steps: Count = 0
     warmup_begin_lr: Rate = 0.0
     warmup_mode: Literal["linear", "constant"] = "linear"
+    warmup_final_lr: Rate | msgspec.UnsetType = msgspec.UNSET  # files have it only if it is set
 
     def rate(self, base: float, update: int) -> float:
         """Return the learning rate of the `update`-th update (from 1), where `base` is the optimizer's rate."""
@@ -35,7 +39,10 @@ class _Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
             return self.decayed(base, update)
         if self.warmup_mode == "constant":
             return self.warmup_begin_lr
-        return self.warmup_begin_lr + (base - self.warmup_begin_lr) * update / self.warmup_steps
+        return self.warmup_begin_lr + (self.warmup_end(base) - self.warmup_begin_lr) * update / self.warmup_steps
+
+    def warmup_end(self, base: float) -> float:
+        return base if self.warmup_final_lr is msgspec.UNSET else self.warmup_final_lr
 
     def decayed(self, base: float, update: int) -> float:
         """Return the rate after the warm-up."""

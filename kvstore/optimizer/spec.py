@@ -298,8 +298,8 @@ def make_spec(
     undecayed = _meet_options(options, owner)
     checked = convert_parameters(struct, params | options, owner)
     found = None if schedule is None else make_schedule(schedule)
-    if found is not None and found.warmup_begin_lr > checked.learning_rate:
-        allowed = f"at most the learning_rate {checked.learning_rate}"
+    if found is not None and found.warmup_begin_lr > found.warmup_end(checked.learning_rate):
+        allowed = f"at most the learning_rate {found.warmup_end(checked.learning_rate)}"
         raise wrong_parameter("schedule", "warmup_begin_lr", found.warmup_begin_lr, allowed)
     return OptimizerSpec(
         name=_registered(optimizer),

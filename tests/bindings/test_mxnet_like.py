@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import pytest
 
 import kvstore.bindings.mxnet_like as mx
 from kvstore.errors import ArrayError, NotSupportedError, ParameterError, UnknownNameError
+from scripts.peers import mxnet_programs
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "peers" / "mxnet_kvstore.py"
 THEIRS, OURS = "import mxnet as mx\n", "import kvstore.bindings.mxnet_like as mx\n"
@@ -111,9 +113,73 @@ def test_schedules_are_given_as_in_mxnet() -> None:
     value = mx.nd.zeros((1,))
     store.pull("w", out=value)
     assert value.asscalar() == pytest.approx(-1.0)  # 0.4 + 0.4 + 0.2
-    with_rate = mx.optimizer.create("sgd", lr_scheduler=mx.lr_scheduler.CosineScheduler(10), learning_rate=0.3)
-    assert with_rate.params["learning_rate"] == 0.3
-    assert mx.optimizer.Adam(lr_scheduler=halved).params["learning_rate"] == 0.001
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "schedule", "rate", "warning"),
+    [
+        ("adam", None, mx.lr_scheduler.CosineScheduler(10, base_lr=2e-5), 2e-5, ""),
+        ("sgd", 0.3, mx.lr_scheduler.PolyScheduler(10, 0.3), 0.3, ""),
+        ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2), 0.3, ""),
+        ("sgd", 0.3, mx.lr_scheduler.CosineScheduler(10), 0.01, "replaces the optimizer's learning_rate=0.3"),
+        ("adam", None, mx.lr_scheduler.FactorScheduler(2, base_lr=0.4), 0.001, "replaces the schedule's base_lr=0.4:"),
+        ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2, warmup_steps=4), 0.3, "base_lr=0.01 after the warm-up"),
+    ],
+)
+def test_of_two_rates_mxnets_choice_applies_and_an_unused_one_is_named(caplog, name, given, schedule, rate, warning):
+    assert mx.optimizer.create(name, learning_rate=given, lr_scheduler=schedule).params["learning_rate"] == rate
+    assert warning in caplog.text and bool(warning) == bool(caplog.text)
+
+
+def test_a_warm_up_to_another_rate_continues_from_a_file(tmp_path):
+    first, second, value = mx.kv.create(), mx.kv.create(), mx.nd.zeros((1,))
+    schedule = mx.lr_scheduler.FactorScheduler(9, base_lr=0.4, warmup_steps=4)
+    for store in (first, second):
+        store.init(0, value)
+    first.set_optimizer(mx.optimizer.SGD(learning_rate=1, lr_scheduler=schedule))
+    first.push(0, mx.nd.ones((1,)))
+    first.save_optimizer_states(tmp_path / "states", True)
+    second.load_optimizer_states(tmp_path / "states")
+    second.pushpull(0, mx.nd.ones((1,)), value)
+    assert value.asscalar() == pytest.approx(-0.2)
+
+
+def test_random_programs_give_mxnets_recorded_results():
+    with np.load(Path(__file__).with_name("mxnet_programs.npz")) as file:
+        labels, values = json.loads(str(file["labels"])), file["values"]
+    own_labels, own_values = mxnet_programs.run(mx)
+    assert own_labels == labels
+    owners = np.repeat([label for label, _ in labels], [size for _, size in labels])
+    assert sorted(set(owners[~np.isclose(own_values, values, rtol=1e-4, atol=1e-6)])) == []
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "text"),
+    [
+        (lambda: mx.optimizer.NAG(0.9, True), TypeError, r"NAG takes 1 positional arguments \(momentum\), but got 2"),
+        (lambda: mx.optimizer.Adam(0.1, learning_rate=0.2), TypeError, "'learning_rate' both by position"),
+        (lambda: mx.lr_scheduler.CosineScheduler(9, 1, 0, 2, 0, "linear", 1), TypeError, "takes 6 positional"),
+        (lambda: mx.nd.sparse.row_sparse_array(mx.nd.ones((2, 2)), (3, 2)), ArrayError, r"gives \(2, 2\)"),
+        (lambda: mx.nd.full((2,), 1, out=mx.nd.ones((3, 2))), ArrayError, r"out has the shape \(3, 2\)"),
+        (lambda: mx.nd.array([1], source_array=[2]), TypeError, "needs its values once"),
+    ],
+)
+def test_no_argument_is_dropped(call, error, text):
+    with pytest.raises(error, match=text):
+        call()
+
+
+def test_numpy_still_takes_the_arrays():
+    a, counts = mx.nd.array([1, 2, 3]), mx.nd.array([1, 2], dtype="int32")
+    assert a[(a > 1) * (a < 3)].tolist() == a[(a > 1) & (a < 3)].tolist() == [2]
+    assert (np.mean(counts).asscalar(), np.var(counts).asscalar(), np.sum(a, where=a > 1).asscalar()) == (1.5, 0.25, 5)
+    assert (counts * 0.5).tolist() == (counts / np.array([2, 2])).tolist() == [0.5, 1]
+    assert (mx.nd.array([64], dtype="uint8") / 256).tolist() == [0.25]
+    assert [part.asnumpy().tolist() for part in divmod(a, 2)] == [[0, 1, 1], [1, 0, 1]]
+    np.add.at(a, [0, 0], 1)
+    plain = np.ones(3)
+    plain += a
+    assert type(plain) is np.ndarray and plain.tolist() == [4, 3, 4]
 
 
 def test_row_sparse_calls_print_what_mxnet_prints(capsys):

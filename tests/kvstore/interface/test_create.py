@@ -79,6 +79,7 @@ def test_the_open_store_of_a_process_is_found_by_its_name(make_job: Any, monkeyp
     [
         ("dist", "dist_sync"), ("dist_sync_device", "dist_device_sync"), ("DIST_async_device", "dist_device_async"),
         ("local_update_cpu", "local"), ("local_allreduce_cpu", "local"), ("local_allreduce_device", "device"),
+        ("nccl", "device"),
     ],
 )  # fmt: skip
 def test_mxnets_other_names_of_stores(alias: str, name: str) -> None:
