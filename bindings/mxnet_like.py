@@ -17,15 +17,16 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
-import msgspec
 import numpy as np
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from kvstore import create as create_store
-from kvstore.bindings import mxnet_arithmetic
 from kvstore.errors import ArrayError, NotSupportedError
 from kvstore.optimizer.schedules import Cosine, Poly, Schedule, make_schedule
 from kvstore.optimizer.spec import OptimizerSpec, make_spec, own_names
 from kvstore.shared_types import Key
+from kvstore.validation import wrong_parameter
 from kvstore.values.rows import RowSparse
 
 log = logging.getLogger("kvstore")
@@ -41,6 +42,7 @@ _POSITIONS = {
 }
 """The positional arguments of MXNet's optimizers."""
 _WITHOUT_DEFAULT_RATE = ("sgd", "nag", "adagrad", "test")
+_ARITHMETIC = (np.add, np.subtract, np.multiply, np.true_divide, np.remainder, np.power, np.negative)
 
 
 class NDArray(np.ndarray[Any, Any]):
@@ -57,15 +59,14 @@ class NDArray(np.ndarray[Any, Any]):
         return element.reshape(1)
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
-        """Arithmetic among these arrays and scalars follows MXNet. All else follows NumPy."""
+        """Compute as NumPy does, but in float32 where `_is_float32_arithmetic` holds."""
         outs = options.pop("out", ())
-        operands, plain_outs = [_plain(value) for value in inputs], tuple(map(_plain, outs))
-        has_own_operands = all(isinstance(value, NDArray | int | float | np.number) for value in inputs)
-        if ufunc in mxnet_arithmetic.ARITHMETIC and method == "__call__" and has_own_operands and not options:
-            result = mxnet_arithmetic.compute(ufunc, operands, *plain_outs)
-        else:
-            options = {name: _plain(value) for name, value in options.items()}
-            result = getattr(ufunc, method)(*operands, **options, **({"out": plain_outs} if outs else {}))
+        options = {name: _plain(value) for name, value in options.items()}
+        if method == "__call__" and not options and _is_float32_arithmetic(ufunc, inputs):
+            options["dtype"] = np.float32
+        if outs:
+            options["out"] = tuple(map(_plain, outs))
+        result = getattr(ufunc, method)(*map(_plain, inputs), **options)
         results = result if isinstance(result, tuple) else (result,)
         given = outs or (None,) * len(results)
         wrapped = [_as_ndarray(value) if out is None else out for value, out in zip(results, given, strict=True)]
@@ -226,10 +227,11 @@ class KVStore:
 
 
 class Scheduler(NamedTuple):
-    """A learning-rate schedule, and its base rate."""
+    """A learning-rate schedule, and its base rate. Without `has_base_lr`, that is the default."""
 
     base_lr: float
     schedule: Schedule
+    has_base_lr: bool = True
 
 
 def _named(owner: str, positions: Sequence[str], values: Sequence[Any], keywords: dict[str, Any]) -> dict[str, Any]:
@@ -248,7 +250,9 @@ def _scheduler(name: str, *positions: str) -> Callable[..., Scheduler]:
 
     def make(*values: Any, **numbers: Any) -> Scheduler:
         numbers = _named(f"the schedule {name!r}", positions, values, numbers)
-        return Scheduler(numbers.pop("base_lr", _DEFAULT_BASE_LR), make_schedule({"name": name, **numbers}))
+        base_lr = numbers.pop("base_lr", None)
+        schedule = make_schedule({"name": name, **numbers})
+        return Scheduler(_DEFAULT_BASE_LR, schedule, False) if base_lr is None else Scheduler(base_lr, schedule)
 
     return make
 
@@ -257,22 +261,32 @@ def _scheduled(name: str, scheduler: Scheduler, params: dict[str, Any]) -> Optim
     """Return the optimizer with the rates that MXNet uses, if both it and its schedule have one.
 
     Cosine and polynomial decay, and every warm-up, keep the schedule's. Stepwise decay starts from the optimizer's.
+    Unlike in MXNet, a default `base_lr` never replaces a rate that the script has given.
     """
+    if not isinstance(scheduler, Scheduler):
+        raise wrong_parameter(f"optimizer {name!r}", "lr_scheduler", scheduler, "a schedule of mx.lr_scheduler")
     spec, schedule = make_spec(name, **params), scheduler.schedule
     own_rate, is_given = spec.params["learning_rate"], "learning_rate" in own_names(name, params)
-    base_rate = float(scheduler.base_lr)
-    if isinstance(schedule, Cosine | Poly) or (not is_given and spec.name in _WITHOUT_DEFAULT_RATE):
-        if is_given and own_rate != base_rate:
+    base_rate, is_smooth = float(scheduler.base_lr), isinstance(schedule, Cosine | Poly)
+    has_warmup = schedule.warmup_steps > 0 and schedule.warmup_mode == "linear" and schedule.warmup_final_lr is UNSET
+    if own_rate == base_rate:
+        return make_spec(spec, schedule=schedule)
+    if is_given and not scheduler.has_base_lr:
+        if is_smooth or has_warmup:
+            text = "the schedule uses learning_rate=%g, where MXNet would use its default base_lr=%g: pass base_lr too"
+            log.warning(text, own_rate, base_rate)
+        return make_spec(spec, schedule=schedule)
+    if is_smooth or (not is_given and spec.name in _WITHOUT_DEFAULT_RATE):
+        if is_given:
             text = "as in MXNet, the schedule's base_lr=%g replaces the optimizer's learning_rate=%g: make them equal"
             log.warning(text, base_rate, own_rate)
         return make_spec(spec, schedule=schedule, learning_rate=base_rate)
-    has_warmup = schedule.warmup_steps > 0 and own_rate != base_rate
-    if has_warmup or base_rate not in (own_rate, _DEFAULT_BASE_LR):
-        text = "as in MXNet, the optimizer's learning_rate=%g replaces the schedule's base_lr=%g%s: make them equal"
-        log.warning(text, own_rate, base_rate, " after the warm-up" if has_warmup else "")
-    if has_warmup:
-        schedule = msgspec.structs.replace(schedule, warmup_final_lr=base_rate)
-    return make_spec(spec, schedule=schedule)
+    if has_warmup or scheduler.has_base_lr:
+        log.warning(
+            "as in MXNet, the optimizer's %slearning_rate=%g replaces the schedule's base_lr=%g%s: make them equal",
+            "" if is_given else "default ", own_rate, base_rate, " after the warm-up" if has_warmup else "",
+        )  # fmt: skip
+    return make_spec(spec, schedule=replace(schedule, warmup_final_lr=base_rate) if has_warmup else schedule)
 
 
 class _Optimizers:
@@ -403,6 +417,20 @@ def _by_key(key: Any, out: Any) -> list[tuple[Key, Any]]:
 def _plain(array: Any) -> Any:
     """Return an `NDArray` as a plain NumPy view, for which the store needs fewer checks."""
     return array.view(np.ndarray) if isinstance(array, NDArray) else array
+
+
+def _is_float32_arithmetic(ufunc: np.ufunc, operands: Sequence[Any]) -> bool:
+    """Whether MXNet gives float32 where NumPy may give float64 or an error: for scalars, float32 and comparisons.
+
+    Integers keep NumPy's rules. `argmax` and the sum of a comparison give them, so MXNet's truncating division would
+    turn an accuracy into 0.
+    """
+    arrays = [value for value in operands if not isinstance(value, int | float | np.integer | np.floating)]
+    if ufunc not in _ARITHMETIC or not all(isinstance(a, NDArray) and a.dtype in (np.float32, bool) for a in arrays):
+        return False
+    if len(arrays) == len(operands) and ufunc in (np.subtract, np.negative):
+        return True
+    return bool(arrays) and (ufunc is np.true_divide or np.result_type(*operands).kind == "f")
 
 
 def _as_ndarray(value: Any) -> Any:

@@ -299,7 +299,10 @@ def make_spec(
     checked = convert_parameters(struct, params | options, owner)
     found = None if schedule is None else make_schedule(schedule)
     if found is not None and found.warmup_begin_lr > found.warmup_end(checked.learning_rate):
-        allowed = f"at most the learning_rate {found.warmup_end(checked.learning_rate)}"
+        end = found.warmup_end(checked.learning_rate)
+        allowed = (
+            f"at most the {'learning_rate' if end == checked.learning_rate else 'final rate of the warm-up,'} {end}"
+        )
         raise wrong_parameter("schedule", "warmup_begin_lr", found.warmup_begin_lr, allowed)
     return OptimizerSpec(
         name=_registered(optimizer),

@@ -65,16 +65,14 @@ class Program:
     def array(self, shape: tuple[int, ...], dtype: str = "float32", device: int = 0) -> Any:
         """Its elements are not 0, and their sums are exact in any order."""
         numbers = [self.pick([-1, 1]) * self.pick(range(1, 64)) for _ in range(math.prod(shape))]
-        return self._mx.nd.array(
-            np.reshape(numbers, shape) / (1 if "int" in dtype else 64), self._mx.cpu(device), dtype
-        )
+        return self._mx.nd.array(np.reshape(numbers, shape) / 64, self._mx.cpu(device), dtype)
 
     def call(self, kind: Any, arguments: dict[str, Sequence[Any]], required: int, **keywords: Any) -> Any:
         """Pass some arguments by position, some by name, and omit the others."""
         values = [(name, self.pick(choices)) for name, choices in arguments.items()]
         count = self.pick(range(required, len(values) + 1))
         keywords = {name: value for name, value in keywords.items() if name not in arguments}
-        keywords |= {name: value for name, value in values[count:] if self.pick([True, False])}
+        keywords |= {name: value for name, value in values[count:] if name == "base_lr" or self.pick([True, False])}
         return kind(*(value for _, value in values[:count]), **keywords)
 
     def training(self) -> Iterator[tuple[str, Any]]:
@@ -97,10 +95,8 @@ class Program:
             yield f"{name} with {schedule}, step {step}", out
 
     def arithmetic(self) -> Iterator[tuple[str, Any]]:
-        dtype = self.pick(["float16", "float32", "float64", "int32", "int64"])
-        scalars = [3, -2, 4.0, np.int64(5), np.float64(2), np.float32(8)]
-        if "float" in dtype:
-            scalars += [0.5, np.float64(-0.25)]
+        dtype = self.pick(["float32", "float64"])
+        scalars = [3, -2, 4.0, 0.5, np.int64(5), np.float64(-0.25), np.float32(8)]
         for _ in range(3):
             left, right = self.array((2,), dtype), self.pick([self.array((2,), dtype), self.pick(scalars)])
             function = self.pick(OPERATORS + IN_PLACE)
@@ -108,7 +104,8 @@ class Program:
                 left, right = right, left
             yield f"{function.__name__} of {type(left).__name__} and {type(right).__name__}", function(left, right)
         left, right = self.array((2,)), self.array((2,))
-        yield "comparisons", self.pick(OPERATORS[:2])(left > 0, right > 0) * self.pick(scalars)
+        yield "comparisons", ((left > 0) - (right > 0)) * self.pick(scalars)
+        yield "a mask", (left > 0) * 0.5 * right
 
 
 def run(mx: Any) -> tuple[list[list[Any]], Any]:

@@ -93,7 +93,10 @@ def run_scheduler(
                 if file is not None:
                     file.remove()
                 if scheduler.failure and not is_supervised:
-                    _log.error("%s. See the output of those processes", scheduler.failure)
+                    _log.error(
+                        "%s. A process is lost if it fails, is unreachable, or ends without closing its store",
+                        scheduler.failure,
+                    )
                     return 1
                 return 0
             loop.perform(scheduler.abandon(f"it was terminated by {cause(caught).name}"))

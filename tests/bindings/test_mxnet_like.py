@@ -121,12 +121,14 @@ def test_schedules_are_given_as_in_mxnet() -> None:
         ("adam", None, mx.lr_scheduler.CosineScheduler(10, base_lr=2e-5), 2e-5, ""),
         ("sgd", 0.3, mx.lr_scheduler.PolyScheduler(10, 0.3), 0.3, ""),
         ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2), 0.3, ""),
-        ("sgd", 0.3, mx.lr_scheduler.CosineScheduler(10), 0.01, "replaces the optimizer's learning_rate=0.3"),
+        ("adam", None, mx.lr_scheduler.CosineScheduler(10), 0.01, ""),
+        ("sgd", 0.3, mx.lr_scheduler.CosineScheduler(10), 0.3, "MXNet would use its default base_lr=0.01"),
+        ("sgd", 0.3, mx.lr_scheduler.CosineScheduler(10, 0.01), 0.01, "replaces the optimizer's learning_rate=0.3"),
         ("adam", None, mx.lr_scheduler.FactorScheduler(2, base_lr=0.4), 0.001, "replaces the schedule's base_lr=0.4:"),
-        ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2, warmup_steps=4), 0.3, "base_lr=0.01 after the warm-up"),
+        ("sgd", 0.3, mx.lr_scheduler.FactorScheduler(2, 1, 0, 0.1, 4), 0.3, "base_lr=0.1 after the warm-up"),
     ],
 )
-def test_of_two_rates_mxnets_choice_applies_and_an_unused_one_is_named(caplog, name, given, schedule, rate, warning):
+def test_of_two_rates_one_applies_and_a_surprising_choice_gets_a_warning(caplog, name, given, schedule, rate, warning):
     assert mx.optimizer.create(name, learning_rate=given, lr_scheduler=schedule).params["learning_rate"] == rate
     assert warning in caplog.text and bool(warning) == bool(caplog.text)
 
@@ -175,6 +177,10 @@ def test_numpy_still_takes_the_arrays():
     assert (np.mean(counts).asscalar(), np.var(counts).asscalar(), np.sum(a, where=a > 1).asscalar()) == (1.5, 0.25, 5)
     assert (counts * 0.5).tolist() == (counts / np.array([2, 2])).tolist() == [0.5, 1]
     assert (mx.nd.array([64], dtype="uint8") / 256).tolist() == [0.25]
+    assert (a[(a < 2) + (a > 2)].tolist(), a[(a > 2) * 1].tolist()) == ([1, 3], [1, 1, 2])
+    scores, labels = mx.nd.array([[1, 9], [8, 2], [3, 7], [6, 4]]), mx.nd.array([1, 0, 1, 1])
+    assert ((scores.argmax(axis=1) == labels).sum() / 4).asscalar() == 0.75
+    assert np.round(mx.nd.array([17, 26], dtype="int32"), -1).tolist() == [20, 30]
     assert [part.asnumpy().tolist() for part in divmod(a, 2)] == [[0, 1, 1], [1, 0, 1]]
     np.add.at(a, [0, 0], 1)
     plain = np.ones(3)
