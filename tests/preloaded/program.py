@@ -6,6 +6,7 @@ import random
 import runpy
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
@@ -80,4 +81,5 @@ def _run_other_sitecustomize():
     """Run that of `launch --local-steps` in this process too. Ours would hide any that follows it on the path."""
     sys.path.remove(str(Path(__file__).with_name("site")))
     del sys.modules["sitecustomize"]
-    import_module("sitecustomize")
+    if find_spec("sitecustomize"):  # the scheduler and the servers have none, unless the distribution adds one
+        import_module("sitecustomize")
