@@ -17,6 +17,12 @@ VENV="${GRADKV_VENV:-$ROOT/.venv}"
 TORCH_VERSION=2.13.0 # a release that does not change under the tests
 # For scripts/with-fake-cuda, which needs the headers of the last two.
 CUDA_PACKAGES=(torch==2.14.1 'nvidia-cuda-crt==13.0.*' 'nvidia-cuda-cccl==13.0.*')
+# For scripts/with-fake-cupy: CuPy, its dependencies except NumPy, and CUDA's headers. NVRTC comes with the extra `test`.
+# Those without an exact version are dependencies of PyTorch's CUDA build too, so the constraints have them.
+CUPY_PACKAGES=(
+    cupy-cuda13x==14.3.0 cuda-core==1.3.1 nvmath-python==1.1.0 'cuda-bindings==13.*' 'cuda-pathfinder==1.*'
+    'nvidia-cuda-runtime==13.0.*' 'nvidia-cuda-crt==13.0.*' 'nvidia-cuda-cccl==13.0.*'
+)
 unset PYTHONDONTWRITEBYTECODE # else every process compiles every module anew
 
 # A name on PATH may be a stub that does not run, and Debian ships Pythons without ensurepip: try, do not trust.
