@@ -21,6 +21,7 @@ memory or another device's memory, or if its threads deadlock. An unknown instru
 
 This cannot show speed, data races, missing synchronization of streams (but see `cupy_trace`), an overrun within CuPy's
 memory pool, or the exact results of approximate instructions. CuPy's reductions use its own kernels, and not CUB.
+Lanes do not run in lockstep: a kernel must call `__syncwarp` before it reads what another lane has written.
 """
 
 import os

@@ -258,6 +258,8 @@ def _float_arithmetic(it: Translation) -> str:
 
 
 def _integer_arithmetic(it: Translation) -> str:
+    if it.has("cc"):
+        return _with_carry(it)
     if it.opcode in ("mul", "mad") and (part := it.optional(("wide", "hi"))):
         return _long_product(it, part)
     value = "!a" if (it.opcode, it.type) == ("not", "pred") else _INTEGER[it.opcode]
@@ -271,6 +273,17 @@ def _long_product(it: Translation, part: str) -> str:
     if part == "hi":
         product, type = f"({product} >> WIDTH<T>)", it.type
     return it.sources(it.type, it.type, type) + it.result(f"{product} + c" if it.opcode == "mad" else product, type)
+
+
+def _with_carry(it: Translation) -> str:
+    """`addc`, `subc` and `madc` read the carry flag, and the modifier .cc sets it."""
+    width, carry = width_of(it.type), it.scope.word("%carry_flag")
+    first, second, sign = "a", "b", "-" if it.opcode.startswith("sub") else "+"
+    if it.opcode.startswith("mad"):
+        first, second = f"{it.type[0]}128(a) * b >> {width if it.has('hi') else 0}", "c"
+    incoming = carry if it.opcode.endswith("c") else "0"
+    code = it.sources() + f"u128 total = u128(u{width}({first})) {sign} u{width}({second}) {sign} {incoming};"
+    return code + it.result("total") + (f"{carry} = total >> {width} != 0;" if it.has("cc") else "")
 
 
 def _funnel_shift(it: Translation) -> str:
@@ -431,6 +444,9 @@ def _reduce_warp(it: Translation) -> str:
 
 
 _HANDLERS: dict[str, Callable[[Translation], str]] = {
+    "addc": _with_carry,
+    "subc": _with_carry,
+    "madc": _with_carry,
     "shf": _funnel_shift,
     "bfind": _find_highest_bit,
     "cvt": _convert,

@@ -20,22 +20,35 @@ from scripts.tools.fake_cuda import cupy_trace
 
 def install(cupy: Any) -> None:
     cupy.cuda.thrust.sort, cupy.cuda.thrust.argsort = sort, argsort
+    cupy.ndarray.partition, cupy.ndarray.argpartition = partition, argpartition
     cupy.matmul = cupy.ndarray.__matmul__ = matmul
     cupy.linalg.qr = qr
 
 
 def sort(dtype: Any, data: int, _keys: int, shape: Sequence[int], descending: bool = False) -> None:
-    """Thrust's sort along the last axis, which `cupy.sort` and `cupy.partition` call."""
+    """Thrust's sort along the last axis, which `cupy.sort` calls."""
     _refuse_descending(descending)
     _trace("sort")
     _memory(data, dtype, shape).sort(kind="stable")
 
 
 def argsort(dtype: Any, indices: int, data: int, _keys: int, shape: Sequence[int], descending: bool = False) -> None:
-    """The same for `cupy.argsort` and `cupy.argpartition`."""
+    """The same for `cupy.argsort`."""
     _refuse_descending(descending)
     _trace("argsort")
     _memory(indices, np.int64, shape)[...] = _memory(data, dtype, shape).argsort(kind="stable")
+
+
+def partition(array: Any, kth: Any, axis: int = -1) -> None:
+    """Sort, as CuPy does unless `kth` is small. Its kernel for that case needs the lanes of a warp in lockstep."""
+    _check_positions(kth, array.shape[axis])
+    array.sort(axis=axis)
+
+
+def argpartition(array: Any, kth: Any, axis: int | None = -1) -> Any:
+    """The same for the indices."""
+    _check_positions(kth, array.size if axis is None else array.shape[axis])
+    return array.argsort(axis=axis)
 
 
 def matmul(left: Any, right: Any, out: Any = None) -> Any:
@@ -54,6 +67,11 @@ def qr(matrix: Any) -> tuple[Any, Any]:
     _trace("qr")
     q, r = np.linalg.qr(_on_host(matrix))
     return _on_device(q), _on_device(r)
+
+
+def _check_positions(kth: Any, length: int) -> None:
+    if not all(-length <= position < length for position in np.atleast_1d(kth)):
+        raise ValueError(f"kth(={kth}) out of bounds {length}")
 
 
 def _refuse_descending(descending: bool) -> None:
