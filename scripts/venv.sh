@@ -150,8 +150,7 @@ make_slow_test_venv() {
     make_venv jax docs ray huggingface lightning trl test-8bit
 }
 
-# The CUDA sources are tested on the host through a C++ compiler, and the C API is built by a C compiler. Where none is
-# installed, pip brings both.
+# The tests of the C API need a C and a C++ compiler. Where none is installed, pip brings both.
 find_compiler() {
     if ! CXX="$(_first_that_runs ${CXX:+"$CXX"} g++ clang++ c++ "$VENV/bin/zig-c++")" ||
         ! CC="$(_first_that_runs ${CC:+"$CC"} gcc clang cc "$VENV/bin/zig-cc")"; then

@@ -92,8 +92,8 @@ def workflow(name: str) -> dict[str, Any]:
 def test_the_stages_run_what_the_whole_run_does(script: Script) -> None:
     whole, staged = script.run(), script.run(*script.stages())
     assert (whole.code, staged.code) == (0, 0)
-    cuda = "test --cuda -n 0 --durations 10"
-    assert sorted(whole.checks) == ["check", "test", cuda, REAL_CLOCK, SLOW, "test-pythons --wheel"]
+    cuda, cupy = (f"test {option} -n 0 --durations 10" for option in ("--cuda", "--cupy"))
+    assert sorted(whole.checks) == ["check", "test", cuda, cupy, REAL_CLOCK, SLOW, "test-pythons --wheel"]
     assert {SLOW if call.startswith(SLOW) else call for call in staged.checks} == {*whole.checks, GATE}
     assert whole.calls[-1] == REAL_CLOCK
 
@@ -128,9 +128,12 @@ def test_each_file_of_tests_is_in_exactly_one_slow_stage(script: Script) -> None
 @pytest.mark.parametrize(
     ("stages", "failing", "named", "checks"),
     [
-        ((), "test", "scripts/test", 6),
-        ((), SLOW, "scripts/test --slow", 6),
-        ((), REAL_CLOCK, "scripts/test --real-clock", 6),
+        ((), "test", "scripts/test", 7),
+        ((), SLOW, "scripts/test --slow", 7),
+        ((), REAL_CLOCK, "scripts/test --real-clock", 7),
+        ((), "test --cupy*", "scripts/test --cupy", 7),
+        (("cuda",), "test --cuda*", "cuda", 2),
+        (("cuda",), "test --cupy*", "cuda", 2),
         (("quick", "wheel"), "test", "quick", 2),
         (("check", "wheel"), "install .venv quick", "check", 1),
     ],
@@ -163,10 +166,10 @@ def test_the_newest_transformers_stay_in_their_own_environment(script: Script) -
 
 def test_the_failed_tests_run_again_only_on_request_until_they_pass(script: Script) -> None:
     first = script.run(failing="test --*", tests="a.py::one\nb.py")
-    assert len(first.checks) == 6 and first.output.endswith("again: .ci/run failed\n")
+    assert len(first.checks) == 7 and first.output.endswith("again: .ci/run failed\n")
     second = script.run("failed", failing="test --cuda*", tests="b.py::two")
     assert second.code == 1
-    assert second.checks == [f"test --all {RERUN} a.py::one b.py", f"test --cuda {RERUN} a.py::one b.py"]
+    assert second.checks == [f"test {option} {RERUN} a.py::one b.py" for option in ("--all", "--cuda", "--cupy")]
     assert script.run("failed") == (0, "", [f"test --cuda {RERUN} b.py::two"])
     last = script.run("failed")
     assert (last.code, last.calls) == (0, []) and last.output.startswith("No failed test is on record")

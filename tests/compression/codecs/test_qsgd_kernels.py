@@ -15,10 +15,7 @@ from tests.compression.conftest import cupy_or_skip
 
 @pytest.fixture
 def twin(twin_of: Callable[[str], Any]) -> Any:
-    kernels = twin_of("qsgd")
-    if hasattr(kernels, "cupy"):
-        pytest.skip("levels lie on the host: see test_device_agrees")
-    return kernels
+    return twin_of("qsgd")
 
 
 def gradients(n: int, rng: np.random.Generator) -> list[Any]:

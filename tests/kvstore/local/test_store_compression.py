@@ -8,6 +8,7 @@ import pytest
 from kvstore.errors import NonFiniteError, NotSupportedError, ParameterError
 from kvstore.local.store import LocalStore
 from kvstore.values.dtypes import DTYPES
+from tests.compression.conftest import cupy_or_skip
 
 TWO_BIT = {"type": "2bit", "threshold": "0.5"}
 
@@ -141,12 +142,7 @@ def test_stats_count_bytes_and_calls(device: LocalStore) -> None:
 
 @pytest.fixture
 def cupy() -> Any:
-    module = pytest.importorskip("cupy")
-    try:
-        module.cuda.runtime.getDeviceCount()
-    except module.cuda.runtime.CUDARuntimeError:
-        pytest.skip("no CUDA device")
-    return module
+    return cupy_or_skip()
 
 
 @pytest.mark.gpu

@@ -1,4 +1,4 @@
-"""CuPy arrays on several devices, in every store: with the stand-in for CuPy, and with CuPy where there are GPUs."""
+"""CuPy arrays on several devices, in every store. `scripts/test --cupy` runs these on fake devices."""
 
 import threading
 
@@ -9,12 +9,10 @@ import kvstore
 from kvstore.compression.registry import known_names
 from kvstore.errors import ArrayError, NonFiniteError, OperationTimeoutError
 from kvstore.group.fingerprints import FirstPushes
+from scripts.tools.fake_cuda import cupy_trace
 from tests.cases.garbage import flat_memory
-from tests.compression.conftest import cuda_files_on_host, cupy_or_skip
+from tests.compression.conftest import cupy_or_skip
 from tests.kvstore.values.rows.tables import counting
-from tests.simulator import pretend_cupy
-
-__all__ = ["cuda_files_on_host"]
 
 pytestmark = pytest.mark.slow
 SHAPE = (70, 130)
@@ -25,28 +23,16 @@ SETTINGS = [
 ]
 
 
-@pytest.fixture(
-    params=[
-        pytest.param("pretend", marks=pytest.mark.slow),
-        pytest.param("gpu", marks=[pytest.mark.gpu, pytest.mark.cupy]),
-    ]
-)
-def put(request):
+@pytest.fixture(params=[pytest.param("gpu", marks=[pytest.mark.gpu, pytest.mark.cupy])])
+def put():
     """put(values, device) makes a CuPy array. Device 0 stays the current one. On few GPUs, the numbers wrap around."""
+    cupy = cupy_or_skip()
 
-    def putter(cupy, devices):
-        def put(values, device):
-            with cupy.cuda.Device(device % devices):
-                return cupy.array(values)
+    def put(values, device):
+        with cupy.cuda.Device(device % cupy.cuda.runtime.getDeviceCount()):
+            return cupy.array(values)
 
-        return put
-
-    if request.param == "gpu":
-        cupy = cupy_or_skip()
-        yield putter(cupy, cupy.cuda.runtime.getDeviceCount())
-    else:
-        with pretend_cupy.installed(request.getfixturevalue("cuda_files_on_host")) as cupy:
-            yield putter(cupy, 3)
+    return put
 
 
 def train(kv, key, put, dtype, rounds=3):
@@ -106,7 +92,6 @@ def pair(put, make_job):
     """Two ranks with the key 'w', and an out on a device."""
     job = make_job(2)
     job.parallel(lambda kv: kv.init("w", put(np.zeros(4, np.float32), 1)))
-    pretend_cupy.threads.clear()
     return job, *job.stores, put(np.zeros(4, np.float32), 1)
 
 
@@ -115,14 +100,15 @@ ONES = np.ones(4, np.float32)
 
 def test_only_the_thread_that_waits_writes_to_the_device(pair):
     _, kv, other, out = pair
-    handle = kv.pushpull_async("w", ONES, out=out)
-    with pytest.raises(OperationTimeoutError, match="wait again"):
-        handle.wait(0)
-    other.pushpull("w", ONES, out=ONES.copy())
-    assert handle._arrival.join(30) and not out.get().any()
-    assert handle.wait() is out and out.get().tolist() == [2] * 4
-    assert kv.pull("w").device.id == out.device.id
-    assert pretend_cupy.threads <= {threading.current_thread().name}
+    with cupy_trace.recording() as events:  # on a real GPU it stays empty
+        handle = kv.pushpull_async("w", ONES, out=out)
+        with pytest.raises(OperationTimeoutError, match="wait again"):
+            handle.wait(0)
+        other.pushpull("w", ONES, out=ONES.copy())
+        assert handle._arrival.join(30) and not out.get().any()
+        assert handle.wait() is out and out.get().tolist() == [2] * 4
+        assert kv.pull("w").device.id == out.device.id
+    assert {event.thread for event in events} <= {threading.current_thread().name}
 
 
 @pytest.mark.parametrize("way", ["done", "join", "callback", "barrier", "close"])
@@ -222,8 +208,8 @@ def test_rows_are_pulled_into_a_tensor_on_a_gpu():
     assert pull_row_1(torch.ones(6, 2, device="cuda")).cpu()[:, 1].tolist() == [1, 10, 1, 1, 1, 1]
 
 
-@pytest.mark.parametrize("put", ["pretend"], indirect=True)
 def test_only_gradients_on_the_first_device_are_fingerprinted(put):
+    cupy_or_skip(devices=2)
     found, noise = [], np.random.default_rng(0).standard_normal(10_000, np.float32)
     watch = FirstPushes(found.append)
     for number in range(1, 6):

@@ -13,12 +13,6 @@ from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels.cuda import sources as cuda_text
 from kvstore.compression.registry import codec_named, parse_params
 from kvstore.errors import ArrayError, NonFiniteError
-from tests.compression.conftest import cupy_or_skip
-
-
-@pytest.fixture
-def cupy() -> ModuleType:
-    return cupy_or_skip()
 
 
 def test_launches_every_kernel_by_its_name() -> None:
