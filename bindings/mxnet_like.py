@@ -204,6 +204,10 @@ class KVStore:
             if not isinstance(target, RowSparseNDArray):
                 text = f"out of key {name!r} is dense: create it with mx.nd.sparse.zeros('row_sparse', shape)"
                 raise ArrayError(f"row_sparse_pull: {text}", key=name)
+        if len(targets) == 1:  # a blocking call can be sent along with the push before it
+            name, target = targets[0]
+            target._assign(self._store.row_sparse_pull(name, row_ids=_integer_ids(ids[0]), priority=priority), name)
+            return
         handles = [
             self._store.row_sparse_pull_async(name, row_ids=_integer_ids(own), priority=priority)
             for (name, _), own in zip(targets, ids * (len(targets) // len(ids)), strict=True)
@@ -415,7 +419,9 @@ def _by_key(key: Any, out: Any) -> list[tuple[Key, Any]]:
 
 
 def _plain(array: Any) -> Any:
-    """Return an `NDArray` as a plain NumPy view, for which the store needs fewer checks."""
+    """Return an `NDArray`, or a list of them, as plain NumPy views, for which the store needs fewer checks."""
+    if type(array) is list:
+        return [one.view(np.ndarray) if isinstance(one, NDArray) else one for one in array]
     return array.view(np.ndarray) if isinstance(array, NDArray) else array
 
 

@@ -15,6 +15,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
+from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, TypeAlias
 
 import msgspec
@@ -113,8 +114,7 @@ class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def type(self) -> CompressionType | str:
         """The codec's registered name: a `CompressionType`, or a plain string for a third-party codec."""
-        name = str(self.__struct_config__.tag)
-        return _BUILT_IN.get(name, name)
+        return _type_of(type(self))
 
     def __post_init__(self) -> None:
         for info in fields_of(type(self)):
@@ -124,12 +124,18 @@ class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                 msgspec.structs.force_setattr(self, info.name, value)
 
 
+@cache
+def _type_of(params: type[Params]) -> CompressionType | str:
+    name = str(params.__struct_config__.tag)
+    return _BUILT_IN.get(name, name)
+
+
 def parameter_error(name: str, given: object, allowed: str) -> ParameterError:
     """Return the error for an invalid compression parameter."""
     return wrong_parameter("compression", name, given, allowed)
 
 
-class Context(msgspec.Struct, frozen=True, eq=False):
+class Context(msgspec.Struct, frozen=True, eq=False, gc=False):
     """Says which chunk is being encoded or decoded.
 
     The chunk holds the elements `offset .. offset + n` of the flattened key, whose type is `dtype`. `round` numbers
@@ -157,7 +163,7 @@ class Context(msgspec.Struct, frozen=True, eq=False):
         return f"key {self.key!r}, chunk {self.chunk}, rank {self.rank}"
 
 
-class Payload(msgspec.Struct, frozen=True, eq=False):
+class Payload(msgspec.Struct, frozen=True, eq=False, gc=False):
     """One encoded chunk: the codec's bytes, and the few numbers that a decoder needs in addition.
 
     data: a 1-d uint8 array (on the host, or on a device before it is sent); any bytes-like object once received.

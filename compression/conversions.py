@@ -57,8 +57,9 @@ def moved_to(like: Array, array: Array) -> Array:
     """Return the array in the memory in which `like` lies: that of the host, or of a CUDA device."""
     if isinstance(like, np.ndarray):
         return on_host(array)
-    with like.device:
-        return np.asarray(on_host(array) if is_tensor(array) else array, like=like)
+    from kvstore.compression.kernels.cuda.device import moved  # `like` proves that CuPy is loaded
+
+    return moved(array if type(array) is type(like) else on_host(array), like.device.id)
 
 
 def empty_bytes(n: int, like: Array) -> Array:

@@ -61,7 +61,7 @@ _WHOLE = ("residual", "momentum")  # the saved arrays that cover the whole key
 _STATE = re.compile(r"state/[^/]+/[0-9]{1,18}/[^/]+")  # all others: state/codec/chunk's offset/field
 
 
-class EncodedChunk(msgspec.Struct, frozen=True, eq=False):
+class EncodedChunk(msgspec.Struct, frozen=True, eq=False, gc=False):
     """One chunk, ready to be sent: elements `offset .. offset + n` of the flattened key.
 
     `decoder` is the codec that made the payload, and `codec` is its name.
@@ -97,9 +97,9 @@ class EncodedChunk(msgspec.Struct, frozen=True, eq=False):
 
 
 class EncodedOnDevice(msgspec.Struct, frozen=True, eq=False):
-    """A key that `batched.pushes` has encoded on its PyTorch device.
+    """A key that `batched` has encoded on its device, of PyTorch or CuPy.
 
-    payloads: the codec's name and the payload of each chunk, on the host. residual: the new one, on the device.
+    payloads: the codec's name and the payload of each chunk. residual: the new one, on the device.
     samples: the `weighed_sample` of the gradient and of the residual, where they exist. seconds: its share of the time.
     """
 
@@ -109,7 +109,7 @@ class EncodedOnDevice(msgspec.Struct, frozen=True, eq=False):
     seconds: float
 
 
-class Prepared(msgspec.Struct, frozen=True, eq=False):
+class Prepared(msgspec.Struct, frozen=True, eq=False, gc=False):
     """A gradient that was found fit to be encoded, and how; made by `KeyEncoder.prepare`.
 
     flat: 1-d contiguous, the key's dtype; the caller's own memory where that was contiguous. Or a `LazyDifference`.
@@ -240,10 +240,8 @@ class KeyEncoder:
         return [self._context(codec, round, index, at, min(length, self.n - at)) for index, at in enumerate(starts)]
 
     def _context(self, codec: Codec | None, round: int, chunk: int, offset: int, n: int) -> Context:
-        return Context(
-            key=self.key, n=n, chunk=chunk, offset=offset, rank=self.rank + self.place, round=round,
-            seed=0 if codec is None else codec.params.seed, dtype=self.dtype, shape=self.shape, earlier=self.earlier,
-        )  # fmt: skip
+        rank, seed = self.rank + self.place, 0 if codec is None else codec.params.seed
+        return Context(self.key, n, chunk, offset, rank, round, seed, self.dtype, self.shape, self.earlier)
 
     def encode(self, prepared: Prepared) -> Iterator[EncodedChunk]:
         """Encode chunk after chunk, in order, into memory of its own.
@@ -317,9 +315,8 @@ class KeyEncoder:
     def state(self) -> dict[str, Array]:
         """Return what `save` keeps, as host arrays by name. It is empty if nothing is unsent."""
         parts = {"residual": self.residual, "momentum": self.momentum}
-        saved = {
-            name: np.array(on_host(values)) for name, values in parts.items() if values is not None and values.any()
-        }
+        on_the_host = {name: on_host(values) for name, values in parts.items() if values is not None}
+        saved = {name: np.array(values) for name, values in on_the_host.items() if values.any()}
         for start, state in self._states.items():
             saved |= {f"state/{self._states_of}/{start}/{name}": on_host(value) for name, value in state.items()}
         return saved
@@ -345,6 +342,8 @@ class KeyEncoder:
                 self._states[int(start)] = {**self._states.get(int(start), {}), field: np.array(value)}
 
     def _flat(self, gradient: Array) -> Array:
+        if type(gradient) is np.ndarray and gradient.shape == (self.n,) and gradient.dtype == self.dtype:
+            return np.ascontiguousarray(gradient)
         if gradient.size != self.n or gradient.dtype.newbyteorder("=") != self.dtype:
             text = (
                 f"key {self.key!r}: got {gradient.size} elements of {gradient.dtype}, but the key has {self.n} of "
@@ -412,7 +411,9 @@ class KeyEncoder:
         no feedback                                  `encode`; a residual left by an earlier codec is sent along
         """
         codec, part = prepared.codec, slice(ctx.offset, ctx.offset + ctx.n)
-        x, residual = prepared.flat[part], None if self.residual is None else self.residual[part]
+        x, residual = prepared.flat, self.residual
+        if ctx.n < self.n or type(x) is not np.ndarray:
+            x, residual = x[part], None if residual is None else residual[part]
         total = self._total(prepared.flat, prepared.momentum, part) if prepared.nonfinite else None
         finite = total is None or math.isfinite(kernels_for("dense", total).max_abs(total))
         if finite and prepared.clip != 1:
@@ -464,7 +465,8 @@ class KeyEncoder:
                 residual[:] = 0
         if state is not None:
             self._states[ctx.offset] = state
-        return codec.params.type, Payload(on_host(payload.data), payload.meta)
+        is_on_host = type(payload.data) is np.ndarray
+        return codec.params.type, payload if is_on_host else Payload(on_host(payload.data), payload.meta)
 
     def _fits(self, prepared: Prepared, codec: Codec, n: int) -> bool:
         """Return False if n elements must travel raw, because the codec declines the key or might not make it smaller.

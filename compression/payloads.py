@@ -118,4 +118,5 @@ def share_of_codes(data: Array, n: int) -> float:
     codes = np.frombuffer(data, np.uint8)
     if not codes.size:
         return 0.0
-    return float(_SENT[codes[:: max(1, codes.size // _SAMPLE)]].mean()) * codes.size / n
+    sample = codes[:: max(1, codes.size // _SAMPLE)]
+    return int(np.add.reduce(_SENT.take(sample))) / sample.size * codes.size / n

@@ -12,9 +12,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+import numpy as np
+
 from kvstore.compression.codec import Array, Codec, Context, Params, Payload, Scaled
 from kvstore.compression.codecs.twobit import threshold_for
-from kvstore.compression.conversions import as_float32, norm, on_host
+from kvstore.compression.conversions import as_float32, on_host
 from kvstore.shared_types import Key
 
 if TYPE_CHECKING:
@@ -46,7 +48,7 @@ class SentShare:
 
     def count(self, codec: Codec, payload: Payload, ctx: Context) -> None:
         """Count what one chunk sends. Only rounds 1, 9, 17, ... are sampled."""
-        if ctx.round % EVERY != 1 or not ctx.n:
+        if not is_counted(ctx.round) or not ctx.n:
             return
         if ctx.round != self._before[0]:
             self._before = (ctx.round, self.elements, self.sent)
@@ -55,7 +57,7 @@ class SentShare:
 
     def count_raw(self, elements: int, round: int) -> None:
         """Count elements that were sent uncompressed."""
-        if round % EVERY == 1:
+        if is_counted(round):
             self.elements += elements
             self.sent += elements
 
@@ -67,9 +69,9 @@ class SentShare:
 
     def weigh_samples(self, gradient: Array, residual: Array | None = None) -> None:
         """As `weigh`, given the samples."""
-        size = norm(as_float32(gradient), SAMPLE)
+        size = _sample_norm(as_float32(on_host(gradient)))
         self.only_zeros = size == 0
-        self.unsent = norm(residual, SAMPLE) / size if residual is not None and 0 < size < math.inf else 0.0
+        self.unsent = _sample_norm(residual) / size if residual is not None and 0 < size < math.inf else 0.0
 
     @property
     def share(self) -> float:
@@ -81,6 +83,15 @@ class SentShare:
         """The share that was sent in the last push that was looked at."""
         _, elements, sent = self._before
         return (self.sent - sent) / max(self.elements - elements, 1)
+
+
+def is_counted(round: int) -> bool:
+    return round % EVERY == 1
+
+
+def _sample_norm(sample: Array) -> float:
+    values = on_host(sample).astype(np.float64)
+    return math.sqrt(values @ values)
 
 
 def weighed_sample(n: int, round: int) -> slice | None:

@@ -56,8 +56,8 @@ class Limits:
     frame: int = 4 << 20
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base of what occurs many times in a message: an array on the wire."""
+class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Base of what occurs many times in a message: an array on the wire. The garbage collector need not track it."""
 
 
 class Tagged(msgspec.Struct, frozen=True, tag_field="type", kw_only=True, forbid_unknown_fields=True):

@@ -30,7 +30,7 @@ from kvstore.compression.codec import (
 )
 from kvstore.compression.conversions import empty_bytes, moved_to
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.reference.twobit import MOST_SUMMED, packed_size
+from kvstore.compression.kernels.reference.twobit import LINE, MOST_SUMMED, packed_size
 from kvstore.compression.payloads import (
     LEAST_SHARE,
     MOST_SHARE,
@@ -50,8 +50,6 @@ LARGEST, LARGEST_HALF = 2.0**127, 2.0**15
 
 SAMPLE = 2048
 """The threshold is chosen from this many elements of a chunk. Each push takes others, so none is missed for long."""
-_LINE = 16
-"""The elements of a cache line. Samples are whole lines, since reading one element costs as much."""
 
 
 class TwoBitParams(Params, frozen=True, tag="2bit"):
@@ -92,14 +90,17 @@ class TwoBit(FusedFeedback, Scaled):
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         kernels = kernels_for("twobit", x)
         out = empty_bytes(packed_size(ctx.n), x)
-        if self.params.threshold == "auto":
-            suitable = threshold_for(x, residual, ctx.earlier + ctx.round) or 1.0  # any will do for zeros
-            threshold = min(suitable, LARGEST_HALF if ctx.dtype == np.float16 else LARGEST)
-            least = threshold / 2
-        else:
-            threshold = least = self.params.threshold
+        suitable = threshold_for(x, residual, ctx.earlier + ctx.round) if self.params.threshold == "auto" else 0.0
+        threshold, least = self.thresholds(suitable, ctx.dtype)
         kernels.quantise2(x, residual, threshold, least, out)
         return Payload(out, {"threshold": threshold}), state
+
+    def thresholds(self, suitable: float, dtype: np.dtype[Any]) -> tuple[float, float]:
+        """Return what an element sends, and the least magnitude that does. `suitable` is from `threshold_for`."""
+        if self.params.threshold != "auto":
+            return self.params.threshold, self.params.threshold
+        threshold = min(suitable or 1.0, LARGEST_HALF if dtype == np.float16 else LARGEST)  # any will do for zeros
+        return threshold, threshold / 2
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
         """The codes as they are, and the threshold; any bytes of the right number decode."""
@@ -123,7 +124,8 @@ class TwoBit(FusedFeedback, Scaled):
         write_into(out, _sum, opened, False)
 
     def share_sent(self, payload: Payload, ctx: Context) -> float:
-        return share_of_codes(payload.data, ctx.n)
+        """Codes that stay on a GPU come with their `count`."""
+        return super().share_sent(payload, ctx) if "count" in payload.meta else share_of_codes(payload.data, ctx.n)
 
     def advice(self, threshold: float) -> str:
         return f"threshold is {self.params.threshold}: use about {threshold:.2g}, or the default 'auto'"
@@ -154,20 +156,27 @@ def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> fl
     `round` is the number of the push; it decides which elements are sampled.
     """
     kernels = kernels_for("twobit", x)
-    many = x.size > 2 * SAMPLE
-    if many:
-        lines = _some_lines(x, round) if residual is None else _some_lines(x, round) + _some_lines(residual, round)
+    some = sampled_lines(x.size, round)
+    if some:
+        lines = _lines(x, some) if residual is None else _lines(x, some) + _lines(residual, some)
         threshold: float = kernels.best_threshold(lines.reshape(-1))
         if threshold:
             return threshold
     values = x if residual is None else x + residual
-    if many:  # the sample held nothing to send, so sample the non-zero elements instead
+    if some:  # the sample held nothing to send, so sample the non-zero elements instead
         values = values[values != 0]
         values = values[:: max(1, values.size // SAMPLE)]
     return float(kernels.best_threshold(values))
 
 
-def _some_lines(x: Array, round: int) -> Array:
-    """Return about `SAMPLE` elements. The step between lines is odd, so that they do not follow a matrix's columns."""
-    step = x.size // SAMPLE | 1
-    return x[: x.size // _LINE * _LINE].reshape(-1, _LINE)[round % step :: step]
+def sampled_lines(n: int, round: int) -> range | None:
+    """Return the lines that hold about `SAMPLE` of n elements, or None if all elements are read.
+
+    The step between lines is odd, so that they do not follow a matrix's columns.
+    """
+    step = n // SAMPLE | 1
+    return range(round % step, n // LINE, step) if n > 2 * SAMPLE else None
+
+
+def _lines(x: Array, some: range) -> Array:
+    return x[: some.stop * LINE].reshape(-1, LINE)[some.start :: some.step]

@@ -47,6 +47,11 @@ def encodes_on_device(array: Array) -> bool:
     """Return whether this is a PyTorch tensor that should be encoded on its accelerator, if its codec can be."""
     if not is_tensor(array) or array.device.type in ("cpu", *_NOT_EAGER):
         return False
+    return prefers_devices()
+
+
+def prefers_devices() -> bool:
+    """Return False if the setting asks for the host's kernels."""
     return _chosen() == "auto"
 
 

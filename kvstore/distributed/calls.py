@@ -9,8 +9,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from functools import partial
 from typing import Any
+
+import msgspec
 
 from kvstore.config import Config
 from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, Request, pushed_bytes
@@ -49,6 +50,10 @@ class Budget:
             fits = not self._used or self._used + size <= self._limit
             self._used += size if fits else 0
             return fits
+
+    def try_take_all(self, size: int) -> bool:
+        """Take room for several chunks, if they fit within the limit."""
+        return not size or (size <= self._limit and self.try_take(size))
 
     def add(self, size: int) -> None:
         """Take room, whether there is any or not."""
@@ -128,6 +133,17 @@ def lending(start: Callable[[], Handle]) -> Handle:
     return handle
 
 
+class _Interruption(msgspec.Struct, frozen=True):
+    """Ends an operation whose wait was interrupted."""
+
+    calls: Calls
+    operation: Operation
+
+    def __call__(self) -> None:
+        text = f"{self.operation.what} was interrupted; any values that it pushed are still delivered"
+        self.calls.give_up(self.operation, KVStoreError(text))
+
+
 class Calls:
     """Starts operations and waits for them; any thread may call it.
 
@@ -146,6 +162,7 @@ class Calls:
         self._thread = thread
         self._waiting = waiting
         self._budget = Budget(config.queue_bytes)
+        self._give_room = self._budget.give
         self._guard = threading.Lock()
         self._background: dict[Handle, bool] = {}
         """Pushes in the background. True marks a deferred one: nobody holds its handle, so a later call raises."""
@@ -163,14 +180,10 @@ class Calls:
         now = time.monotonic()
         deadline = now + self._config.timeout + longer
         operation = Operation(
-            what, deadline, parts, started=now, on_acknowledged=self._budget.give, extends=not longer, **callbacks
+            what, deadline, parts, started=now, on_acknowledged=self._give_room, extends=not longer, **callbacks
         )
-        operation.handle.interrupted = partial(self._interrupt, operation)
+        operation.handle.interrupted = _Interruption(self, operation)
         return operation
-
-    def _interrupt(self, operation: Operation) -> None:
-        text = f"{operation.what} was interrupted; any values that it pushed are still delivered"
-        self.give_up(operation, KVStoreError(text))
 
     def start(self, what: str, parts: Sequence[Part], longer: float = 0.0, **callbacks: Any) -> Handle:
         """Begin an operation and submit all its parts."""
@@ -179,7 +192,7 @@ class Calls:
         return operation.handle
 
     def submit_single(self, operation: Operation, parts: list[Push | Pull], size: int) -> None:
-        """As `feed`, for the push or pull of one chunk. `size` is that of the push."""
+        """As `feed`, for the push or pull of one small key. `size` is that of the push."""
         if not size or self._budget.try_take(size):
             self._thread.submit_single(operation, parts)
         else:
@@ -217,6 +230,9 @@ class Calls:
     def _feed(self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool) -> KVStoreError | None:
         late: KVStoreError | None = None
         for batch in batches:
+            if self._budget.try_take_all(sum(map(pushed_bytes, batch))):
+                self._thread.submit(operation, batch)
+                continue
             ready: list[Part] = []
             for part in batch:
                 if (size := pushed_bytes(part)) and not self._budget.try_take(size):

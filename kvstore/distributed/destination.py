@@ -14,7 +14,8 @@ from kvstore.distributed.operation import Pull
 from kvstore.distributed.receiver import Receiver
 from kvstore.network.messages import ChunkEntry
 from kvstore.store import Keys
-from kvstore.values.arrays import describe, like, memory_of, write_into
+from kvstore.values.arrays import describe, memory_of
+from kvstore.values.cupy_batches import Writes
 from kvstore.values.dtypes import NDArray
 from kvstore.values.keys import mirrored
 
@@ -75,18 +76,18 @@ class Destination:
         part, size = self.key.part(chunk), self.key.dtype.itemsize
         return self._bytes[part.start * size : part.stop * size]
 
-    def finish(self) -> Any:
+    def finish(self, writes: Writes) -> Any:
         """Fill and return the outs once all chunks are in. Without outs, return a new array like that of `init`."""
         key = self.key
         key.counters.pulls += 1
         if self._direct is None:
             for out in self.outs:
-                write_into(out, self.flat, key.key)
+                writes.write(out, self.flat, key.key)
         if self.outs:
             return self.outs[0] if len(self.outs) == 1 else self.outs
         if key.template.kind == "numpy":
             return self.flat.reshape(key.template.shape)
-        return like(key.template, self.flat)
+        return writes.like(key.template, self.flat, key.key)
 
 
 class NoDestination(Destination):
@@ -103,7 +104,7 @@ class NoDestination(Destination):
     def entry(self, chunk: int) -> ChunkEntry:
         return structs.replace(self.key.pull_entry(chunk), empty=True)
 
-    def finish(self) -> None:
+    def finish(self, writes: Writes) -> None:
         pass
 
 
@@ -118,8 +119,15 @@ def pull_parts(destinations: Sequence[Destination], priority: int) -> list[Pull]
 
 def result_of_pull(names: Keys, out: Any, destinations: Sequence[Destination]) -> Any:
     """Fill the outs of a finished pull, and return the call's result in the form of its `names`."""
-    results = [destination.finish() for destination in destinations]
+    results = finish_all(destinations)
     return mirrored(names, results) if out is None else out
+
+
+def finish_all(destinations: Sequence[Destination]) -> list[Any]:
+    writes = Writes()
+    results = [destination.finish(writes) for destination in destinations]
+    writes.flush()
+    return results
 
 
 def avoid_overlap(destinations: Sequence[Destination], values: Sequence[Any]) -> None:

@@ -1,6 +1,6 @@
-"""Lets a caller exchange one small key with its server itself, in one message each way.
+"""Lets a caller exchange one small key, or some rows of one, with the servers itself, in one message each way.
 
-A script that pushes and pulls key by key waits for a round trip each time. On a fast network, most of that time goes
+A script that pushes and pulls in turn waits for a round trip each time. On a fast network, most of that time goes
 into waking the worker's thread and into its bookkeeping. So the caller first tries a connection of its own.
 
 The caller holds the store's lock, so it must not wait for other workers. If the value has not arrived within
@@ -20,7 +20,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Mapping
-from enum import Enum, auto
+from enum import IntEnum, auto
 
 from msgspec import structs
 
@@ -41,9 +41,11 @@ SKIPPED = 100
 """After that wait has expired, so many exchanges with the server go the usual way. That bounds the share sent twice."""
 MOST_BYTES = 32 << 10
 """Larger chunks gain little, and would cost more when they have to be sent again."""
+MOST_ROW_BYTES = 512 << 10
+"""The same for the rows of one server, which take several messages the usual way."""
 
 
-class Done(Enum):
+class Done(IntEnum):
     """How much of an exchange is done. The rest is left to the worker's thread."""
 
     NOTHING = auto()
@@ -67,20 +69,19 @@ class DirectLine:
         self._sequence = 0
         self._guard = threading.Lock()
 
-    def exchange(self, server: str, push: Push, pull: Pull) -> Done:
-        """Try to deliver the push, and to write the value to the pull's target."""
+    def exchange(self, parts: Mapping[str, tuple[Push, Pull]]) -> Done:
+        """Try to deliver each server's push, and to write its value to the pull's target. Return the least outcome."""
         with self._guard:
-            if self._to_skip[server]:
-                self._to_skip[server] -= 1
+            if skipped := [server for server in parts if self._to_skip[server]]:
+                self._to_skip.subtract(skipped)
                 return Done.NOTHING
             try:
-                if server in self._connected and (done := self._exchange(server, push, pull)) is not Done.NOTHING:
+                if self._connected.issuperset(parts) and (done := self._exchange(parts)) is not Done.NOTHING:
                     return done
-                self._check_connection(server)
-            except PullAgainError:
-                return Done.PUSH
+                for server in parts:
+                    self._check_connection(server)
             except Exception:  # the worker's thread meets the same trouble and reports it, or has no such trouble
-                log.debug("the direct exchange with %s has failed", server, exc_info=True)
+                log.debug("the direct exchange with %s has failed", ", ".join(parts), exc_info=True)
             return Done.NOTHING
 
     def _check_connection(self, server: str) -> None:
@@ -96,20 +97,28 @@ class DirectLine:
         if transport.link(server).connected:
             self._connected.add(server)
 
-    def _exchange(self, server: str, push: Push, pull: Pull) -> Done:
+    def _exchange(self, parts: Mapping[str, tuple[Push, Pull]]) -> Done:
         assert self._transport is not None
         self._sequence += 1
-        timeout = PATIENCE + LONGEST_WAIT
-        carried = messages.Pull(sequence=self._sequence, rank=self._rank, entries=[pull.ask()], timeout=timeout)
-        message = messages.Push(sequence=self._sequence, rank=self._rank, entries=[push.entry], pull=carried)
-        self._transport.send(server, self._wire.encode(message, [push.frame]))
-        if (done := self._await_answer(server, pull, PATIENCE)) is not None:
-            return done
-        self._transport.send(server, self._wire.encode(structs.replace(carried, withdraws=True)))
-        if (done := self._await_answer(server, pull, LONGEST_WAIT)) is not None:
-            return done
-        self._to_skip[server] = SKIPPED
-        return Done.NOTHING
+        carried, outcomes, timeout = {}, {}, PATIENCE + LONGEST_WAIT
+        for server, (push, pull) in parts.items():
+            asked = messages.Pull(sequence=self._sequence, rank=self._rank, entries=[pull.ask()], timeout=timeout)
+            message = messages.Push(sequence=self._sequence, rank=self._rank, entries=[push.entry], pull=asked)
+            self._transport.send(server, self._wire.encode(message, [push.frame, *pull.frames]))
+            carried[server] = asked
+        for server, (_, pull) in parts.items():
+            if (done := self._await_answer(server, pull, PATIENCE)) is None:
+                break
+            outcomes[server] = done
+        unanswered = [server for server in parts if server not in outcomes]
+        for server in unanswered:
+            self._transport.send(server, self._wire.encode(structs.replace(carried[server], withdraws=True)))
+        for server in unanswered:
+            if (done := self._await_answer(server, parts[server][1], LONGEST_WAIT)) is None:
+                self._to_skip[server] = SKIPPED
+                return Done.NOTHING
+            outcomes[server] = done
+        return min(outcomes.values())
 
     def _await_answer(self, server: str, pull: Pull, seconds: float) -> Done | None:
         """Return None if there is none in time. Heartbeats and answers to earlier exchanges are skipped."""
@@ -120,7 +129,10 @@ class DirectLine:
                 answer, values = self._wire.decode(frames)
                 match answer:
                     case messages.Values(entries=[value]) if value.asked == pull.entry and len(values) == 1:
-                        pull.take(value, values[0])
+                        try:
+                            pull.take(value, values[0])
+                        except PullAgainError:
+                            return Done.PUSH
                         return Done.BOTH
                     case messages.Ack() if self._sequence in answer.sequences:
                         return Done.PUSH

@@ -28,11 +28,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgspec
+
 from kvstore.compression.encoder import Prepared
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.destination import Destination, pull_parts
 from kvstore.distributed.key import DistKey, listed
-from kvstore.distributed.operation import Operation, Part, Pull
+from kvstore.distributed.operation import Operation, Part, Pull, Push
 from kvstore.distributed.pushes import KeyPush, push_of, push_parts, refusals
 from kvstore.distributed.receiver import Receiver
 from kvstore.distributed.single import Single
@@ -43,6 +45,9 @@ from kvstore.shared_types import Key
 
 log = logging.getLogger("kvstore")
 
+SMALL_BATCH = 256
+"""So many small keys are handed to the sending thread at once, so that servers work while the next ones are encoded."""
+
 
 class _BegunPush(NamedTuple):
     """The rounds of a push that is being made, and the `error` that keeps it from coming, if that is known."""
@@ -50,6 +55,25 @@ class _BegunPush(NamedTuple):
     rounds: dict[DistKey, int]
     priority: int
     error: KVStoreError | None = None
+
+
+class _CallRounds(msgspec.Struct, frozen=True, gc=False):
+    """The round of each key of one call."""
+
+    owner: Rounds
+    rounds: dict[DistKey, int]
+
+    def note_error(self, error: KVStoreError) -> None:
+        if error.round is not None:
+            for key, number in self.rounds.items():
+                key.aborts_raised_until = max(key.aborts_raised_until, number)
+                key.has_aborted_residual = True
+            self.owner.aborts += 1
+
+    def count_wait(self, seconds: float) -> None:
+        """Count the time in which the caller waits, not all that the call takes."""
+        for key in self.rounds:
+            key.counters.wait_seconds += seconds / len(self.rounds)
 
 
 class Rounds:
@@ -109,6 +133,8 @@ class Rounds:
             self._start_encoder(operation, batches, list(rounds))
         elif is_local_steps:
             self._feed_or_abort(operation, batches, list(rounds), holds_lock=True)
+        elif len(pushes) == 1 and pushes[0].may_linger and not destinations:
+            self._linger(operation, batches)
         else:
             self._feed(operation, batches, holds_lock=True)
         return operation.handle
@@ -118,17 +144,45 @@ class Rounds:
         self._calls.submit_single(operation, [_pull_of(out, priority)], 0)
         return operation.handle
 
+    def pull_singles(self, outs: Sequence[Single], priority: int, result: Any) -> Handle:
+        rounds = {out.key: out.key.round for out in outs}
+        operation = self._begin("pull", rounds, len(outs), partial(_finish_all, outs, result))
+        self._calls.feed(operation, [[_pull_of(out, priority) for out in outs]])
+        return operation.handle
+
+    def push_singles(
+        self, keys: Sequence[DistKey], prepared: Sequence[Prepared], outs: Sequence[Single], priority: int, result: Any
+    ) -> Handle:
+        """As `push`, for a list of small keys. Their pulls follow the last push, so `outs` may overlap the values."""
+        rounds = {key: push.round for key, push in zip(keys, prepared, strict=True)}
+        finish = partial(_finish_all, outs, result)
+        operation = self._begin("pushpull" if outs else "push", rounds, len(keys) + len(outs), finish)
+
+        def batches() -> Iterator[list[Part]]:
+            batch: list[Part] = []
+            try:
+                for key, push in zip(keys, prepared, strict=True):
+                    batch.append(self._encode_single(key, push, priority))
+                    if len(batch) == SMALL_BATCH:
+                        full, batch = batch, []
+                        yield full
+            except GeneratorExit:
+                raise
+            except BaseException:  # the residuals count these pushes as sent
+                yield batch
+                raise
+            yield batch + [_pull_of(out, priority) for out in outs]
+
+        self._begun = _BegunPush(rounds, priority)
+        self._feed(operation, batches(), holds_lock=True)
+        return operation.handle
+
     def push_single(self, key: DistKey, prepared: Prepared, out: Single | None, priority: int) -> Handle:
         """As `push`, for a key of one chunk."""
-        rounds, started = {key: prepared.round}, time.perf_counter()
+        rounds = {key: prepared.round}
         self._begun = _BegunPush(rounds, priority)
         try:
-            key.round = prepared.round
-            key.counters.pushes += 1
-            push = push_of(key, key.round, key.encoder.encode_single(prepared), priority)
-            key.counters.encode_seconds += time.perf_counter() - started
-            if self._trace is not None:
-                self._trace.add(ENCODE, key.key, key.round, started)
+            push = self._encode_single(key, prepared, priority)
             if out is None:
                 operation = self._begin("push", rounds, 1, _nothing)
                 self._calls.submit_single(operation, [push], push.size)
@@ -140,6 +194,16 @@ class Rounds:
             raise
         self._begun = None
         return operation.handle
+
+    def _encode_single(self, key: DistKey, prepared: Prepared, priority: int) -> Push:
+        started = time.perf_counter()
+        key.round = prepared.round
+        key.counters.pushes += 1
+        push = push_of(key, key.round, key.encoder.encode_single(prepared), priority)
+        key.counters.encode_seconds += time.perf_counter() - started
+        if self._trace is not None:
+            self._trace.add(ENCODE, key.key, key.round, started)
+        return push
 
     @property
     def is_idle(self) -> bool:
@@ -158,6 +222,15 @@ class Rounds:
         except BaseException:
             self.make_up()
             raise
+
+    def _linger(self, operation: Operation, batches: Iterable[Sequence[Part]]) -> None:
+        try:
+            pushes = [part for batch in batches for part in batch if isinstance(part, Push)]
+            self._calls.submit_single(operation, [*pushes], sum(push.size for push in pushes))
+        except BaseException:
+            self.make_up()
+            raise
+        self._begun = None
 
     def _feed_or_abort(
         self, operation: Operation, batches: Iterable[Sequence[Part]], keys: list[DistKey], holds_lock: bool
@@ -185,19 +258,9 @@ class Rounds:
         self._encoder = encoder
 
     def _begin(self, what: str, rounds: dict[DistKey, int], parts: int, finish: Callable[[], Any]) -> Operation:
-        def note_aborted_round(error: KVStoreError) -> None:
-            if error.round is not None:
-                for key, number in rounds.items():
-                    key.aborts_raised_until = max(key.aborts_raised_until, number)
-                    key.has_aborted_residual = True
-                self.aborts += 1
-
-        def count_wait(seconds: float) -> None:  # only those in which the caller waits, not all that the call takes
-            for key in rounds:
-                key.counters.wait_seconds += seconds / len(rounds)
-
-        operation = self._calls.begin(f"{what} of {listed([*rounds])}", parts, finish=finish, failed=note_aborted_round)
-        operation.handle.on_waited = count_wait
+        call = _CallRounds(self, rounds)
+        operation = self._calls.begin(f"{what} of {listed([*rounds])}", parts, finish=finish, failed=call.note_error)
+        operation.handle.on_waited = call.count_wait
         return operation
 
     def _until_all_are_taken(self, batches: Iterable[Sequence[Part]]) -> Iterator[Sequence[Part]]:
@@ -247,6 +310,12 @@ def _pull_of(out: Single, priority: int) -> Pull:
     pull = out.part(priority)
     out.key.pulled_round = out.key.round
     return pull
+
+
+def _finish_all(outs: Sequence[Single], result: Any) -> Any:
+    for out in outs:
+        out.finish()
+    return result
 
 
 def _nothing() -> None:

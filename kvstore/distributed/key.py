@@ -13,12 +13,12 @@ import numpy as np
 from kvstore.compression.codec import Params
 from kvstore.compression.copies import LazyDifference
 from kvstore.compression.encoder import KeyEncoder, Prepared
-from kvstore.compression.policy import CompressionPolicy
+from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.distributed.lossless import LosslessReceiver, suits_lossless_pulls
 from kvstore.distributed.receiver import HeldCopy, Receiver
 from kvstore.network.messages import ChunkEntry, KeyEntry
 from kvstore.shared_types import Key, OnStale
-from kvstore.values.arrays import Template, current, flattened, sum_in_order
+from kvstore.values.arrays import Template, current, flat_memory, flattened, sum_in_order
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters, stats_of
@@ -71,12 +71,24 @@ class DistKey:
     counters: Counters = field(default_factory=Counters)
     sent_as: Counter[str] = field(default_factory=Counter)
     receiver: Receiver = field(default_factory=Receiver)
+    _params: tuple[CompressionPolicy | None, Params] = field(default=(None, RAW), init=False)
 
     def __post_init__(self) -> None:
         self.elements = math.prod(self.template.shape)
         self.chunks = range(chunk_count(self.elements, self.chunk_elements))
         self._parts = [slice(*chunk_range(chunk, self.elements, self.chunk_elements)) for chunk in self.chunks]
         self.encoder = self.new_encoder()
+
+    @property
+    def is_small(self) -> bool:
+        """Whether it is dense, and has a single chunk."""
+        return len(self.chunks) == 1 and not self.template.row_sparse
+
+    def params(self, policy: CompressionPolicy) -> Params:
+        """Return the parameters of its pushes under this setting."""
+        if self._params[0] is not policy:
+            self._params = policy, policy.params_for(self.key, self.elements, self.dtype)
+        return self._params[1]
 
     def new_encoder(self) -> KeyEncoder:
         """Return an encoder for this key that has seen nothing yet."""
@@ -181,19 +193,20 @@ class DistKey:
         """Return what a pull of this chunk asks for: the value after all pushes of this worker."""
         # Earlier pulls have reported the aborted rounds up to theirs. A pull of the current round may have failed for
         # another reason, such as a timeout, so that round is reported again.
-        reported = min(self.pulled_round, self.round - 1)
-        report_aborts_after = max(self.aborts_raised_until, reported, 0)
-        if not self.entered:
-            return ChunkEntry(self.key, chunk, 0, self.epoch, report_aborts_after)
-        return ChunkEntry(self.key, chunk, self.round, self.epoch, report_aborts_after)
+        reported = self.pulled_round if self.pulled_round < self.round else self.round - 1
+        report_aborts_after = reported if reported > self.aborts_raised_until else self.aborts_raised_until
+        return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, report_aborts_after)
 
     def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:
         """Return the flat sum of the arrays of several devices, in their order and the key's dtype.
 
         One array is taken as it is, without a copy. With `on_device`, CuPy arrays stay on their device.
         """
-        if isinstance(arrays[0], LazyDifference) and len(arrays) == 1:
-            return arrays[0]
+        if len(arrays) == 1:
+            if isinstance(arrays[0], LazyDifference):
+                return arrays[0]
+            if (flat := flat_memory(arrays[0], self.template)) is not None:
+                return flat
         flats = [flattened(array, self.key, self.dtype, on_device) for array in arrays]
         if len(flats) == 1:
             return flats[0]

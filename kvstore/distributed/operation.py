@@ -27,6 +27,10 @@ UNTIL_DEADLINE = math.inf
 """The `timeout` of a request that may wait on the other side for as long as its operation lasts."""
 
 
+def _nothing() -> None:
+    pass
+
+
 @dataclass(eq=False)
 class Operation:
     """Something that a caller waits for. `what` names it in errors ("pull of 'w'"); times are monotonic seconds.
@@ -43,12 +47,12 @@ class Operation:
     done: bool = False
     """Nothing is waited for any more, and nothing is written to the caller's memory."""
     started: float = 0.0
-    finish: Callable[[], Any] = lambda: None
+    finish: Callable[[], Any] = _nothing
     """Makes the result once all parts are done."""
     failed: Callable[[KVStoreError], None] = lambda error: None
     """Receives the error that ends the operation, before the caller does."""
     on_acknowledged: Callable[[int], None] = lambda size: None
-    """Receives the size in bytes of each pushed chunk that the server has, or that is given up."""
+    """Receives the size in bytes of pushed chunks that the server has, or that are given up."""
     extends: bool = True
     """Whether progress moves the deadline."""
     acknowledged_at: float | None = None
@@ -65,8 +69,8 @@ class Operation:
 
     def extend(self, progressed_at: float) -> None:
         """Let the timeout run from the time of some progress."""
-        if self.extends:
-            self.deadline = max(self.deadline, progressed_at + self.timeout)
+        if self.extends and progressed_at + self.timeout > self.deadline:
+            self.deadline = progressed_at + self.timeout
 
     def note_value(self, size: int, now: float) -> None:
         """Note that a pulled value of so many bytes has arrived."""
@@ -85,8 +89,8 @@ class Operation:
             self._release_call()
             self.handle.fail(error)
 
-    def part_done(self) -> None:
-        self.parts -= 1
+    def part_done(self, count: int = 1) -> None:
+        self.parts -= count
         if self.parts <= 0 and not self.done:
             self.done = True
             try:
@@ -100,7 +104,7 @@ class Operation:
 
     def _release_call(self) -> None:
         """Drop what refers to the caller's arrays, and the handle's reference to this operation, which is a cycle."""
-        self.finish = lambda: None
+        self.finish = _nothing
         self.handle.interrupted = None
 
     def release(self, *parts: Part) -> None:
@@ -127,10 +131,10 @@ class Push:
     """How many chunks it pushes at once, from the entry's on."""
     operation: Operation = field(init=False)
     """What waits for its acknowledgement; set when it is submitted."""
+    size: int = field(init=False)
 
-    @property
-    def size(self) -> int:
-        return frame_bytes(self.frame)
+    def __post_init__(self) -> None:
+        self.size = frame_bytes(self.frame)
 
 
 @dataclass(eq=False, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -13,41 +14,23 @@ from kvstore.compression.buckets import whole_reason
 from kvstore.compression.codec import Codec, Params
 from kvstore.compression.codecs.sparse import DgcParams
 from kvstore.compression.codecs.twobit import TwoBitParams
-from kvstore.compression.encoder import Prepared
+from kvstore.compression.encoder import KeyEncoder, Prepared
 from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.compression.policy import RAW, CompressionPolicy, with_bits
 from kvstore.compression.registry import make_codec
+from kvstore.distributed.gpu_encoding import GpuEncoding
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.pushes import DensePush, EmptyPush, KeyPush, WithheldPush
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import RowPush
 from kvstore.errors import ConfigError, NonFiniteError
 from kvstore.shared_types import Key
+from kvstore.values.arrays import flattened, is_cupy
 from kvstore.values.contribution import Contribution, DevicePseudoGradient, Exempt, PseudoGradient
+from kvstore.values.cupy_batches import can_compute, downloaded, on_one_or_more_gpus, summed
 from kvstore.values.dtypes import is_float
 from kvstore.values.machine_sum import MachineSum
 from kvstore.values.magnitude import LeftOut
-
-
-def prepare_round(
-    gradients: Sequence[tuple[DistKey, Sequence[Any]]], policy: CompressionPolicy | None, on_device: bool, limit: int
-) -> list[KeyPush]:
-    """Sum over devices and check everything. Errors: as `KeyEncoder.prepare`, and `check_whole` with this `limit`."""
-    dense = {key: arrays for key, arrays in gradients if not key.template.row_sparse}
-    for key in dense:
-        if key.has_aborted_residual:  # the gradient of an aborted round is often a thousand times too large
-            key.encoder.forget_unsent()
-            key.has_aborted_residual = False
-    contribution = _note_contribution(dense, policy)
-    if contribution is not None and contribution.error is not None:
-        exempt = {key: arrays for key, arrays in dense.items() if key.contribution is None}
-        pushes = _dense_pushes(exempt, policy, on_device, limit)
-        return [pushes.get(key) or WithheldPush(key, contribution.error) for key, _ in gradients]
-    pushes = _dense_pushes(dense, policy, on_device, limit)
-    for key, arrays in gradients:
-        if isinstance(key, RowKey):
-            pushes[key] = RowPush(key, arrays[0])
-    return [pushes[key] for key, _ in gradients]
 
 
 class _Gradient(NamedTuple):
@@ -59,16 +42,113 @@ class _Gradient(NamedTuple):
     workers: int = 1
 
 
-def _dense_pushes(
-    dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None, on_device: bool, limit: int
-) -> dict[DistKey, KeyPush]:
-    pushes: dict[DistKey, KeyPush] = {}
+class Preparer:
+    """`on_device`: as for `DistKey.reduce`. `limit`: as for `check_whole`."""
+
+    def __init__(self, on_device: bool, limit: int) -> None:
+        self._on_device, self._limit = on_device, limit
+        self._gpu = GpuEncoding(on_device)
+
+    def prepare_round(
+        self, gradients: Sequence[tuple[DistKey, Sequence[Any]]], policy: CompressionPolicy | None
+    ) -> list[KeyPush]:
+        """Sum over devices and check everything. Errors: as `KeyEncoder.prepare` and `check_whole`."""
+        dense = {key: arrays for key, arrays in gradients if not key.template.row_sparse}
+        for key in dense:
+            if key.has_aborted_residual:  # the gradient of an aborted round is often a thousand times too large
+                key.encoder.forget_unsent()
+                key.has_aborted_residual = False
+        contribution = _note_contribution(dense, policy)
+        if contribution is not None and contribution.error is not None:
+            exempt = {key: arrays for key, arrays in dense.items() if key.contribution is None}
+            pushes = self._dense_pushes(exempt, policy)
+            return [pushes.get(key) or WithheldPush(key, contribution.error) for key, _ in gradients]
+        pushes = {key: RowPush(key, arrays[0]) for key, arrays in gradients if isinstance(key, RowKey)}
+        if dense:
+            pushes |= self._dense_pushes(dense, policy)
+        return [pushes[key] for key, _ in gradients]
+
+    def _dense_pushes(
+        self, dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None
+    ) -> dict[DistKey, KeyPush]:
+        gradients, pushes = _classified(dense, policy)
+        batch = self._gpu.batch([(key, arrays, params) for key, arrays, params, _ in gradients])
+        try:
+            encoded = self._prepare_gradients(gradients, {} if batch is None else batch.prepared)
+        except NonFiniteError as error:
+            if not any(isinstance(arrays[0], MachineSum) for arrays in dense.values()):
+                raise
+            text = f"{error}. This gradient is the sum over all workers of that rank's machine"
+            raise NonFiniteError(text, **error.facts) from None
+        check_whole(zip([gradient.key for gradient in gradients], encoded, strict=True), self._limit)
+        if policy is not None:
+            policy.watch.look(encoded)  # warns of ill-suited settings
+        if batch is not None:  # it changes residuals, so it comes after all that may refuse the call
+            done = batch.encode()
+            encoded = [done.get(prepared.encoder, prepared) for prepared in encoded]
+        for gradient, prepared in zip(gradients, encoded, strict=True):
+            value = dense[gradient.key][0]
+            if isinstance(value, PseudoGradient | DevicePseudoGradient):
+                pushes[gradient.key] = DensePush(
+                    gradient.key, prepared, gradient.workers, value.chunk_norms, value.work, value.bits
+                )
+            else:
+                pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers)
+        return pushes
+
+    def _prepare_gradients(
+        self, gradients: Sequence[_Gradient], checked: Mapping[KeyEncoder, Prepared]
+    ) -> list[Prepared]:
+        """Check the next round's gradients, and encode those that can be on their PyTorch device. Changes nothing.
+
+        The pushes in `checked` need neither.
+        """
+        tensors = [
+            (key.encoder, arrays[0], params, key.round + 1)
+            for key, arrays, params, _ in gradients
+            if len(arrays) == 1 and encodes_on_device(arrays[0])
+        ]
+        done: dict[Key, Prepared] = {encoder.key: prepared for encoder, prepared in checked.items()}
+        on_host: dict[Key, Sequence[Any]] = {}
+        if tensors:
+            from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # imports PyTorch
+            from kvstore.compression.batched.transfers import to_host
+
+            done |= prepare_on_device([Gradient(*arguments) for arguments in tensors])
+            rest = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in done}
+            on_host = {name: [tensor] for name, tensor in zip(rest, to_host([*rest.values()]), strict=True)}
+        left = [gradient for gradient in gradients if gradient.key.key not in done]
+        on_host |= self._downloaded([gradient for gradient in left if any(map(is_cupy, gradient.arrays))])
+        for key, arrays, params, _ in left:
+            done[key.key] = key.prepare(key.reduce(on_host.get(key.key, arrays), self._on_device), params)
+        return [done[gradient.key.key] for gradient in gradients]
+
+    def _downloaded(self, gradients: Sequence[_Gradient]) -> dict[Key, Sequence[Any]]:
+        """Copy CuPy gradients to the host together. With `on_device` only uncompressed ones, after their sum."""
+        lists = {gradient.key: gradient.arrays for gradient in gradients}
+        if self._on_device:
+            lists = {key: arrays for key, arrays, params, _ in gradients if _is_plain_sum(key, arrays, params)}
+            several = [key for key, arrays in lists.items() if len(arrays) > 1]
+            flats = [[flattened(array, key.key, key.dtype, on_device=True) for array in lists[key]] for key in several]
+            with suppress(MemoryError):  # the host adds them instead
+                sums = summed(flats, [key.dtype for key in several]) if several else []
+                lists |= {key: [total] for key, total in zip(several, sums, strict=True)}
+        return {key.key: arrays for key, arrays in zip(lists, downloaded([*lists.values()]), strict=True)}
+
+
+def _is_plain_sum(key: DistKey, arrays: Sequence[Any], params: Params) -> bool:
+    is_raw = params == RAW and key.encoder.residual is None and is_float(key.dtype)
+    return is_raw and on_one_or_more_gpus(arrays) and (len(arrays) == 1 or all(map(can_compute, arrays)))
+
+
+def _classified(
+    dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None
+) -> tuple[list[_Gradient], dict[DistKey, KeyPush]]:
+    """Return the gradients that are to be encoded, and the pushes of the keys that have none."""
+    empty: dict[DistKey, KeyPush] = {}
     gradients: list[_Gradient] = []
     for key, arrays in dense.items():
-        params: Params = RAW
-        if policy is not None:
-            params = policy.params_for(key.key, key.elements, key.dtype)
-        value = arrays[0]
+        params, value = RAW if policy is None else key.params(policy), arrays[0]
         if isinstance(value, PseudoGradient | DevicePseudoGradient):
             params = with_bits(params, value.bits)
         if isinstance(value, DevicePseudoGradient):
@@ -78,52 +158,8 @@ def _dense_pushes(
         elif value.workers:
             gradients.append(_Gradient(key, [value.array], _for_sum(params, value.workers), value.workers))
         else:
-            pushes[key] = EmptyPush(key, value, params.momentum)
-    try:
-        encoded = _prepare_gradients(gradients, on_device)
-    except NonFiniteError as error:
-        if not any(isinstance(arrays[0], MachineSum) for arrays in dense.values()):
-            raise
-        text = f"{error}. This gradient is the sum over all workers of that rank's machine"
-        raise NonFiniteError(text, **error.facts) from None
-    check_whole(zip([gradient.key for gradient in gradients], encoded, strict=True), limit)
-    if policy is not None:
-        policy.watch.look(encoded)  # warns of ill-suited settings
-    for gradient, prepared in zip(gradients, encoded, strict=True):
-        value = dense[gradient.key][0]
-        if isinstance(value, PseudoGradient | DevicePseudoGradient):
-            pushes[gradient.key] = DensePush(
-                gradient.key, prepared, gradient.workers, value.chunk_norms, value.work, value.bits
-            )
-        else:
-            pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers)
-    return pushes
-
-
-def _prepare_gradients(gradients: Sequence[_Gradient], on_device: bool) -> list[Prepared]:
-    """Check the next round's gradients, and encode those that can be on their PyTorch device. Changes nothing.
-
-    `on_device`: as for `DistKey.reduce`.
-    """
-    tensors = [
-        (key.encoder, arrays[0], params, key.round + 1)
-        for key, arrays, params, _ in gradients
-        if len(arrays) == 1 and encodes_on_device(arrays[0])
-    ]
-    done: dict[Key, Prepared] = {}
-    on_host: dict[Key, Sequence[Any]] = {}
-    if tensors:
-        from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # imports PyTorch
-        from kvstore.compression.batched.transfers import to_host
-
-        done = prepare_on_device([Gradient(*arguments) for arguments in tensors])
-        rest = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in done}
-        on_host = {name: [tensor] for name, tensor in zip(rest, to_host([*rest.values()]), strict=True)}
-    for key, arrays, params, _ in gradients:
-        if key.key not in done:
-            flat = key.reduce(on_host.get(key.key, arrays), on_device)
-            done[key.key] = key.prepare(flat, params)
-    return [done[gradient.key.key] for gradient in gradients]
+            empty[key] = EmptyPush(key, value, params.momentum)
+    return gradients, empty
 
 
 def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None) -> Contribution | None:

@@ -21,7 +21,7 @@ from kvstore.errors import KVStoreError, NonFiniteError, to_wire
 from kvstore.network.messages import PushEntry
 from kvstore.runtime.trace import ENCODE, Trace
 from kvstore.shared_types import Failure
-from kvstore.values.arrays import encoder_state, steps_on
+from kvstore.values.arrays import encoder_state, is_cupy, steps_on
 from kvstore.values.machine_sum import MachineSum
 from kvstore.values.magnitude import Magnitude
 from kvstore.values.work import Work
@@ -41,6 +41,9 @@ _NO_VALUES = np.empty(0)
 
 class KeyPush(ABC):
     """One `round` of one `key`, validated but not encoded yet. It has so many `parts`, not counting pulls."""
+
+    may_linger = False
+    """Whether it is so small that it may wait for a pull, to be sent with it (`direct`)."""
 
     def __init__(self, key: DistKey, parts: int, flat: Any = _NO_VALUES) -> None:
         self.key = key
@@ -66,7 +69,10 @@ class DensePush(KeyPush):
         work: Work | None = None,
         bits: int | None = None,
     ) -> None:
-        super().__init__(key, prepared.parts, prepared.flat)
+        flat = prepared.flat
+        if prepared.done is not None and is_cupy(flat):  # its sample is fingerprinted, which needs no more launches
+            flat = prepared.done.samples[0] if prepared.done.samples else _NO_VALUES
+        super().__init__(key, prepared.parts, flat)
         self._prepared = prepared
         self._workers = workers
         self._chunk_norms = tuple(chunk_norms)
@@ -78,7 +84,12 @@ class DensePush(KeyPush):
         if prepared.done is not None:
             key.counters.encode_seconds += prepared.done.seconds
         started = time.perf_counter()
-        for chunk in steps_on(prepared.flat, key.encoder.encode(prepared)):
+        chunks: Iterable[EncodedChunk]
+        if len(key.chunks) == 1 and prepared.done is None and type(prepared.flat) is np.ndarray:
+            chunks = (key.encoder.encode_single(prepared),)
+        else:
+            chunks = steps_on(prepared.flat, key.encoder.encode(prepared))
+        for chunk in chunks:
             key.counters.encode_seconds += time.perf_counter() - started
             if trace is not None:
                 trace.add(ENCODE, key.key, self.round, started)

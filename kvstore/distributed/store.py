@@ -1,19 +1,16 @@
 """`DistStore`: the distributed modes. Values live on the servers; this is a worker's end.
 
-The calling thread checks, sums the arrays of its devices, and encodes; the worker's thread (`worker`) sends,
-receives and writes pulled chunks straight into their destination, so both go on at once. A snapshot of `LocalSteps` is
-encoded by a third thread, while the caller trains.
+The class hands its calls to its parts: `traffic` pushes and pulls, `startup/definitions` makes keys, `settings` has
+the optimizer and the compression, and `checkpoint/interface` saves and loads.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from os import PathLike
-from typing import Any, cast
+from typing import Any
 
 from kvstore.checkpoint.format import USER_STATE
 from kvstore.checkpoint.registry import Entry
@@ -25,30 +22,25 @@ from kvstore.distributed.calls import CallLock, Calls, lending
 from kvstore.distributed.checkpoint.interface import DistCheckpoints
 from kvstore.distributed.checkpoint.resume import Resumption
 from kvstore.distributed.checkpoint.server_state import set_values
-from kvstore.distributed.destination import Destination, avoid_overlap, result_of_pull
+from kvstore.distributed.destination import finish_all
 from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.group import StoreGroup
 from kvstore.distributed.key import DistKey, collect
 from kvstore.distributed.lossless import crosses_network, wants_lossless_pulls
-from kvstore.distributed.prepare import check_placement, prepare_round
+from kvstore.distributed.prepare import check_placement
 from kvstore.distributed.report import Reporter
-from kvstore.distributed.rows.key import RowKey
-from kvstore.distributed.rows.parts import ChosenRows, destination_of
 from kvstore.distributed.settings import JobSettings
-from kvstore.distributed.single import Single, single
 from kvstore.distributed.startup.assign import Assigner
-from kvstore.distributed.startup.broadcast import Comparer, Comparison
+from kvstore.distributed.startup.broadcast import Comparer
 from kvstore.distributed.startup.catch_up import DistParticipation
+from kvstore.distributed.startup.definitions import Definitions, KeySettings
+from kvstore.distributed.traffic import StoreHooks, Traffic
 from kvstore.distributed.update_counts import UpdateCounts
 from kvstore.distributed.worker import WorkerThread
-from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
-from kvstore.group.fingerprints import FirstPushes
+from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.group.group import Group
 from kvstore.optimizer.spec import OptimizerSpec, check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
-from kvstore.piggyback import is_piggyback_key
-from kvstore.runtime.attachment import check_attached
-from kvstore.runtime.delivery import Deliveries
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.interrupts import held
 from kvstore.runtime.member import Member
@@ -58,22 +50,16 @@ from kvstore.shared_types import Key, Role
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.timings import Timings, parse_timings
 from kvstore.validation import convert_timeout
-from kvstore.values.arrays import check_outs, is_out_of_memory
-from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
-from kvstore.values.dtypes import DType, is_float
+from kvstore.values.dtypes import DType
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
     known,
     mirrored,
-    outs_in,
     pair_outs,
-    pair_values,
     single_values,
 )
-from kvstore.values.machine_sum import MachineSum
-from kvstore.values.rows import check_compression, describe_value
-from kvstore.values.seeded import SeededTable
+from kvstore.values.rows import check_compression
 from kvstore.values.update_terms import UpdateTerms
 
 
@@ -91,28 +77,33 @@ class DistStore(KVStore):
         self._name = name
         self._config = config
         self._sync = name.endswith("_sync")
-        self._on_device = "_device_" in name
         self._average = average
         self._lock = CallLock()
         self._process = os.getpid()
         self._thread = WorkerThread(config)
         self._thread.start()
-        self._lossless_pulls = wants_lossless_pulls(config, self._member.servers)
         if self._sync:
             self._thread.allow_direct_exchange()
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
         self._counts = UpdateCounts(self._calls, self._rounds, self._keys, config.num_workers, config.timeout)
-        self._deliveries = Deliveries()
-        self._first_pushes = FirstPushes(self._member.send_fingerprints)
         self._group = StoreGroup(self._calls, config, self.rank, self._opened, self._member.min_workers > 0)
         self._settings = JobSettings(self._calls, self._group, config.num_servers)
+        self._traffic = Traffic(
+            name, config, self._thread, self._lock, self._calls, self._rounds, self._keys, self._settings,
+            StoreHooks(self._check_open, self._before_push),
+        )  # fmt: skip
         self._assigner = Assigner(self._calls, config, self.rank, self._member.incarnation)
         self._comparer = Comparer(self._calls, self._group, config, self._member.servers)
         state_machine = self._thread.state_machine
         self._checkpoints: DistCheckpoints = DistCheckpoints(
             config, state_machine, self._calls, self._settings, self._keys, self._opened, self._sync
+        )
+        lossless_pulls = wants_lossless_pulls(config, self._member.servers)
+        common = KeySettings(self.rank, self._sync, average, lossless_pulls, lambda key: key in self._extrapolated)
+        self._definitions = Definitions(
+            config, common, self._keys, self._settings, self._assigner, self._comparer, self._counts, self._checkpoints
         )
         self._participation = DistParticipation(
             self._calls, self._assigner, self._keys, self._opened, self._checkpoints.skip_missed,
@@ -184,37 +175,20 @@ class DistStore(KVStore):
 
     def init(self, key: Keys, value: Array = None) -> None:
         with self._opened():
-            values = {self._new_key(name, array): array for name, array in self._keys.new_values(key, value)}
-            self._assign(values | self._resumed_values(values))
+            self._definitions.init(self._keys.new_values(key, value))
 
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
         with held():
-            self._push(key, value, priority, deferred=True)
+            self._report_change_of_workers()
+            self._traffic.push(key, value, priority, deferred=True)
 
     def pull(self, key: Keys, out: Array = None, priority: int = 0) -> Any:
         with held():
-            self._check_open()
-            with self._lock.calls:
-                if (target := self._single(key, out)) is not None and self._pull_directly(target, priority):
-                    return target.finish()
-            return self._calls.wait(self._pull(key, outs_in(key, out), priority))
-
-    def _pull_directly(self, target: Single, priority: int) -> bool:
-        self._calls.raise_deferred()
-        started, key = time.perf_counter(), target.key
-        is_done = self._thread.exchange_directly(target.part(check_priority(priority)))
-        key.counters.wait_seconds += time.perf_counter() - started
-        if is_done:
-            key.pulled_round = key.round
-        return is_done
-
-    def _single(self, name: Keys, array: Array) -> Single | None:
-        """Return the key and array of a call that can go the short way. The caller holds the lock."""
-        return single(self._keys, name, array) if self._rounds.is_idle and not self._deliveries.pending else None
+            return self._traffic.pull_and_wait(key, out, priority)
 
     def pushpull(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
         with held():
-            return self._calls.wait(self.pushpull_async(key, value, out, priority))
+            return self._traffic.wait_for_pushpull(self.pushpull_async(key, value, out, priority))
 
     def broadcast(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
         pairs = single_values(key, value, "broadcast")
@@ -235,31 +209,14 @@ class DistStore(KVStore):
         """Return what was pulled, by key. Unless the servers need them, keys that all ranks share are left out."""
         with self._opened():
             self._calls.flush()
-            values = {self._new_key(name, array): array for name, array in pairs}
-            check_outs(outs, {new.key: new.template for new in values})
-            saved = self._resumed_values(values)
-            values |= saved
-            self._assigner.place(values)
-            # All ranks wait here for each other: none may see the new value before its own call.
-            comparison = self._comparer.compare(values, values if needed else saved)
-            self._comparer.supply(values, comparison, self.rank)
-            self._assign(values, comparison)
-            # A seeded table is pulled only into an `out`, since it may not fit into a worker's memory.
-            seeded = {name for name, array in pairs if isinstance(array, SeededTable)}
-            targets = {name: arrays for name, arrays in outs if arrays or name not in seeded}
-            destinations = self._comparer.receive(values, comparison, targets, self._rounds, priority)
-        return {destination.key.key: destination.finish() for destination in destinations}
+            destinations = self._definitions.broadcast(pairs, outs, self._rounds, priority, needed)
+        return dict(zip([pulled.key.key for pulled in destinations], finish_all(destinations), strict=True))
 
     def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
         if not arrays or (self.num_workers == 1 and not self.replaces):
             return {}
         with self._opened():
-            keys = [self._new_key(name, array) for name, array in arrays.items()]
-            self._assigner.check_new([key for key in keys if key.key not in self._keys])
-            # A joiner takes no part in the others' collectives, and they cannot wait for a definition that needs them.
-            dtypes = self._assigner.defined_dtypes(keys) if self.replaces else self._comparer.root_dtypes(keys)
-        floats = [key for key in dtypes if is_float(key.dtype) and is_float(dtypes[key])]
-        return {key.key: dtypes[key] for key in floats if key.dtype != dtypes[key]}
+            return self._definitions.differing_dtypes(arrays, self.replaces)
 
     def borrow_pulled_copy(self, key: Key) -> Any:
         return self._keys[key].receiver.lend()
@@ -277,24 +234,22 @@ class DistStore(KVStore):
                 self._counts.forget(target.key for target, _ in values)
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
-        return lending(lambda: self._push(key, value, priority))
+        self._report_change_of_workers()
+        return lending(lambda: self._traffic.push(key, value, priority))
 
     def pull_async(self, key: Keys, out: Array = None, priority: int = 0) -> Handle:
-        return lending(lambda: self._pull(key, outs_in(key, out), priority))
+        return lending(lambda: self._traffic.pull(key, out, priority))
 
     def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
-        return lending(lambda: self._push(key, value, priority, pull=True, out=out))
+        self._report_change_of_workers()
+        return lending(lambda: self._traffic.push(key, value, priority, pull=True, out=out))
 
     def row_sparse_pull(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Any:
         with held():
-            return self._calls.wait(self.row_sparse_pull_async(key, out, row_ids, priority))
+            return self._traffic.pull_rows_and_wait(key, out, row_ids, priority)
 
     def row_sparse_pull_async(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Handle:
-        def chosen(out: Array) -> list[Destination]:
-            asked = self._keys.with_row_ids(key, out, row_ids)
-            return [ChosenRows(cast(RowKey, table), outs, ids) for table, outs, ids in asked]
-
-        return lending(lambda: self._pull(key, outs_in(key, out), priority, chosen))
+        return lending(lambda: self._traffic.pull_rows(key, out, row_ids, priority))
 
     def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
         """Abort the next round of these keys on all ranks, whose pulls raise what this returns."""
@@ -302,89 +257,6 @@ class DistStore(KVStore):
             keys = known(self._keys, names, "leave_out", self.rank)
             self._assigner.enter(self._keys.values())
             return self._rounds.skip(keys, reason)
-
-    def _pull(
-        self, names: Keys, out: Array, priority: int, chosen: Callable[[Array], list[Destination]] | None = None
-    ) -> Handle:
-        priority = check_priority(priority)
-        self._check_open()
-        with self._lock.calls:
-            if chosen is None and (target := self._single(names, out)) is not None:
-                self._calls.raise_deferred()
-                return self._rounds.pull_single(target, priority)
-        with self._opened(alone=False):
-            self._calls.raise_deferred()
-            outs = [] if chosen else self._keys.with_outs(names, out, "pull")
-            destinations = chosen(out) if chosen else [destination_of(*pair) for pair in outs]
-            finish = partial(result_of_pull, names, out, destinations)
-            if not any(destination.on_device for destination in destinations):
-                return self._rounds.pull(destinations, priority, finish)
-            arrival = self._rounds.pull(destinations, priority, lambda: None)
-        return self._deliveries.add(arrival, finish)
-
-    def _push(
-        self, names: Keys, value: Array, priority: int, *, pull: bool = False, out: Array = None, deferred: bool = False
-    ) -> Handle:
-        """Start a push, and with `pull` the pull of its result. For `deferred` see `Calls.leave_behind`."""
-        what = "pushpull" if pull else "push"
-        self._report_change_of_workers()
-        priority = check_priority(priority)
-        self._check_open()
-        with self._lock.pushes, self._lock.calls:
-            gradient, target = self._single(names, value), self._single(names, out) if pull else None
-            if gradient and (target or not pull):
-                return self._push_single(gradient, target, priority, deferred)
-        with self._opened():
-            if pull:
-                self._calls.raise_deferred()
-            pairs = pair_values(names, value, what)
-            gradients = self._keys.with_gradients(pairs, what)
-            outs = self._keys.with_outs(names, out, what) if pull else []
-            destinations = [destination_of(*pair, given) for pair, (_, given) in zip(outs, pairs, strict=False)]
-            keys = [key for key, _ in gradients]
-            self._before_push(keys, what)
-            values = [arrays[0] for _, arrays in gradients]
-            is_local_steps = any(isinstance(value, PseudoGradient | DevicePseudoGradient) for value in values)
-            try:
-                prepared = prepare_round(
-                    gradients, self._settings.compression, self._on_device, self._config.limits.frame
-                )
-            except NonFiniteError as error:
-                raise self._rounds.refuse(keys, priority, error) from None
-            except Exception as error:
-                if isinstance(error, KVStoreError) or not is_local_steps:
-                    raise  # nothing has changed, so the caller may repeat the call. LocalSteps does not
-                if is_out_of_memory(error) and any(isinstance(value, DevicePseudoGradient) for value in values):
-                    raise  # except in this case, in which it repeats the call with host arrays
-                raise self._rounds.skip(keys, f"failed to encode its update ({error!r})") from error
-            if pull:
-                avoid_overlap(destinations, [gradient.flat for gradient in prepared])
-            finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
-            on_device = any(destination.on_device for destination in destinations)
-            self._first_pushes.observe(
-                (key.key, push.round, push.flat)
-                for (key, arrays), push in zip(gradients, prepared, strict=True)
-                if not key.template.row_sparse and not isinstance(arrays[0], MachineSum)  # see `fingerprint_gradients`
-            )
-            in_background = any(isinstance(value, PseudoGradient) and value.is_snapshot for value in values)
-            on_arrival = (lambda: None) if on_device else finish
-            handle = self._rounds.push(prepared, destinations, priority, on_arrival, in_background, is_local_steps)
-        self._calls.leave_behind(handle, deferred)
-        return self._deliveries.add(handle, finish) if on_device else handle
-
-    def _push_single(self, gradient: Single, out: Single | None, priority: int, deferred: bool) -> Handle:
-        key = gradient.key
-        if out is not None:
-            self._calls.raise_deferred()
-        self._before_push([key], "pushpull" if out else "push")
-        try:
-            prepared = gradient.prepare(self._settings.compression)
-        except NonFiniteError as error:
-            raise self._rounds.refuse([key], priority, error) from None
-        self._first_pushes.observe([(key.key, prepared.round, prepared.flat)])
-        handle = self._rounds.push_single(key, prepared, out, priority)
-        self._calls.leave_behind(handle, deferred)
-        return handle
 
     def _before_push(self, keys: Sequence[DistKey], what: str) -> None:
         self._assigner.enter(self._keys.values())
@@ -504,7 +376,7 @@ class DistStore(KVStore):
 
     def expect_identical_pushes(self) -> None:
         """Turn off the warning that this worker pushes the same values as another. Call it before the first push."""
-        self._first_pushes.stop()
+        self._traffic.first_pushes.stop()
 
     @property
     def chunk_elements(self) -> int:
@@ -553,7 +425,7 @@ class DistStore(KVStore):
         try:
             if not failed:
                 self._calls.flush()
-                self._deliveries.write_arrived()
+                self._traffic.deliveries.write_arrived()
         finally:
             self._checkpoints.close()
             self._closed = True
@@ -607,55 +479,9 @@ class DistStore(KVStore):
         self._check_open()
         with self._lock.take(alone=True):
             pushes = ((key, self._keys[key].round + 1, array.reshape(-1)) for key, array in gradients.items())
-            self._first_pushes.observe(pushes)
+            self._traffic.first_pushes.observe(pushes)
 
     # --- shared ---------------------------------------------------------------------------------------------------
 
-    def _resumed_values(self, keys: Iterable[DistKey]) -> dict[DistKey, Any]:
-        """Return the values that new keys get from the checkpoint of a resumed job, in place of the script's."""
-        new = [key for key in keys if key.key not in self._keys]
-        return {} if self._resumption is None else self._resumption.values(new)
-
-    def _assign(self, values: dict[DistKey, Any], comparison: Comparison | None = None) -> None:
-        """Give keys their values on the servers."""
-        new = [key for key in values if key.key not in self._keys]
-        self._assigner.check_new(new)
-        if comparison is None:
-            self._assigner.assign(values)
-        else:
-            self._assigner.assign(values | dict.fromkeys(comparison.shared), comparison.supplied())
-        self._keys.update((key.key, key) for key in values)
-        self._counts.forget(key.key for key in values)
-        if self._resumption is not None:
-            self._resumption.restore({key: values[key] for key in new})
-
-    @contextlib.contextmanager
-    def _opened(self, alone: bool = True) -> Iterator[None]:
-        """Let one call run at a time. The process is checked first, since a fork may have copied a held lock."""
-        self._check_open()
-        with self._lock.take(alone) as free:
-            self._check_open()
-            self._rounds.join()
-            if free:
-                self._rounds.make_up()  # aborts the rest of an earlier push that failed midway
-            yield
-        self._deliveries.write_arrived()
-
-    def _new_key(self, key: Key, array: Any) -> DistKey:
-        config = self._config
-        check_attached(config)
-        template = describe_value(array, key, config.chunk_elements)
-        on_one_server = self._settings.needs_one_server(key, template, config.chunk_elements)
-        average = self._average and not is_piggyback_key(key)  # a mean of integers would be rounded
-        new = (RowKey if template.row_sparse else DistKey)(
-            key=key, template=template, chunk_elements=config.chunk_elements, num_servers=config.num_servers,
-            rank=self.rank, on_one_server=on_one_server, sync=self._sync, average=average,
-            staleness=-1 if config.staleness is None else config.staleness,
-            on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=key in self._extrapolated,
-            lossless_pulls=self._lossless_pulls,
-        )  # fmt: skip
-        new.encoder.earlier = self._checkpoints.round_offset
-        new.follow(self._settings.compression)
-        if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on
-            new.succeed(old)
-        return new
+    def _opened(self) -> AbstractContextManager[None]:
+        return self._traffic.opened()

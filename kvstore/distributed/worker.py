@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.config import Config
-from kvstore.distributed.direct import MOST_BYTES, DirectLine, Done
+from kvstore.distributed.direct import MOST_BYTES, MOST_ROW_BYTES, DirectLine, Done
 from kvstore.distributed.operation import Operation, Part, Pull, Push
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
@@ -159,7 +159,7 @@ def _server_lost(gone: Gone) -> PeerLostError:
     )  # fmt: skip
 
 
-class _Lingering(msgspec.Struct, frozen=True):
+class _Lingering(msgspec.Struct, frozen=True, gc=False):
     """The task of queueing some parts."""
 
     state_machine: WorkerStateMachine
@@ -168,6 +168,9 @@ class _Lingering(msgspec.Struct, frozen=True):
 
     def __call__(self, now: float) -> list[Action]:
         return self.state_machine.queue(self.operation, self.parts, now)
+
+    def refuse(self, error: KVStoreError) -> None:
+        self.operation.refuse(self.parts, error)
 
 
 class WorkerThread(StateMachineThread[WorkerStateMachine]):
@@ -205,9 +208,10 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
         self.post(partial(self.state_machine.submit, operation, handed), partial(operation.refuse, handed))
 
     def submit_single(self, operation: Operation, parts: list[Push | Pull]) -> None:
-        """As `submit`, for the push or pull of one chunk. They linger, so that calls in a row share messages."""
+        """As `submit`, for the push or pull of one small key. They linger, so that calls in a row share messages."""
         operation.handle.before_blocking = self.hurry
-        self.post(_Lingering(self.state_machine, operation, parts), partial(operation.refuse, parts), may_linger=True)
+        task = _Lingering(self.state_machine, operation, parts)
+        self.post(task, task.refuse, may_linger=True)
 
     def allow_direct_exchange(self) -> None:
         """Call it after `start`, for a synchronous store. It has no effect where a second connection would not do."""
@@ -218,34 +222,37 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
         endpoints = {server_address(number): endpoint for number, endpoint in enumerate(member.servers)}
         self._direct = DirectLine(config, member.job, member.rank or 0, endpoints)
 
-    def exchange_directly(self, pull: Pull) -> bool:
-        """If only the push of this small chunk lingers, try to complete both in this thread; see `direct`.
+    def exchange_directly(self, pulls: Sequence[Pull]) -> bool:
+        """If only the push of these small chunks of a key lingers, try to complete both in this thread; see `direct`.
 
-        Returns whether that has worked. Otherwise the pull is still to be submitted, and the push may linger again.
+        Returns whether that has worked. Otherwise the pulls are still to be submitted, and the push may linger again.
         No other thread may submit pushes or pulls meanwhile.
         """
-        server = server_address(pull.server)
-        if self._direct is None or pull.size > MOST_BYTES or server in self._far_servers:
+        servers = {server_address(pull.server): pull for pull in pulls}
+        most = MOST_BYTES if pulls[0].entry.rows is None else MOST_ROW_BYTES
+        is_small = len(servers) == len(pulls) and all(pull.size <= most for pull in pulls)
+        if self._direct is None or not is_small or not self._far_servers.isdisjoint(servers):
             return False
         task, done = None, Done.NOTHING
         try:
-            if (task := self.take_back(partial(self._as_lone_push, pull))) is not None:
-                done = self._direct.exchange(server, cast(Push, task.parts[0]), pull)
+            if (task := self.take_back(partial(self._as_lone_push, pulls))) is not None:
+                pairs = zip(cast(list[Push], task.parts), pulls, strict=True)
+                done = self._direct.exchange(dict(zip(servers, pairs, strict=True)))
         finally:
             if task is not None and done is not Done.NOTHING:
                 task.operation.release(*task.parts)
-                task.operation.part_done()
+                task.operation.part_done(len(task.parts))
             elif task is not None:
                 self.submit_single(task.operation, task.parts)
         return done is Done.BOTH
 
-    def _as_lone_push(self, pull: Pull, task: Task) -> _Lingering | None:
-        """Return the task if it is only the push before this pull, and nothing else is in flight."""
+    def _as_lone_push(self, pulls: Sequence[Pull], task: Task) -> _Lingering | None:
+        """Return the task if it is only the push before these pulls, and nothing else is in flight."""
         session, member = self.state_machine.session, self.state_machine.member
         if type(task) is not _Lingering or session is None or not session.is_idle:
             return None
-        first = task.parts[0]
-        is_lone = len(task.parts) == 1 and type(first) is Push and first.entry.key == pull.entry.key
+        pushed = [(part.entry.key, part.entry.chunk) if type(part) is Push else None for part in task.parts]
+        is_lone = pushed == [(pull.entry.key, pull.entry.chunk) for pull in pulls]
         return task if is_lone and member.trains and member.error is None else None
 
     def after_lingering(self, now: float) -> list[Action]:

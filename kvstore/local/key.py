@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from kvstore.checkpoint.state import filled_encoder
-from kvstore.compression.codec import Context
+from kvstore.compression.codec import Context, Params
 from kvstore.compression.conversions import moved_to, on_host
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder, Prepared
 from kvstore.compression.policy import RAW, CompressionPolicy
@@ -30,12 +30,11 @@ from kvstore.values.arrays import (
     encoder_state,
     flattened,
     host_view,
-    like,
     steps_on,
     sum_in_order,
-    write_into,
 )
 from kvstore.values.counters import Counters
+from kvstore.values.cupy_batches import Writes
 from kvstore.values.dtypes import NDArray, accumulator, is_float
 from kvstore.values.state import (
     CODEC,
@@ -89,14 +88,17 @@ class LocalKey:
         with current(self.master), np.errstate(over="ignore"):
             return self.master.astype(self.template.dtype, copy=False)
 
-    def read(self, outs: Sequence[Any]) -> Any:
-        """Write the value into every out; without any, return a new array like the one given to `init`."""
+    def read(self, outs: Sequence[Any], writes: Writes, value: Any = None) -> Any:
+        """Write the value into every out; without any, return a new array like the one given to `init`.
+
+        `value` is the result of `value()`, if the caller has it.
+        """
         self.counters.pulls += 1
-        value = self.value()
+        value = self.value() if value is None else value
         self.counters.pulled_bytes += int(value.nbytes)
         for out in outs:
-            write_into(out, value, self.key)
-        return None if outs else like(self.template, value)
+            writes.write(out, value, self.key)
+        return None if outs else writes.like(self.template, value, self.key)
 
     # --- a push: `fit` checks and changes no value, `reduce` sums, the others set the value ------------------------
 
@@ -111,30 +113,56 @@ class LocalKey:
         """
         dtype = self.template.dtype
         flats = [flattened(array, self.key, dtype, on_device) for array in arrays]
-        params = RAW if policy is None else policy.params_for(self.key, self.n, dtype)
-        raw = params.type == RAW.type and not params.momentum
-        if not is_float(dtype) or (raw and all(encoder.residual is None for encoder in self.encoders)):
+        if (params := self.params(policy)) is None:
             return flats, ()
-        while len(self.encoders) < len(flats):
-            self.encoders.append(self._new_encoder())
         turn = self.counters.pushes + 1
         prepared = []
-        for encoder, flat in zip(self.encoders, flats, strict=False):
+        for encoder, flat in zip(self.encoders_for(len(flats)), flats, strict=True):
             with current(flat):
                 prepared.append(encoder.prepare(flat, params, turn))
         return flats, prepared
 
+    def params(self, policy: CompressionPolicy | None) -> Params | None:
+        """Return the parameters of the next push's encoders, or None if its arrays are summed as they are."""
+        dtype = self.template.dtype
+        params = RAW if policy is None else policy.params_for(self.key, self.n, dtype)
+        raw = params.type == RAW.type and not params.momentum
+        is_plain = not is_float(dtype) or (raw and all(encoder.residual is None for encoder in self.encoders))
+        return None if is_plain else params
+
+    def encoders_for(self, positions: int) -> list[KeyEncoder]:
+        while len(self.encoders) < positions:
+            self.encoders.append(self._new_encoder())
+        return self.encoders[:positions]
+
+    def count_raw(self, flats: Sequence[Any]) -> None:
+        """Note a push whose arrays are summed as they are."""
+        self._forget_increments()
+        self.counters.sent_bytes += self._count_push(len(flats))
+        self.raw.count_raw(self.n * len(flats), self.counters.pushes)
+
+    def count_encoded(
+        self, pushes: Sequence[Prepared], chunks: Sequence[Sequence[EncodedChunk]], decode_seconds: float
+    ) -> None:
+        """Note a push that was encoded and summed with other keys. `chunks` are those of each position."""
+        self._forget_increments()
+        self._count_push(len(pushes))
+        self.counters.sent_bytes += sum(chunk.nbytes for position in chunks for chunk in position)
+        self.counters.encode_seconds += sum(push.done.seconds for push in pushes if push.done is not None)
+        self.counters.decode_seconds += decode_seconds
+
+    def _count_push(self, positions: int) -> int:
+        """Return the push's uncompressed bytes."""
+        self.counters.pushes += 1
+        self.counters.raw_bytes += (size := positions * self.n * self.template.dtype.itemsize)
+        return size
+
     def reduce(self, flats: Sequence[Any], prepared: Sequence[Prepared]) -> Any:
         """Return the sum (n,) of a push in the accumulator's type, in list order; every array is encoded if one is."""
-        counters = self.counters
-        counters.pushes += 1
-        size = sum(int(flat.nbytes) for flat in flats)
-        counters.raw_bytes += size
         if not prepared:
-            self._forget_increments()
-            counters.sent_bytes += size
-            self.raw.count_raw(self.n * len(flats), counters.pushes)
+            self.count_raw(flats)
             return sum_in_order(flats, self.template.dtype)
+        self._count_push(len(flats))
         with current(flats[0]):
             return self._sum_encoded(flats, prepared)
 

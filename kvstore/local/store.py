@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from os import PathLike
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, new_save
 from kvstore.checkpoint.layouts import find_checkpoint
@@ -29,9 +29,10 @@ from kvstore.optimizer.table import no_own_optimizer
 from kvstore.shared_types import Key
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import wrong_parameter
-from kvstore.values.arrays import Template, check_outs, host_view
+from kvstore.values.arrays import Template, check_outs, host_view, is_cupy
 from kvstore.values.contribution import PseudoGradient
 from kvstore.values.counters import stats_of
+from kvstore.values.cupy_batches import Writes, can_compute, converted, downloaded, on_one_or_more_gpus
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import (
     KeyTable,
@@ -47,6 +48,9 @@ from kvstore.values.rows import check_compression, describe_value
 from kvstore.values.seeded import SeededTable
 from kvstore.values.state import VALUE
 from kvstore.values.update_terms import UpdateTerms
+
+if TYPE_CHECKING:
+    from kvstore.local.gpu_push import GpuPush
 
 LOCAL, DEVICE = "local", "device"
 C = TypeVar("C", bound=Callable[..., Any])
@@ -133,12 +137,13 @@ class LocalStore(KVStore):
         gradients = self._keys.with_gradients(pairs, "pushpull")
         outs = self._keys.with_outs(key, out, "pushpull")
         self._push(gradients)
-        results = [
-            local.read_rows(local.touched)
-            if isinstance(local, LocalRowKey) and returns_rows(local.template, values, targets)
-            else local.read(targets)
+        rows = {
+            local: local.read_rows(local.touched)
             for (local, targets), (_, values) in zip(outs, pairs, strict=True)
-        ]
+            if isinstance(local, LocalRowKey) and returns_rows(local.template, values, targets)
+        }
+        found = rows | _read([(local, targets) for local, targets in outs if local not in rows])
+        results = [found[local] for local, _ in outs]
         return mirrored(key, results) if out is None else out
 
     @_in_turn
@@ -158,10 +163,9 @@ class LocalStore(KVStore):
         check_outs(outs, {name: local.template for name, local in keys.items()})
         self._keys.update(keys)
         self._recount()
-        results = [
-            None if isinstance(array, SeededTable) and not targets else keys[name].read(targets)
-            for (name, targets), (_, array) in zip(outs, pairs, strict=True)
-        ]
+        seeded = {name for name, array in pairs if isinstance(array, SeededTable)}
+        found = _read([(keys[name], targets) for name, targets in outs if targets or name not in seeded])
+        results = [found.get(keys[name]) for name, _ in outs]
         return mirrored(key, results) if out is None else out
 
     @_in_turn
@@ -352,14 +356,22 @@ class LocalStore(KVStore):
         return local
 
     def _push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> None:
-        fits = [local.fit(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in pairs]
-        if self._policy is not None:
-            self._policy.watch.look(prepared[0] for _, prepared in fits if prepared)  # warns of ill-suited settings
+        if self._kind == LOCAL:
+            pairs = list(zip(dict(pairs), downloaded([arrays for _, arrays in pairs]), strict=True))
+        together = self._gpu_push(pairs)
+        others = [pair for pair in pairs if together is None or pair[0] not in together.keys]
+        fits = {local: local.fit(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in others}
+        if self._policy is not None:  # warns of ill-suited settings
+            firsts = [prepared[0] for _, prepared in fits.values() if prepared]
+            self._policy.watch.look(firsts if together is None else firsts + together.first_positions)
         for local in self._scheduled(local for local, _ in pairs):  # the keys of one call get one rate
             self._position = max(self._position, local.step + 1)
-        for (local, arrays), fit in zip(pairs, fits, strict=True):
+        totals = {} if together is None else together.reduce()
+        if self._optimizer is not None or self._updater is not None:  # they compute on the host
+            totals = dict(zip(totals, downloaded([[*totals.values()]])[0], strict=True))
+        for local, arrays in pairs:
             try:
-                total = local.reduce(*fit)
+                total = totals.pop(local) if local in totals else local.reduce(*fits[local])
             except Exception as error:
                 if not isinstance(arrays[0], PseudoGradient):
                     raise
@@ -377,6 +389,28 @@ class LocalStore(KVStore):
             else:
                 local.replace(total)
 
+    def _gpu_push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> GpuPush | None:
+        """Return the keys of a push that are summed together on GPUs, if any are."""
+        if not (on_gpus := [(local, arrays) for local, arrays in pairs if on_one_or_more_gpus(arrays)]):
+            return None
+        from kvstore.local.gpu_push import GpuPush  # it needs CuPy
+
+        try:
+            return GpuPush(on_gpus, self._policy)
+        except MemoryError:  # one key at a time takes less
+            return None
+
     def _pull(self, key: Keys, out: Array, outs: Sequence[tuple[LocalKey, list[Any]]]) -> Any:
-        results = [local.read(targets) for local, targets in outs]
+        results = [*_read(outs).values()]
         return mirrored(key, results) if out is None else out
+
+
+def _read(outs: Sequence[tuple[LocalKey, list[Any]]]) -> dict[LocalKey, Any]:
+    """`LocalKey.read` for the keys of a call."""
+    halves = [local for local, _ in outs if is_cupy(local.master) and local.master.dtype != local.template.dtype]
+    halves = [local for local in halves if can_compute(local.master)]
+    values = converted([local.master for local in halves], [local.template.dtype for local in halves])
+    writes, by_key = Writes(), dict(zip(halves, values, strict=True))
+    results = {local: local.read(targets, writes, by_key.get(local)) for local, targets in outs}
+    writes.flush()
+    return results

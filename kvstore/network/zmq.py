@@ -22,6 +22,7 @@ import zmq.utils.garbage  # imported early so that its exit handler, which frees
 from kvstore.config import Config
 from kvstore.errors import AddressError, ClosedError
 from kvstore.network.addresses import IPC_ANYWHERE, join_tcp, parse_ports, split_tcp
+from kvstore.network.joined import joined, separated
 from kvstore.network.links import Links
 from kvstore.network.security import Visitors, admit, identify, secret_for
 from kvstore.network.tcp import HAS_TCP_INFO
@@ -159,6 +160,7 @@ class ZmqTransport:
         if socket is None:
             return False
         self._poller.used(socket)
+        frames = joined(frames, self._longest_frame)
         try:
             if identity is not None:
                 socket.send(identity, _NOBLOCK_MORE)
@@ -196,7 +198,7 @@ class ZmqTransport:
         frames: list[Frame] = [first.bytes]
         if first.more:
             self._take_rest(dealer, name, frames)
-        return [] if frames[0] == HEARTBEAT else frames
+        return [] if frames[0] == HEARTBEAT else separated(frames, self._frame_limit)
 
     def _poll(self, timeout: float, arrived: list[tuple[str, list[Frame]]]) -> bool:
         """Handle one batch of events. Return whether there were any and none was a wake: then waiting may go on."""
@@ -270,6 +272,7 @@ class ZmqTransport:
             sender = name or first.bytes.hex()
             if first.more:
                 self._take_rest(socket, sender, frames)
+            frames = separated(frames, self._frame_limit)
             if len(frames) != 1 or frames[0] != HEARTBEAT:
                 arrived.append((sender, frames))
             frames_left -= len(frames)

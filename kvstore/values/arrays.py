@@ -30,6 +30,7 @@ _KINDS = {"numpy": "numpy", "cupy": "cupy", "torch": "torch", "jax": "jax", "jax
 _PROTOCOLS = ("__array_interface__", "__array__", "__cuda_array_interface__", "__dlpack__")
 _DLPACK_CPU = 1
 _DLPACK_HOST = (_DLPACK_CPU, 3, 11, 13)  # and what the host can address: pinned for CUDA or ROCm, and managed
+_NO_DEVICE = nullcontext()
 _Item = TypeVar("_Item")
 _FAILURES = (TypeError, ValueError, RuntimeError, BufferError, OverflowError)
 
@@ -62,6 +63,11 @@ def is_array(value: object) -> bool:
     if isinstance(value, np.generic | int | float | list | tuple):
         return False
     return isinstance(value, np.ndarray) or any(hasattr(value, name) for name in _PROTOCOLS) or _is_sparse(value)
+
+
+def is_cupy(value: object) -> bool:
+    cupy: Any = sys.modules.get("cupy")
+    return cupy is not None and isinstance(value, cupy.ndarray)
 
 
 def is_immutable(value: object) -> bool:
@@ -113,12 +119,14 @@ def flattened(array: Any, key: Key, dtype: DType, on_device: bool) -> Any:
     """Return `host_view` with the shape (n,); with `on_device` CuPy arrays stay on their device."""
     if on_device and _kind(array, key) == "cupy":
         with array.device:
-            return array.reshape(-1)
+            return import_module("cupy").ascontiguousarray(array).reshape(-1)
     return host_view(array, key, dtype).reshape(-1)
 
 
 def check_match(template: Template, array: Any, key: Key, what: str) -> None:
     """Raise ArrayError unless the array has its key's shape and dtype. Python numbers need only fit that dtype."""
+    if _is_exactly(array, template):
+        return
     found = describe(array, key)
     if found.kind == "python":
         host_view(array, key, template.dtype)
@@ -132,11 +140,19 @@ def check_match(template: Template, array: Any, key: Key, what: str) -> None:
 def check_outs(outs: Iterable[tuple[Key, Iterable[Any]]], templates: Mapping[Key, Template]) -> None:
     """Raise ArrayError if one of the arrays to write into has not its key's shape and type, or cannot be written."""
     for key, arrays in outs:
+        template = templates[key]
         for out in arrays:
-            found, template = check_writable(out, key), templates[key]
+            if _is_exactly(out, template) and out.flags.carray:
+                continue
+            found = check_writable(out, key)
             if (found.shape, found.dtype) != (template.shape, template.dtype):
                 # Do not advise `astype` here: the pull would fill the temporary copy, not the user's array.
                 raise _mismatch(template, found, key, "out", f"allocate it with dtype {template.dtype.name}")
+
+
+def _is_exactly(array: Any, template: Template) -> bool:
+    """Whether it is a plain NumPy array of this shape and dtype. It spares many small keys the slower checks."""
+    return type(array) is np.ndarray and array.shape == template.shape and array.dtype == template.dtype
 
 
 def _mismatch(template: Template, found: Template, key: Key, what: str, advice: str) -> ArrayError:
@@ -187,8 +203,7 @@ def flat_memory(array: Any, template: Template) -> NDArray | None:
             array = _torch_host(array)
         except _FAILURES:
             return None
-    fits = array.shape == template.shape and array.dtype == template.dtype and array.flags.carray
-    return array.ravel() if fits else None
+    return array.ravel() if _is_exactly(array, template) and array.flags.carray else None
 
 
 def write_into(out: Any, values: Any, key: Key, copy: Callable[[NDArray, NDArray], None] | None = None) -> None:
@@ -199,7 +214,7 @@ def write_into(out: Any, values: Any, key: Key, copy: Callable[[NDArray, NDArray
     kind = _kind(out, key)
     if kind == "cupy":
         with out.device:
-            out[...] = import_module("cupy").asarray(values).reshape(out.shape)
+            out[...] = moved_to(out, values).reshape(out.shape)
         return
     host = host_view(values, key)
     if kind == "torch" and out.device.type != "cpu":
@@ -239,7 +254,9 @@ def like(template: Template, values: Any) -> Any:
     if template.kind == "cupy":
         cupy = import_module("cupy")
         with cupy.cuda.Device(template.device):
-            return cupy.array(values, dtype=template.dtype).reshape(template.shape)
+            copy = cupy.empty(template.shape, template.dtype)
+        write_into(copy, values, "")
+        return copy
     host = host_view(values, "").reshape(template.shape).astype(template.dtype)  # astype copies
     if template.kind == "torch":
         return torch_tensor(host).to(template.device)
@@ -263,8 +280,7 @@ def sum_in_order(arrays: Sequence[Any], dtype: DType) -> Any:
 
 def current(flat: Any) -> AbstractContextManager[object]:
     """Make the device of a CuPy array the current one, as its kernels need; nothing for anything else."""
-    is_cupy = flat is not None and is_array(flat) and _kind(flat, "") == "cupy"
-    return flat.device if is_cupy else nullcontext()
+    return flat.device if type(flat) is not np.ndarray and is_cupy(flat) else _NO_DEVICE
 
 
 def steps_on(flat: Any, steps: Iterator[_Item]) -> Iterator[_Item]:

@@ -43,7 +43,7 @@ def check_key(key: object) -> Key:
         if size > LONGEST:  # a message of 1024 keys has to stay within the limit of headers
             raise _refused(key, f"at most {LONGEST} bytes of UTF-8, not {size} bytes")
         return str(key)
-    if isinstance(key, np.integer) or (isinstance(key, int) and not isinstance(key, bool)):
+    if (isinstance(key, int) and not isinstance(key, bool)) or isinstance(key, np.integer):
         number = int(key)
         if not _LEAST <= number <= _GREATEST:
             raise _refused(key, f"an integer from {_LEAST} to {_GREATEST} (-2**63 to 2**63 - 1)")
@@ -164,7 +164,7 @@ def _per_device(key: Key, value: Any, what: str) -> list[Any]:
     """A list of arrays is one array per device; a list of numbers is one array."""
     if value is None:
         raise ArrayError(f"{what}: no value was given for key {key!r}", key=key)
-    if not isinstance(value, list | tuple):
+    if type(value) is np.ndarray or not isinstance(value, list | tuple):
         return [value]
     if not value:
         raise ArrayError(f"{what}: the list of arrays for key {key!r} is empty", key=key)
@@ -240,10 +240,12 @@ class KeyTable(dict[Key, K]):
             if template.row_sparse:
                 found.append((entry, [rows_of(template, arrays, name, what)]))
                 continue
-            dense = [
-                dense_of(template, rows_of(template, [array], name, what)) if is_row_sparse(array) else array
-                for array in arrays
-            ]
+            dense = arrays
+            if any(map(is_row_sparse, arrays)):
+                dense = [
+                    dense_of(template, rows_of(template, [array], name, what)) if is_row_sparse(array) else array
+                    for array in arrays
+                ]
             for array in dense:
                 check_match(template, array, name, what)
             found.append((entry, dense))

@@ -33,6 +33,9 @@ class WorkerAddresses:
     def all(self) -> list[str]:
         return [address for _, address in self._declared.values()]
 
+    def of(self, rank: int) -> str | None:
+        return self._declared[rank][1] if rank in self._declared else None
+
     def note(self, sender: str, message: messages.Declare) -> bool:
         """Record the sender of a declaration. Return True if it is a replacement's first message to this server.
 

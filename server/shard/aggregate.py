@@ -44,7 +44,7 @@ def widest_integer(dtype: np.dtype[Any]) -> np.dtype[Any]:
     return np.dtype(np.uint64 if dtype.kind == "u" else np.int64)
 
 
-class Encoded(msgspec.Struct, frozen=True, eq=False):
+class Encoded(msgspec.Struct, frozen=True, eq=False, gc=False):
     """A push of one chunk. `opened` is what the codec has read from the payload and checked."""
 
     codec: Codec

@@ -57,9 +57,9 @@ class KeyTable:
 
     def get(self, key: Key, index: int) -> tuple[Updates, StoredChunk] | None:
         updates = self.updates.get(key)
-        if updates is None or index not in updates.stored.chunks:
+        if updates is None or (chunk := updates.stored.chunks.get(index)) is None:
             return None
-        return updates, updates.stored.chunks[index]
+        return updates, chunk
 
     def find(self, key: Key, index: int) -> tuple[Updates, StoredChunk]:
         """`get`, but raise KeyNotInitializedError if the chunk is not here."""

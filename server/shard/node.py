@@ -110,6 +110,7 @@ class ServerStateMachine(MemberStateMachine):
         if not self.member.joined:
             self._early.append((sender, message, frames))
             return []
+        self.shard.release_held()
         passed_on: list[Action] = []
         if isinstance(message, messages.AnnounceSnapshot | WriteSnapshot):
             passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]

@@ -74,6 +74,11 @@ class Quorum:
         """The fewest workers with which rounds continue."""
         return max(self.min_workers, 1)
 
+    @property
+    def awaits_all(self) -> bool:
+        """Whether every round needs every worker, and all of them are in the job."""
+        return not self.min_workers and self.deadline is None and self.roster.is_unchanged
+
     def is_complete(self, key: Key, number: int, attendance: Attendance | None) -> bool:
         """Return whether a round awaits nobody. Counting is enough while all workers take part."""
         if self._entry_rounds.get(key) or (attendance is not None and (attendance.refused or attendance.absent)):

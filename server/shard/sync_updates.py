@@ -17,7 +17,7 @@ from kvstore.optimizer.spec import Optimizer
 from kvstore.server.shard.aggregate import Aggregate, Array, widest_integer
 from kvstore.server.shard.lossless import CodedSum
 from kvstore.server.shard.stored import INTEGERS, JOINT, StoredChunk, StoredKey
-from kvstore.server.shard.updates import Updates
+from kvstore.server.shard.updates import Updates, finish_round
 from kvstore.shared_types import Role
 
 log = logging.getLogger("kvstore.server")
@@ -71,11 +71,23 @@ class SyncUpdates(Updates):
         return self._optimizers.of(self.stored)
 
     def _total(self, chunk: StoredChunk, complete: Aggregate) -> Array:
-        stored, rule = self.stored, self._rule()
-        # With an optimizer, the first lossless answer says how many levels the next ones may have.
+        rule = self._rule()
         grid = complete.grid() if chunk.lossless_wanted or rule is not None else None
-        total = complete.finish(writable=rule is not None or stored.average)
-        if grid is not None and self._has_lossless_pulls(rule):
+        total = complete.finish(writable=rule is not None or self.stored.average)
+        return self._gradient(chunk, complete, total, grid, rule)
+
+    def apply_sum(self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid | None) -> None:
+        """Apply the next round of a chunk that was summed with others (`fusion`). `total` is its part of `complete`."""
+        chunk.open[JOINT, chunk.done[JOINT] + 1], complete.coded = complete, None
+        gradient = self._gradient(chunk, complete, total, grid, self._rule())
+        finish_round(chunk, JOINT, self._update([chunk], gradient, JOINT))
+
+    def _gradient(
+        self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid | None, rule: Optimizer[Any] | None
+    ) -> Array:
+        """Return the scaled sum, after encoding it for lossless pulls if it lies on a `grid`."""
+        # With an optimizer, the first lossless answer says how many levels the next ones may have.
+        if grid is not None and (chunk.lossless_wanted or rule is not None) and self._has_lossless_pulls(rule):
             complete.coded = self._coded(chunk, complete, total, grid)
         return self._scaled(total, complete, rule)
 

@@ -141,7 +141,7 @@ class Updates(ABC):
                 totals = [self._sum_round(part, owner) for part in chunks]
             error = self._apply(chunks, totals, owner)
             for part in chunks:
-                _finish(part, owner, error)
+                finish_round(part, owner, error)
 
     def _updated_with(self, chunk: StoredChunk) -> list[StoredChunk]:
         """Return the chunks that are updated together: all of a key, if the optimizer may need the entire array."""
@@ -297,7 +297,8 @@ def _all_chunks(stored: StoredKey, entry: PushEntry, rank: int) -> list[StoredCh
     return chunks
 
 
-def _finish(chunk: StoredChunk, owner: int, error: KVStoreError | None) -> None:
+def finish_round(chunk: StoredChunk, owner: int, error: KVStoreError | None) -> None:
+    """Count the owner's next round as applied, or as aborted by `error`."""
     chunk.done[owner] += 1
     place = owner, chunk.done[owner]
     chunk.open.pop(place, None)

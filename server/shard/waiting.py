@@ -35,6 +35,8 @@ class Waiter(msgspec.Struct, eq=False):
     """Seconds that it may wait after the latest progress of a transfer, or notice that a worker is busy."""
     extended: float = 0.0
     """Seconds by which these have moved its deadline."""
+    rank: int | None = None
+    """The worker that pulls, until `Waiting.take_late_pulls` has returned the request."""
 
     def timed_out(self, error: KVStoreError) -> KVStoreError:
         """Complete the text of an `OnTimeout`."""
@@ -50,6 +52,10 @@ class Waiting:
         self._by_subject: dict[object, dict[object, Waiter]] = {}
         self.job_changed = False
         """Set after a change that may end the wait of a request for the job."""
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._by_subject
 
     def serve_for_job(
         self, sender: str, message: PatientRequest | ReadState, now: float, attempt: Callable[[], OnTimeout | None]
@@ -99,6 +105,16 @@ class Waiting:
             more = max(now + waiter.timeout - waiter.deadline, 0.0)
             waiter.deadline, waiter.extended = waiter.deadline + more, waiter.extended + more
         return sorted({waiter.sender for waiter in waiters})
+
+    def take_late_pulls(self, now: float) -> list[tuple[int, ChunkEntry]]:
+        """Return the rank and the entry of each pull that has used up half of its time since the last call."""
+        late = []
+        for waiters in self._by_subject.values():
+            for waiter in waiters.values():
+                if waiter.rank is not None and waiter.entry and waiter.deadline - now <= waiter.timeout / 2:
+                    late.append((waiter.rank, waiter.entry))
+                    waiter.rank = None
+        return late
 
     def expire(self, now: float) -> None:
         for subject, waiters in list(self._by_subject.items()):

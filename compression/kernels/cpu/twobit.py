@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 
 from kvstore.compression.kernels.cpu.pointers import (
     AHEAD,
-    address_of,
     bytes_at,
     carray,
     float32,
@@ -116,6 +115,12 @@ def _decode2(data: NDArray[np.int64], threshold: float, out: Floats, add: bool) 
                 target[i] = (float32(counts[i]) - zero) * t
 
 
+@jit
+def _address(payload: Bytes) -> int:
+    """As `address_of`, in a fifth of the time."""
+    return np.int64(payload.ctypes.data)  # type: ignore[return-value]
+
+
 def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float, out: Bytes) -> None:
     n = gradient.size
     gradient, residual = read(gradient, np.float32, n), write(residual, np.float32, n)
@@ -129,5 +134,5 @@ def best_threshold(values: Floats) -> float:
 def decode2(data: Sequence[Bytes], threshold: float, out: Floats, add: bool) -> None:
     n = out.size
     packed = [read(payload, np.uint8, packed_size(n)) for payload in data]  # kept while their addresses are used
-    addresses = np.array([address_of(payload) for payload in packed], np.int64)
+    addresses = np.array(list(map(_address, packed)), np.int64)
     _decode2(addresses, float(threshold), write(out, np.float32, n), add)

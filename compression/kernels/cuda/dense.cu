@@ -45,13 +45,13 @@ static __device__ float widen(unsigned int code, int nbytes, int mantissa, int b
 // The largest bit pattern of |x| as an unsigned integer: it grows with |x|, and infinity and NaN are the largest.
 extern "C" __global__ void max_abs_bits(const unsigned int* x, long long n, unsigned int* largest)
 {
-    unsigned int most = 0;  // one atomic for each thread that saw anything
+    unsigned int most = 0;
     EACH(i, n)
     {
         unsigned int bits = x[i] & 0x7fffffffu;
         most = bits > most ? bits : most;
     }
-    if (most) atomicMax(largest, most);
+    if (most > *largest) atomicMax(largest, most);  // most threads find a larger one there, and need no atomic
 }
 
 // maxima: zeros, one for each block; filled with the bits of the largest |x|

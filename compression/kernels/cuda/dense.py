@@ -3,9 +3,8 @@
 `launch` takes a kernel's name, the number of pieces of work, and the kernel's arguments. `check` returns its array if
 type and size are right. A block or bucket is a stretch of elements that are scaled together.
 
-No thread waits for another, so that the tests can run the CUDA source on a CPU and compare it with the reference. That
-is why `encode_signs` takes three launches. The first makes `LANES` partial sums for each bucket and sign, the second
-adds them up to means, and the third writes the bits.
+`encode_signs` takes three launches, so that its sums have the order of the reference's. The first makes `LANES` partial
+sums for each bucket and sign, the second adds them up to means, and the third writes the bits.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ process and kind of device, by NVRTC directly (see `OPTIONS`), and loaded once p
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
@@ -19,6 +20,7 @@ from kvstore.errors import ArrayError, NotSupportedError
 
 _THREADS = 256
 _BLOCKS = 4096  # at most; a thread walks in strides of the whole grid
+_TILE = 4096  # `TILE_LENGTH` in common.cu
 
 
 def address_of(array: Array) -> int:
@@ -35,6 +37,86 @@ def check(array: Array, dtype: type, size: int) -> Array:
             f"of shape {array.shape}"
         )
     return array
+
+
+def empty(size: int, dtype: Any, device: int) -> Array:
+    with cupy.cuda.Device(device):
+        return cupy.empty(size, dtype)
+
+
+def zeros(size: int, dtype: Any, device: int) -> Array:
+    with cupy.cuda.Device(device):
+        return cupy.zeros(size, dtype)
+
+
+def pinned_bytes(size: int) -> Array:
+    """Return new host memory that a device can copy to without staging."""
+    return np.frombuffer(cupy.cuda.alloc_pinned_memory(size), np.uint8, size) if size else np.empty(0, np.uint8)
+
+
+def free_bytes(device: int) -> int:
+    """Return the memory that can still be allocated, including what CuPy's pool has cached."""
+    with cupy.cuda.Device(device) as chosen:
+        pool = cupy.get_default_memory_pool()
+        free = int(chosen.mem_info[0] + pool.free_bytes())
+        return min(free, int(pool.get_limit() - pool.used_bytes())) if pool.get_limit() else free
+
+
+def copy_to_host(array: Array, out: Array) -> None:
+    """Copy on the current stream of the array's device, and wait for that."""
+    with array.device:
+        array.get(out=out)
+
+
+def moved(array: Array, device: int | None) -> Array:
+    """Return an array of NumPy or CuPy on this device, or with None on the host. It is not copied if it is there.
+
+    A copy between devices is ordered with the current stream of both: it begins after the work that is queued for the
+    source, and the source's later work waits for it.
+    """
+    if device is None:
+        return cupy.asnumpy(array)
+    if isinstance(array, np.ndarray):
+        with cupy.cuda.Device(device):
+            return cupy.asarray(array)
+    if array.device.id == device:
+        return array
+    if not array.size:
+        return empty(0, array.dtype, device).reshape(array.shape)
+    with array.device:
+        source, producer = cupy.ascontiguousarray(array), cupy.cuda.get_current_stream()
+        produced = producer.record(cupy.cuda.Event(disable_timing=True))
+    with cupy.cuda.Device(device):
+        copy, consumer = cupy.empty(array.shape, array.dtype), cupy.cuda.get_current_stream()
+        consumer.wait_event(produced)
+        copy.data.copy_from_device_async(source.data, source.nbytes, consumer)
+        copied = consumer.record(cupy.cuda.Event(disable_timing=True))
+    with array.device:
+        producer.wait_event(copied)
+    return copy
+
+
+def tiled(like: Array, rows: Sequence[Sequence[int]]) -> tuple[int, Array, int, int]:
+    """Return the first arguments of `launch` for a kernel that takes a `TABLE`, which goes to the device of `like`.
+
+    Each row has a length, and then the kernel's columns.
+    """
+    table = np.zeros((len(rows) + 1, 1 + len(rows[0])), np.uint64)
+    table[:-1, 1:] = rows
+    table[1:, 0] = np.cumsum((table[:-1, 1] + np.uint64(_TILE - 1)) // np.uint64(_TILE))
+    return int(table[-1, 0]) * _THREADS, moved(table, like.device.id), len(rows), table.shape[1]
+
+
+@cache
+def why_no_kernels(device: int) -> str:
+    """Load the kernels that take tables. Return why that fails on this device, or ''."""
+    try:
+        with cupy.cuda.Device(device):
+            for file in ("spans", "twobit"):
+                _module(file, device)
+    except Exception as error:  # a missing or unfit NVRTC raises many kinds of errors
+        return str(error).strip() or type(error).__name__
+    return ""
 
 
 def launch(name: str, threads: int, *arguments: Any) -> None:

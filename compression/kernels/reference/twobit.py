@@ -21,6 +21,9 @@ Words = NDArray[np.uint32]
 MOST_SUMMED = 127
 """The most payloads that `decode2` sums at once: each adds 0, 1 or 2 to a counter of one byte."""
 
+LINE = 16
+"""The elements of a cache line. Samples are whole lines, since reading one element costs as much."""
+
 _BLOCK = 16384
 _SHIFTS = np.array([6, 4, 2, 0], np.uint8)
 _VALUE = np.array([0, 0, -1, 1], np.int32)  # by code

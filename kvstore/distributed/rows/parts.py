@@ -10,6 +10,7 @@ import numpy as np
 from msgspec import structs
 
 from kvstore.distributed.destination import Destination, NoDestination, pull_parts
+from kvstore.distributed.direct import MOST_ROW_BYTES
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Pull, Push
 from kvstore.distributed.pushes import KeyPush, Produced
@@ -22,6 +23,7 @@ from kvstore.optimizer.table import Selection
 from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.trace import Trace
 from kvstore.shared_types import Frame
+from kvstore.values.cupy_batches import Writes
 from kvstore.values.dtypes import NDArray, from_bytes
 from kvstore.values.keys import returns_rows
 from kvstore.values.machine_sum import MachineSum
@@ -36,6 +38,7 @@ class RowPush(KeyPush):
     def __init__(self, key: RowKey, rows: Rows) -> None:
         self._pieces = key.split(rows.ids)
         super().__init__(key, sum(map(len, self._pieces)), rows.values)
+        self.may_linger = self.parts == len(key.chunks) and rows.nbytes <= MOST_ROW_BYTES * self.parts
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         key = self.key
@@ -136,7 +139,7 @@ class ChosenRows(RowDestination):
             for positions, numbers in pieces
         ]  # fmt: skip
 
-    def finish(self) -> Any:
+    def finish(self, writes: Writes) -> Any:
         self.key.counters.pulls += 1
         return pulled_rows(self.key.template, self._rows, self.outs, self.key.key)
 
@@ -163,7 +166,7 @@ class TouchedRows(RowDestination):
         ]
         return self._pulls
 
-    def finish(self) -> Any:
+    def finish(self, writes: Writes) -> Any:
         key = self.key
         key.counters.pulls += 1
         pieces = [

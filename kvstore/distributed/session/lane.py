@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
+
+import msgspec
 
 from kvstore.config import DEFAULT_CREDIT, Config
 from kvstore.distributed.operation import Operation, Pull, Push, Request, receiver_timeout
@@ -72,8 +74,8 @@ class _Window(Generic[P]):
             more = part.size
             if parts and size + more > message_bytes:
                 break
-            chunks = part.operation.all_parts / 2  # each has a push and a pull
-            if is_far and size >= least and len(parts) >= chunks / FAR_MESSAGES:
+            # Each chunk has a push and a pull.
+            if is_far and size >= least and len(parts) >= part.operation.all_parts / 2 / FAR_MESSAGES:
                 break
             if self.bytes + size + more > credit and (parts or self.flights):
                 break
@@ -113,15 +115,14 @@ class _Window(Generic[P]):
         return dropped
 
 
-@dataclass(slots=True)
-class _ChunkOrder:
+class _ChunkOrder(msgspec.Struct):
     """The unanswered pulls of one chunk, and the pushes of later rounds that wait for them.
 
     Each pull has the number of its message, or None while it is queued.
     """
 
-    pulls: dict[Pull, int | None] = field(default_factory=dict)
-    blocked: deque[Push] = field(default_factory=deque)
+    pulls: dict[Pull, int | None] = {}
+    blocked: list[Push] = []
 
     def holds(self, push: Push) -> bool:
         return any(pull.entry.round < push.entry.round for pull in self.pulls)
@@ -159,7 +160,7 @@ class Lane:
 
     def queue_push(self, push: Push, first: int = 0) -> None:
         """Queue a push, unless an unanswered pull of one of its chunks, from `first` on, has to come before it."""
-        for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.stands_for):
+        for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.stands_for) if self._order else ():
             order = self._order.get((push.entry.key, chunk))
             if order is not None and (order.blocked or order.holds(push)):
                 order.blocked.append(push)
@@ -280,11 +281,13 @@ class Lane:
         Pass each to `end_pull`, or to `queue_pull` again. Until it ends, it holds back the pushes of later rounds.
         """
         order = self._order.get((entry.key, entry.chunk))
+        if order is None:
+            return []
         answered = []
-        for pull, sequence in list(order.pulls.items()) if order else ():
+        for pull, sequence in order.pulls.items():
             if sequence is not None and pull.entry == entry:
-                self._pulls.answer(sequence, [pull], now)
-                self._order[entry.key, entry.chunk].pulls[pull] = None
+                self._pulls.answer(sequence, (pull,), now)
+                order.pulls[pull] = None
                 self._stretched = 1
                 answered.append(pull)
         return answered
@@ -321,7 +324,7 @@ class Lane:
         order = self._order[key, chunk]
         del order.pulls[pull]
         while order.blocked and not order.holds(order.blocked[0]):
-            self.queue_push(order.blocked.popleft(), first=chunk + 1)
+            self.queue_push(order.blocked.pop(0), first=chunk + 1)
         if not order.pulls:
             del self._order[key, chunk]
 

@@ -51,10 +51,11 @@ import itertools
 import math
 from collections.abc import Iterable, Sequence
 from functools import partial
+from operator import attrgetter
 
 from kvstore.compression.kernels.threads import RunTasks, in_order
 from kvstore.config import Config
-from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, Request, part_address
+from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, part_address
 from kvstore.distributed.receiver import PullAgainError
 from kvstore.distributed.session.lane import Lane
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
@@ -62,6 +63,7 @@ from kvstore.network.messages import (
     Ack,
     Again,
     AllGathered,
+    Awaited,
     Declared,
     Failed,
     Message,
@@ -86,6 +88,8 @@ QUIET = 20.0
 
 LARGE_TRANSFER = 500_000
 """In bytes. If an operation times out with less in flight, the link's bandwidth is no likely cause."""
+
+_OPERATION, _SIZE = attrgetter("operation"), attrgetter("size")
 
 
 class Session:
@@ -122,6 +126,8 @@ class Session:
         self._heartbeat = config.heartbeat
         self._versions: dict[tuple[Key, int], int] = {}
         """The version of each chunk that was pulled last."""
+        self._awaited: dict[int, Key] = {}
+        """By rank, a key whose pull waits for a push of this worker, which has pushed nothing since."""
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
         """Queue parts of an operation (which may be submitted in several batches) and send what credits allow."""
@@ -140,13 +146,15 @@ class Session:
                 operation.release(part)
                 continue
             self._unsent[lane] = None
-            match part:
-                case Push():
-                    lane.queue_push(part)
-                case Pull() if not operation.done:
-                    lane.queue_pull(part)
-                case Request() if not operation.done:
-                    actions.append(lane.send_request(part, now))
+            if isinstance(part, Push):
+                self._awaited.clear()
+                lane.queue_push(part)
+            elif operation.done:
+                continue
+            elif isinstance(part, Pull):
+                lane.queue_pull(part)
+            else:
+                actions.append(lane.send_request(part, now))
         return actions
 
     def send_queued(self, now: float) -> list[Action]:
@@ -170,9 +178,11 @@ class Session:
                 lane.notified_at, self._has_progress = now, True
             case Again(sequence=sequence):
                 return lane.repeat_push(sequence)
+            case Awaited(rank=rank, key=key):
+                self._awaited[rank] = key
             case Failed(sequence=int(sequence)):
                 for operation in lane.operations_of(sequence, message.entries):
-                    self.fail(operation, message.failure.to_error())
+                    self.fail(operation, self._explained(message.failure.to_error()))
             case Failed():
                 lane.complaint = message.failure.text
             case _:
@@ -277,11 +287,11 @@ class Session:
                 self._progressed(waiting.operation, now)
                 continue
             for pull in lane.take_pulls(value.asked, now):
-                chunk, lasts = (value.asked.key, value.asked.chunk), now - pull.operation.started > self._heartbeat
-                if lasts or self._versions.get(chunk) != value.version:
-                    self._progressed(pull.operation, now)
-                pull.operation.extend(now)
-                pull.operation.note_value(frame_bytes(frame), now)
+                operation, chunk = pull.operation, (value.asked.key, value.asked.chunk)
+                if self._versions.get(chunk) != value.version or now - operation.started > self._heartbeat:
+                    self.progressed_at, self._has_progress = now, True
+                operation.extend(now)
+                operation.note_value(frame_bytes(frame), now)
                 self._versions[chunk] = value.version
                 fills.append((pull, value, frame))
         try:
@@ -301,9 +311,10 @@ class Session:
             self._part_done(pull.operation, now)
 
     def _fill_all(self, fills: Sequence[tuple[Pull, ValueEntry, Frame]]) -> list[KVStoreError | PullAgainError | None]:
-        distinct = len({(value.asked.key, value.asked.chunk) for _, value, _ in fills}) == len(fills)
-        run = self._run if distinct and any(value.codec not in ("none", ROWS) for _, value, _ in fills) else in_order
-        return run([partial(self._fill, *fill) for fill in fills])
+        needs_decoding = any(value.codec not in ("none", ROWS) for _, value, _ in fills)
+        if needs_decoding and len({(value.asked.key, value.asked.chunk) for _, value, _ in fills}) == len(fills):
+            return self._run([partial(self._fill, *fill) for fill in fills])
+        return list(itertools.starmap(self._fill, fills))
 
     def _fill(self, part: Pull, value: ValueEntry, frame: Frame) -> KVStoreError | PullAgainError | None:
         if part.operation.done:
@@ -327,18 +338,20 @@ class Session:
             if request.size or request.frames or answer[1]:
                 self._progressed(request.operation, now)
             self._part_done(request.operation, now)
-        for push in lane.acknowledge(sequence, now):
-            self._progressed(push.operation, now)
-            push.operation.acknowledged_at = now
-            push.operation.pushed_bytes += (size := push.size)
-            push.operation.on_acknowledged(size)
+        for operation, group in itertools.groupby(lane.acknowledge(sequence, now), _OPERATION):
+            pushes = list(group)
+            self._progressed(operation, now)
+            operation.acknowledged_at = now
+            operation.pushed_bytes += (size := sum(map(_SIZE, pushes)))
+            operation.on_acknowledged(size)
             if self._timer is not None:
-                with self._timer(SEND, push.entry.key, push.entry.round):
-                    pass  # only records the time of the acknowledgement
-            self._part_done(push.operation, now)
+                for push in pushes:
+                    with self._timer(SEND, push.entry.key, push.entry.round):
+                        pass  # only records the time of the acknowledgement
+            self._part_done(operation, now, len(pushes))
 
-    def _part_done(self, operation: Operation, now: float) -> None:
-        operation.part_done()
+    def _part_done(self, operation: Operation, now: float, count: int = 1) -> None:
+        operation.part_done(count)
         if not operation.done:
             return
         self._operations.discard(operation)
@@ -367,6 +380,18 @@ class Session:
         self._has_ended_parts = False
         for lane in self._lanes.values():
             lane.forget_ended()
+
+    def _explained(self, error: KVStoreError) -> KVStoreError:
+        """Add the cause to the timeout of a pull whose missing worker waits for this one."""
+        missing = str(error.missing).split() if isinstance(error, OperationTimeoutError) else []
+        rank = next((rank for rank in self._awaited if str(rank) in missing), None)
+        if rank is None:
+            return error
+        return OperationTimeoutError(
+            f"{error.text}. The ranks wait for each other: worker {rank} pulls key {self._awaited[rank]!r}, which "
+            f"worker {self._rank} has not pushed, so a longer KVSTORE_TIMEOUT will not help. Use the same order of "
+            "keys on all ranks, or push all keys before the first pull", **error.facts,
+        )  # fmt: skip
 
     def _timed_out(self, operation: Operation, silent: Sequence[Lane], now: float) -> OperationTimeoutError:
         waited = now - operation.started

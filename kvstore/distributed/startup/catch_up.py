@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias, cast
 
 from kvstore.distributed.calls import Calls
-from kvstore.distributed.destination import Destination, pull_parts
+from kvstore.distributed.destination import Destination, finish_all, pull_parts
 from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Part, Request
 from kvstore.distributed.settings import to_all_servers
@@ -210,8 +210,7 @@ class DistParticipation(Participation):
                 destinations, self._position, self._incarnation, time.monotonic, optional, rounds_adapt
             )
             position = self._run(steps, keys)
-            for destination in destinations:
-                destination.finish()
+            finish_all(destinations)
             self._skip_checkpoints()
             self._assigner.enter_pushed(self._keys.values())
             self._position, self._behind = position, False

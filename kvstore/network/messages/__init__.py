@@ -52,12 +52,12 @@ from kvstore.network.messages.membership import (
     Waiting,
 )
 from kvstore.network.messages.participation import AnnouncePosition
-from kvstore.network.messages.replies import Ack, Again, AskStatus, Failed, ProcessStatus, Status
+from kvstore.network.messages.replies import Ack, Again, AskStatus, Awaited, Failed, ProcessStatus, Status
 from kvstore.network.messages.rows import ReadRows, WriteRows
 
 __all__ = [
     "PROTOCOL_VERSION", "WITHOUT_JOB", "Ack", "Again", "AllGather", "AllGathered", "AnnounceSnapshot", "AskStatus",
-    "Assign", "AssignEntry", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
+    "Assign", "AssignEntry", "Awaited", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
     "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "JoinAssignment", "JoinHeartbeat", "KeyEntry",
     "LauncherHeartbeat", "Leave", "Message", "Piece", "Probe",
     "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Replacement",
@@ -66,7 +66,7 @@ __all__ = [
     "Values", "Waiting", "WriteFinal", "WriteSnapshot", "WriteState",
 ]  # fmt: skip
 
-PROTOCOL_VERSION = 20
+PROTOCOL_VERSION = 21
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress
@@ -74,6 +74,7 @@ Message: TypeAlias = (
     | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
     | WriteSnapshot | WriteFinal | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
+    | Awaited
 )  # fmt: skip
 
 WITHOUT_JOB: tuple[type, ...] = (Register, AskStatus, Status, Failed, Waiting, Start)

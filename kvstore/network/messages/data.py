@@ -179,6 +179,7 @@ class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):
 
     Chunks that cannot be accepted are named by a Failed before the Ack.
     A `pull` of the same chunks is handled next, and its answer takes the place of the Ack (`distributed/direct`).
+    Its frames follow those of the push.
     """
 
     entries: list[PushEntry]

@@ -30,6 +30,13 @@ class Again(Tagged, frozen=True, kw_only=True, tag="again"):
     sequence: Count
 
 
+class Awaited(Tagged, frozen=True, kw_only=True, tag="awaited"):
+    """A server's notice that a pull of worker `rank` has long been waiting for the receiver's push of `key`."""
+
+    rank: Rank
+    key: Key
+
+
 class Failed(Tagged, frozen=True, kw_only=True, tag="failed"):
     """A request failed. `sequence` None: the message could not be read far enough to know.
 

@@ -14,7 +14,7 @@ import pytest
 from kvstore.compression.codec import Context
 from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.copies import encode_difference
-from kvstore.distributed.destination import Destination, NoDestination, avoid_overlap
+from kvstore.distributed.destination import Destination, NoDestination, avoid_overlap, finish_all
 from kvstore.distributed.key import DistKey, collect
 from kvstore.distributed.receiver import HeldCopy
 from kvstore.distributed.startup.broadcast import OwnValue
@@ -82,7 +82,7 @@ def test_without_out_a_new_array_is_returned() -> None:
     key = make_key()
     destination = Destination(key, [])
     fill(destination, key)
-    result = destination.finish()
+    result = finish_all([destination])[0]
     assert np.array_equal(result, EXPECTED)
     assert result.flags.writeable
 
@@ -92,7 +92,7 @@ def test_contiguous_out_is_filled_in_place() -> None:
     destination = Destination(key, [out])
     assert np.shares_memory(destination.chunk(0), out)
     fill(destination, key)
-    assert destination.finish() is out
+    assert finish_all([destination])[0] is out
     assert np.array_equal(out, EXPECTED)
 
 
@@ -109,7 +109,7 @@ def test_any_out_is_filled_at_the_end(out: Any) -> None:
     destination = Destination(key, [out])
     fill(destination, key)
     assert not out.any()
-    destination.finish()
+    finish_all([destination])
     assert np.array_equal(out, EXPECTED)
 
 
@@ -117,7 +117,7 @@ def test_several_outs() -> None:
     key, outs = make_key(), [np.zeros((10, 15), np.float32) for _ in range(2)]
     destination = Destination(key, outs)
     fill(destination, key)
-    destination.finish()
+    finish_all([destination])
     assert all(np.array_equal(out, EXPECTED) for out in outs)
 
 
@@ -135,7 +135,7 @@ def test_chunks_go_straight_into_a_torch_tensor() -> None:
     destination = Destination(make_key(), [column])
     destination.flat[:] = 3
     assert column.sum() == 0
-    destination.finish()
+    finish_all([destination])
     assert column.sum() == 450
 
 

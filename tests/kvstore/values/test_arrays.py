@@ -1,8 +1,6 @@
 """The adapter between users' arrays and NumPy, for every library at hand."""
 
 import sys
-import types
-from collections.abc import Iterator
 from typing import Any
 
 import ml_dtypes
@@ -23,6 +21,7 @@ from kvstore.values.arrays import (
     write_into,
 )
 from kvstore.values.dtypes import DTYPES, NDArray
+from tests.compression.conftest import cupy_or_skip
 
 BASE = np.arange(24, dtype=np.float32).reshape(4, 6)
 LAYOUTS: dict[str, Any] = {
@@ -201,41 +200,24 @@ def test_sparse_and_masked_arrays_are_not_supported() -> None:
             describe(value, "w")
 
 
-# --- CuPy: its calls are checked on a stand-in here, and for real by the tests that need a GPU --------------------
+# --- CuPy ---------------------------------------------------------------------------------------------------------
 
 
-class FakeDevice:
-    id = 3
-
-    def __enter__(self) -> None: ...
-    def __exit__(self, *error: object) -> None: ...
-
-
-@pytest.fixture
-def cupy(monkeypatch: pytest.MonkeyPatch) -> Iterator[types.ModuleType]:
-    """A module in cupy's place whose arrays are NumPy's under another name."""
-    module = types.ModuleType("cupy")
-    ndarray = type("ndarray", (np.ndarray,), {"__module__": "cupy", "device": FakeDevice()})
-    module.asnumpy = lambda array: np.array(array).view(np.ndarray)  # type: ignore[attr-defined]
-    module.asarray = np.asarray  # type: ignore[attr-defined]
-    module.array = lambda array, dtype: np.array(array, dtype).view(ndarray)  # type: ignore[attr-defined]
-    module.ndarray = ndarray  # type: ignore[attr-defined]
-    module.cuda = types.SimpleNamespace(Device=lambda number: FakeDevice())  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "cupy", module)
-    yield module
-
-
-def test_cupy_arrays_go_through_cupy(cupy: Any) -> None:
-    array = cupy.array(BASE, np.float32)
+@pytest.mark.gpu
+@pytest.mark.cupy
+def test_cupy_arrays_go_through_cupy() -> None:
+    cupy = cupy_or_skip(devices=2)
+    with cupy.cuda.Device(1):
+        array = cupy.array(BASE, np.float32)
     template = describe(array, "w")
-    assert (template.kind, template.device, template.dtype.name) == ("cupy", 3, "float32")
+    assert (template.kind, template.device, template.dtype.name) == ("cupy", 1, "float32")
     view = host_view(array, "w")
     assert type(view) is np.ndarray
     check_writable(array[::2], "w")
     write_into(array[::2], np.zeros(12, np.float32), "w")
-    assert array.sum() == BASE[1::2].sum()
+    assert array.get().sum() == BASE[1::2].sum()
     new = like(template, np.ones(24, np.float32))
-    assert (type(new), new.shape) == (cupy.ndarray, (4, 6))
+    assert (type(new), new.shape, new.device.id) == (cupy.ndarray, (4, 6), 1)
 
 
 # --- torch and jax, where they are installed ----------------------------------------------------------------------

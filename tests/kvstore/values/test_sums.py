@@ -1,8 +1,4 @@
-"""Sums of a list of arrays, in order, on the host and on a stand-in for a device."""
-
-import sys
-import types
-from typing import Any
+"""Sums of a list of arrays, in order, on the host and on a device."""
 
 import numpy as np
 import pytest
@@ -10,6 +6,7 @@ import pytest
 from kvstore.compression.conversions import on_host
 from kvstore.values.arrays import flattened, sum_in_order
 from kvstore.values.dtypes import DTYPES
+from tests.compression.conftest import cupy_or_skip
 
 F32 = DTYPES["float32"]
 
@@ -39,39 +36,17 @@ def test_the_sum_of_one_is_a_copy() -> None:
     assert not np.shares_memory(total, array)
 
 
-class FakeDevice:
-    """Counts how often it was made current."""
-
-    entered = 0
-    id = 0
-
-    def __enter__(self) -> None:
-        type(self).entered += 1
-
-    def __exit__(self, *error: object) -> None: ...
-
-
-@pytest.fixture
-def cupy(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
-    """A module in cupy's place whose arrays are NumPy's under another name."""
-    module = types.ModuleType("cupy")
-    methods = {"device": FakeDevice(), "set": lambda self, host: self.__setitem__(slice(None), host)}
-    module.ndarray = type("ndarray", (np.ndarray,), {"__module__": "cupy", **methods})  # type: ignore[attr-defined]
-    module.asnumpy = lambda array: np.array(array).view(np.ndarray)  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "cupy", module)
-    return module
-
-
-def test_a_sum_stays_where_its_first_array_lies(cupy: Any) -> None:
-    host = np.ones(3, np.float32)
-    device = host.view(cupy.ndarray)
+@pytest.mark.gpu
+@pytest.mark.cupy
+def test_a_sum_stays_where_its_first_array_lies() -> None:
+    cupy, host = cupy_or_skip(devices=2), np.ones(3, np.float32)
+    with cupy.cuda.Device(1):
+        device = cupy.asarray(host)
     assert type(flattened(device, "w", F32, on_device=True)) is cupy.ndarray
     assert type(flattened(device, "w", F32, on_device=False)) is np.ndarray
-    before = FakeDevice.entered
     for arrays, kind in (([device, host, device], cupy.ndarray), ([host, device, device], np.ndarray)):
         total = sum_in_order(arrays, F32)
-        assert type(total) is kind
+        assert (type(total), total.device) == (kind, arrays[0].device)
         assert total.tolist() == [3, 3, 3]
-    assert FakeDevice.entered == before + 1
     assert type(on_host(device)) is np.ndarray
     assert on_host(host) is host

@@ -94,3 +94,12 @@ def test_every_kernel_is_found_in_its_file() -> None:
     count = sum(cuda_text.source(name).count('extern "C" __global__ void') for name in FILES)
     assert len(cuda_text.files_by_kernel()) == count > 20
     assert cuda_text.files_by_kernel()["decode2"] == "twobit"
+
+
+def test_the_2bit_kernel_loads_vectors_and_stores_whole_words(nvrtc: Nvrtc) -> None:
+    ptx = nvrtc.compile("twobit", "compute_80", what="PTX").decode()
+    body = ptx[ptx.index(".entry quantise2") :].partition("\n}")[0]
+    accesses = set(re.findall(r"\b(?:ld|st)\.(?!param)\S+", body))
+    assert {"ld.global.nc.v4.f32", "ld.global.v4.f32", "st.global.v4.f32", "st.global.u32"} <= accesses
+    assert not [access for access in accesses if re.search(r"local|[ub](8|16)$", access)]
+    assert len(re.findall(r"shfl\.sync\.bfly", body)) >= 2

@@ -7,7 +7,7 @@ import pytest
 
 import kvstore
 from kvstore import RowSparse
-from kvstore.distributed.destination import pull_parts
+from kvstore.distributed.destination import finish_all, pull_parts
 from kvstore.distributed.pushes import push_parts
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, RowPush, TouchedRows
@@ -72,7 +72,7 @@ def test_rounds_in_pieces_survive_broken_connections_and_duplicates(seed):
             results += [(touched, expected), (chosen, local.row_sparse_pull("t", row_ids=ids))]
     cluster.wait(operations)
     for destination, expected in results:
-        found = destination.finish()
+        found = finish_all([destination])[0]
         assert np.array_equal(found.indices, expected.indices) and np.array_equal(found.values, expected.values)
 
 
@@ -94,7 +94,7 @@ def test_the_pieces_of_a_lost_workers_incomplete_push_do_not_count(replaced):
         replacement.submit("push", parts_of_push(replacement, everywhere(2)))
     touched = TouchedRows(first.keys["t"])
     cluster.wait([first.submit("pushpull", parts_of_push(first, everywhere(1), [touched]))])
-    assert np.array_equal(touched.finish().values, np.full((200, 2), 3 if replaced else 1))
+    assert np.array_equal(finish_all([touched])[0].values, np.full((200, 2), 3 if replaced else 1))
 
 
 def test_a_replacement_gets_the_rows_that_its_predecessor_pushed_in_its_place():
@@ -109,7 +109,7 @@ def test_a_replacement_gets_the_rows_that_its_predecessor_pushed_in_its_place():
     touched = TouchedRows(declare(replacement, incarnation=1, enters=True))
     pushpull = replacement.submit("pushpull", parts_of_push(replacement, rows({6: 2}, (200, 2)), [touched]))
     cluster.wait([pushpull, first.submit("push", parts_of_push(first, rows({7: 1}, (200, 2))))])
-    assert column(touched.finish()) == {5: 100, 7: 1}
+    assert column(finish_all([touched])[0]) == {5: 100, 7: 1}
 
 
 def frame(ids, values=None):

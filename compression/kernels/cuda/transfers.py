@@ -1,0 +1,80 @@
+"""Moves many flat, contiguous arrays between the host and CUDA devices, with a few copies and waits for all of them.
+
+Arrays that lie in one place are packed into *buckets*, and each bucket is one copy. Without the kernels for that, or
+without the memory, each array is a bucket of its own. All work is queued on each device's current stream.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from kvstore.compression.codec import Array
+from kvstore.compression.kernels.cuda import spans
+from kvstore.compression.kernels.cuda.device import empty, moved, why_no_kernels
+
+BUCKET_BYTES = 64 << 20
+_ALIGNMENT = 16
+
+
+def place_of(array: Array) -> int | None:
+    """Return the number of an array's device, or None for the host."""
+    return None if isinstance(array, np.ndarray) else int(array.device.id)
+
+
+def all_moved(arrays: Sequence[Array], place: int | None) -> list[Array]:
+    """Return the arrays on this device, or with None on the host. Those that are there already are not copied."""
+    found = dict(itertools.chain.from_iterable(bucket.items() for bucket in moved_in_buckets(arrays, place)))
+    return [found[index] for index in range(len(arrays))]
+
+
+def moved_in_buckets(arrays: Sequence[Array], place: int | None) -> Iterator[dict[int, Array]]:
+    """As `all_moved`, bucket by bucket. Each has some of the arrays by their index."""
+    by_place = defaultdict(list)
+    for index, array in enumerate(arrays):
+        by_place[place_of(array)].append(index)
+    if present := by_place.pop(place, None):
+        yield {index: arrays[index] for index in present}
+    for source, indices in by_place.items():
+        may_pack = source is None or len(indices) == 1 or not why_no_kernels(source)
+        for bucket in in_buckets(indices, [arrays[index].nbytes for index in indices], BUCKET_BYTES * may_pack):
+            try:
+                copies = _moved_together([arrays[index] for index in bucket], place)
+            except MemoryError:
+                yield from ({index: moved(arrays[index], place)} for index in bucket)
+            else:
+                yield dict(zip(bucket, copies, strict=True))
+
+
+def in_buckets(indices: Sequence[int], sizes: Sequence[int], limit: int = BUCKET_BYTES) -> Iterator[list[int]]:
+    """Split indices into runs whose sizes add up to at most `limit`. A larger one is alone."""
+    bucket, total = list[int](), 0
+    for index, size in zip(indices, sizes, strict=True):
+        if bucket and total + size > limit:
+            yield bucket
+            bucket, total = [], 0
+        bucket.append(index)
+        total += size
+    if bucket:
+        yield bucket
+
+
+def _moved_together(arrays: Sequence[Array], place: int | None) -> list[Array]:
+    if len(arrays) == 1:
+        return [moved(arrays[0], place)]
+    *starts, size = itertools.accumulate((-(-a.nbytes // _ALIGNMENT) * _ALIGNMENT for a in arrays), initial=0)
+
+    def parts(packed: Array) -> list[Array]:
+        return [packed[at : at + array.nbytes].view(array.dtype) for at, array in zip(starts, arrays, strict=True)]
+
+    if (source := place_of(arrays[0])) is None:
+        packed = np.empty(size, np.uint8)
+        for part, array in zip(parts(packed), arrays, strict=True):
+            part[:] = array
+    else:
+        packed = empty(size, np.uint8, source)
+        spans.copy(parts(packed), arrays)
+    return parts(moved(packed, place))

@@ -1,0 +1,82 @@
+"""Decides which CuPy gradients of a distributed store's push are encoded together on their GPUs."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from kvstore.compression.codec import Params
+from kvstore.compression.codecs.twobit import TwoBitParams
+from kvstore.compression.kernels.choose import SETTING, prefers_devices
+from kvstore.distributed.key import DistKey
+from kvstore.errors import NotSupportedError
+from kvstore.values.arrays import flattened, is_cupy
+from kvstore.values.cupy_batches import converted, on_one_or_more_gpus, summed
+
+if TYPE_CHECKING:
+    from kvstore.compression.batched.cupy_twobit import TwoBitBatch
+
+log = logging.getLogger("kvstore")
+
+_FLOAT32 = np.dtype(np.float32)
+
+
+class GpuEncoding:
+    """With `on_device`, the store has been asked to compute on the GPU. Any other prefers the GPU while that works."""
+
+    def __init__(self, on_device: bool) -> None:
+        self._on_device = on_device
+        self._has_left = False
+
+    def batch(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch | None:
+        """Sum and check the next round's gradients that a batch can take. It changes nothing."""
+        suitable = [one for one in gradients if type(one[2]) is TwoBitParams and on_one_or_more_gpus(one[1])]
+        if not suitable or self._has_left or not (self._on_device or prefers_devices()):
+            return None
+        try:
+            return self._checked(suitable)
+        except Exception as error:  # CuPy has many ways to say that memory or a part of CUDA is missing
+            if self._on_device:  # the keys are tried one by one, which raises what cannot be helped
+                return None
+            self._has_left = True
+            log.warning(
+                "rank %d cannot compress its CuPy gradients on the GPU (%s: %s). From now on it copies them to the "
+                "host and compresses them there, with the same results. %s=numba does so without this warning",
+                suitable[0][0].rank, type(error).__name__, str(error).strip().partition("\n")[0], SETTING,
+            )  # fmt: skip
+            return None
+
+    def _checked(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch:
+        from kvstore.compression.batched.cupy_twobit import Gradient, TwoBitBatch, batch_codec
+        from kvstore.compression.kernels.cuda import device
+
+        codecs = {key: batch_codec(key.encoder, params, key.round + 1) for key, _, params in gradients}
+        chosen = [(key, arrays, codec) for key, arrays, _ in gradients if (codec := codecs[key]) is not None]
+        for number in {array.device.id for _, arrays, _ in chosen for array in arrays}:
+            if problem := device.why_no_kernels(number):
+                raise NotSupportedError(problem)
+        if not self._on_device:
+            _check_room([(key, arrays) for key, arrays, _ in chosen])
+        lists = {key: [flattened(a, key.key, key.dtype, on_device=True) for a in arrays] for key, arrays, _ in chosen}
+        several = [key for key in lists if len(lists[key]) > 1]
+        sums = dict(zip(several, summed([lists[key] for key in several], [key.dtype for key in several]), strict=True))
+        flats = converted([sums.get(key, own[0]) for key, own in lists.items()], [_FLOAT32] * len(lists))
+        pushes = zip(chosen, flats, strict=True)
+        return TwoBitBatch([Gradient(k.encoder, flat, codec, k.round + 1) for (k, _, codec), flat in pushes], True)
+
+
+def _check_room(gradients: Sequence[tuple[DistKey, Sequence[Any]]]) -> None:
+    """Raise MemoryError if new residuals would leave the script less than half of a GPU's free memory."""
+    from kvstore.compression.kernels.cuda.device import free_bytes
+
+    needed = Counter[int]()
+    for key, arrays in gradients:
+        if not is_cupy(key.encoder.residual):
+            needed[arrays[0].device.id] += 4 * key.elements
+    for number, size in needed.items():
+        if size > (free := free_bytes(number)) // 2:
+            raise MemoryError(f"the residuals need {size / 1e6:.1f} MB of the {free / 1e6:.1f} MB free on GPU {number}")

@@ -1,0 +1,128 @@
+"""`init` and `broadcast` of a distributed store: makes the worker's keys, and gives them their values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from kvstore.config import Config
+from kvstore.distributed.checkpoint.interface import DistCheckpoints
+from kvstore.distributed.destination import Destination
+from kvstore.distributed.exchange import Rounds
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.rows.key import RowKey
+from kvstore.distributed.settings import JobSettings
+from kvstore.distributed.startup.assign import Assigner
+from kvstore.distributed.startup.broadcast import Comparer, Comparison
+from kvstore.distributed.update_counts import UpdateCounts
+from kvstore.piggyback import is_piggyback_key
+from kvstore.runtime.attachment import check_attached
+from kvstore.shared_types import Key
+from kvstore.values.arrays import check_outs
+from kvstore.values.dtypes import DType, is_float
+from kvstore.values.keys import KeyTable
+from kvstore.values.rows import describe_value
+from kvstore.values.seeded import SeededTable
+
+
+class KeySettings(NamedTuple):
+    """What all keys of a worker have in common; see `DistKey`. `is_extrapolated` tells it for one key."""
+
+    rank: int
+    sync: bool
+    average: bool
+    lossless_pulls: bool
+    is_extrapolated: Callable[[Key], bool]
+
+
+class Definitions:
+    """Callers hold the store's lock."""
+
+    def __init__(
+        self,
+        config: Config,
+        common: KeySettings,
+        keys: KeyTable[DistKey],
+        settings: JobSettings,
+        assigner: Assigner,
+        comparer: Comparer,
+        counts: UpdateCounts,
+        checkpoints: DistCheckpoints,
+    ) -> None:
+        self._config, self._common, self._keys, self._settings = config, common, keys, settings
+        self._assigner, self._comparer, self._counts, self._checkpoints = assigner, comparer, counts, checkpoints
+
+    def init(self, pairs: Iterable[tuple[Key, Any]]) -> None:
+        values = {self._new_key(name, array): array for name, array in pairs}
+        self._assign(values | self._resumed_values(values))
+
+    def broadcast(
+        self,
+        pairs: Sequence[tuple[Key, Any]],
+        outs: Sequence[tuple[Key, list[Any]]],
+        rounds: Rounds,
+        priority: int,
+        needed: bool,
+    ) -> Sequence[Destination]:
+        """Return the destinations of rank 0's values, to be finished.
+
+        Unless the servers have `needed` them, keys that all ranks share are left out.
+        """
+        values = {self._new_key(name, array): array for name, array in pairs}
+        check_outs(outs, {new.key: new.template for new in values})
+        saved = self._resumed_values(values)
+        values |= saved
+        self._assigner.place(values)
+        # All ranks wait here for each other: none may see the new value before its own call.
+        comparison = self._comparer.compare(values, values if needed else saved)
+        self._comparer.supply(values, comparison, self._common.rank)
+        self._assign(values, comparison)
+        # A seeded table is pulled only into an `out`, since it may not fit into a worker's memory.
+        seeded = {name for name, array in pairs if isinstance(array, SeededTable)}
+        targets = {name: arrays for name, arrays in outs if arrays or name not in seeded}
+        return self._comparer.receive(values, comparison, targets, rounds, priority)
+
+    def differing_dtypes(self, arrays: Mapping[Any, Any], is_joiner: bool) -> dict[Any, DType]:
+        keys = [self._new_key(name, array) for name, array in arrays.items()]
+        self._assigner.check_new([key for key in keys if key.key not in self._keys])
+        # A joiner takes no part in the others' collectives, and they cannot wait for a definition that needs them.
+        dtypes = self._assigner.defined_dtypes(keys) if is_joiner else self._comparer.root_dtypes(keys)
+        floats = [key for key in dtypes if is_float(key.dtype) and is_float(dtypes[key])]
+        return {key.key: dtypes[key] for key in floats if key.dtype != dtypes[key]}
+
+    def _resumed_values(self, keys: Iterable[DistKey]) -> dict[DistKey, Any]:
+        """Return the values that new keys get from the checkpoint of a resumed job, in place of the script's."""
+        resumption = self._checkpoints.resumption
+        return {} if resumption is None else resumption.values([key for key in keys if key.key not in self._keys])
+
+    def _assign(self, values: dict[DistKey, Any], comparison: Comparison | None = None) -> None:
+        """Give keys their values on the servers."""
+        new = [key for key in values if key.key not in self._keys]
+        self._assigner.check_new(new)
+        if comparison is None:
+            self._assigner.assign(values)
+        else:
+            self._assigner.assign(values | dict.fromkeys(comparison.shared), comparison.supplied())
+        self._keys.update((key.key, key) for key in values)
+        self._counts.forget(key.key for key in values)
+        if (resumption := self._checkpoints.resumption) is not None:
+            resumption.restore({key: values[key] for key in new})
+
+    def _new_key(self, key: Key, array: Any) -> DistKey:
+        config, common = self._config, self._common
+        check_attached(config)
+        template = describe_value(array, key, config.chunk_elements)
+        on_one_server = self._settings.needs_one_server(key, template, config.chunk_elements)
+        average = common.average and not is_piggyback_key(key)  # a mean of integers would be rounded
+        new = (RowKey if template.row_sparse else DistKey)(
+            key=key, template=template, chunk_elements=config.chunk_elements, num_servers=config.num_servers,
+            rank=common.rank, on_one_server=on_one_server, sync=common.sync, average=average,
+            staleness=-1 if config.staleness is None else config.staleness,
+            on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=common.is_extrapolated(key),
+            lossless_pulls=common.lossless_pulls,
+        )  # fmt: skip
+        new.encoder.earlier = self._checkpoints.round_offset
+        new.follow(self._settings.compression)
+        if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on
+            new.succeed(old)
+        return new

@@ -1,0 +1,112 @@
+"""Reads, adds and writes the CuPy arrays of a call together, so that launches and waits do not grow with its keys.
+
+Nothing here loads CuPy unless it is given one of its arrays.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+from kvstore.shared_types import Key
+from kvstore.values.arrays import Template, flattened, is_cupy, like, write_into
+from kvstore.values.dtypes import DType
+
+
+def on_one_or_more_gpus(arrays: Sequence[Any]) -> bool:
+    """Return whether all arrays are CuPy's, and not empty."""
+    return all(is_cupy(array) and array.size for array in arrays)
+
+
+def can_compute(array: Any) -> bool:
+    """Return whether `summed` and `converted` work on the device of this CuPy array."""
+    from kvstore.compression.kernels.cuda.device import why_no_kernels
+
+    return not why_no_kernels(array.device.id)
+
+
+def downloaded(lists: Sequence[Sequence[Any]]) -> list[list[Any]]:
+    """Return the lists with a NumPy array in place of each one of CuPy."""
+    arrays = [array for own in lists for array in own if is_cupy(array)]
+    if not arrays:
+        return [list(own) for own in lists]
+    from kvstore.compression.kernels.cuda.transfers import all_moved
+
+    copies = iter(all_moved([_flat(array) for array in arrays], None))
+    return [[next(copies).reshape(array.shape) if is_cupy(array) else array for array in own] for own in lists]
+
+
+def summed(lists: Sequence[Sequence[Any]], dtypes: Sequence[DType]) -> list[Any]:
+    """Return the sum of each list of flat floating-point CuPy arrays, as a new array of its entry of `dtypes`.
+
+    It is taken as by `sum_in_order`, and lies on the device of the list's first array.
+    """
+    from kvstore.compression.kernels.cuda import device, spans, transfers
+
+    alike = defaultdict(list)
+    for index, (terms, dtype) in enumerate(zip(lists, dtypes, strict=True)):
+        alike[terms[0].device.id, len(terms), terms[0].dtype, dtype].append(index)
+    sums = [device.empty(terms[0].size, dtype, terms[0].device.id) for terms, dtype in zip(lists, dtypes, strict=True)]
+    for (number, count, _, _), indices in alike.items():
+        for bucket in transfers.in_buckets(indices, [lists[index][0].nbytes for index in indices]):
+            here = transfers.all_moved([array for index in bucket for array in lists[index]], number)
+            spans.add([sums[index] for index in bucket], [here[at : at + count] for at in range(0, len(here), count)])
+    return sums
+
+
+def converted(flats: Sequence[Any], dtypes: Sequence[DType]) -> list[Any]:
+    """Return flat floating-point CuPy arrays in these dtypes. Those that have theirs are not copied."""
+    others = [index for index, (flat, dtype) in enumerate(zip(flats, dtypes, strict=True)) if flat.dtype != dtype]
+    copies = summed([[flats[index]] for index in others], [dtypes[index] for index in others]) if others else []
+    by_index = dict(zip(others, copies, strict=True))
+    return [by_index.get(index, flat) for index, flat in enumerate(flats)]
+
+
+class Writes:
+    """Writes values into a call's arrays. Where CuPy's are involved, that is put off until `flush`."""
+
+    def __init__(self) -> None:
+        self._by_device: defaultdict[int | None, list[tuple[Any, Any, Key]]] = defaultdict(list)
+
+    def write(self, out: Any, values: Any, key: Key) -> None:
+        """As `write_into`, for flat, contiguous `values` of the dtype of `out`."""
+        if values.size and (is_cupy(out) or is_cupy(values)):
+            self._by_device[out.device.id if is_cupy(out) else None].append((out, values, key))
+        else:
+            write_into(out, values, key)
+
+    def like(self, template: Template, values: Any, key: Key) -> Any:
+        """As the function `like`. The result may be read after `flush`."""
+        if template.kind != "cupy":
+            return like(template, values)
+        from kvstore.compression.kernels.cuda.device import empty
+
+        out = empty(math.prod(template.shape), template.dtype, template.device).reshape(template.shape)
+        self.write(out, values, key)
+        return out
+
+    def flush(self) -> None:
+        while self._by_device:
+            _write_together(*self._by_device.popitem())
+
+
+def _write_together(number: int | None, writes: Sequence[tuple[Any, Any, Key]]) -> None:
+    from kvstore.compression.kernels.cuda import device, spans, transfers
+
+    has_kernels = number is not None and len(writes) > 1 and not device.why_no_kernels(number)
+    for bucket in transfers.moved_in_buckets([values for _, values, _ in writes], number):
+        contiguous = []
+        for index, values in bucket.items():
+            out, _, key = writes[index]
+            if has_kernels and out.flags.c_contiguous:
+                contiguous.append((out, values))
+            else:
+                write_into(out, values, key)
+        if contiguous:
+            spans.copy(*zip(*contiguous, strict=True))
+
+
+def _flat(array: Any) -> Any:
+    return flattened(array, "", array.dtype, on_device=True)

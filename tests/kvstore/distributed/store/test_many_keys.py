@@ -1,0 +1,213 @@
+"""Loops over many small keys: prefetched pulls, the advice for a slow loop, and ranks that wait for each other."""
+
+import numpy as np
+import pytest
+
+from kvstore import RowSparse
+from kvstore.distributed import prefetch, traffic
+from kvstore.distributed.exchange import Rounds
+from kvstore.errors import ArrayError, NonFiniteError, OperationTimeoutError, ParameterError
+
+pytestmark = pytest.mark.slow
+
+KEYS = list(range(20))
+ONES = np.ones(300, np.float32)
+
+
+def one_by_one(store, factor=1.0, pulled=KEYS):
+    for key in KEYS:
+        store.push(key, ONES * factor)
+    return [store.pull(key)[0] for key in pulled]
+
+
+def await_prefetch(store):
+    for _, operation in list(store._traffic._prefetcher._started.values()):
+        assert operation.handle.join(30)
+
+
+@pytest.fixture
+def job(make_job):
+    """Two workers that have pushed and pulled the keys one by one."""
+    job = make_job(2, 2)
+    job.parallel(lambda store: (store.init(KEYS, [ONES] * len(KEYS)), one_by_one(store)))
+    return job
+
+
+def push_all_and_pull_one(store, factor):
+    assert one_by_one(store, factor, KEYS[:1]) == [2 * factor]
+    await_prefetch(store)
+
+
+def test_later_pulls_of_a_loop_need_no_round_trip(job, monkeypatch):
+    job.parallel(lambda store: push_all_and_pull_one(store, 3))
+    monkeypatch.delattr(Rounds, "pull_single")
+    assert [job.stores[0].pull(key)[0] for key in KEYS[1:]] == [6] * 19
+    total = job.stores[0].stats()["total"]
+    assert (total["pulls"], total["pulled_bytes"]) == (40, 40 * ONES.nbytes)
+
+
+def test_keys_that_a_worker_does_not_pull_are_not_fetched(job):
+    job.parallel(lambda store: [push_all_and_pull_one(store, factor) for factor in range(5)])
+    assert job.stores[0].stats()["keys"][7]["pulled_bytes"] == 2 * ONES.nbytes  # pulled once, and prefetched once
+
+
+def test_a_value_that_is_set_is_not_hidden_by_a_prefetched_one(job):
+    job.parallel(lambda store: push_all_and_pull_one(store, 3))
+    job.stores[1].set_value(5, ONES * 9)
+    job.parallel(lambda store: store.barrier())
+    assert job.parallel(lambda store: store.pull(5)[0]) == [9, 9]
+
+
+@pytest.mark.parametrize("loop", ["in turn", "pushpull", "handles"])
+def test_a_value_that_is_set_shows_after_the_next_round_of_any_key(job, loop):
+    job.parallel(lambda store: push_all_and_pull_one(store, 3))
+    job.stores[1].set_value(5, ONES * 9)
+    job.parallel(lambda store: LOOPS[loop](store, [0]))
+    assert job.stores[0].pull(5)[0] == 9
+
+
+def test_a_prefetched_value_is_not_that_of_the_next_round(job):
+    job.parallel(lambda store: push_all_and_pull_one(store, 3))
+    assert job.parallel(lambda store: one_by_one(store, 4)) == [[8] * 20] * 2
+
+
+def test_a_prefetch_that_waits_for_another_worker_holds_nothing_up(job):
+    def work(store):
+        if store.rank == 0:
+            one_by_one(store, pulled=[0])
+            store.push(1, ONES * 5)
+            store.barrier()
+        else:
+            store.push(0, ONES)
+            store.barrier()
+            store.push(1, ONES)
+            store.push(1, ONES)
+        return store.pull(1)[0]
+
+    assert job.parallel(work) == [6, 6]
+
+
+def test_an_aborted_round_is_raised_by_the_pull_of_its_own_key(job):
+    def work(store):
+        store.set_gradient_compression({"type": "2bit", "threshold": 1})
+        failed = []
+        for key in KEYS:
+            try:
+                store.push(key, ONES * (np.nan if (store.rank, key) == (1, 7) else 1))
+            except NonFiniteError:
+                failed.append(key)
+        for key in KEYS:
+            try:
+                assert store.pull(key)[0] == 2
+            except NonFiniteError:
+                failed.append(key)
+        return failed, one_by_one(store)
+
+    assert job.parallel(work) == [([7], [2] * 20)] * 2
+
+
+def test_an_asynchronous_store_prefetches_nothing(make_job):
+    (store,) = make_job(1, 1, store="dist_async").stores
+    store.init(KEYS, [ONES] * len(KEYS))
+    store.set_optimizer("sgd")
+    one_by_one(store)
+    one_by_one(store, pulled=[0])
+    assert not store._traffic._prefetcher._started
+
+
+@pytest.mark.parametrize("compression", [None, {"type": "2bit", "threshold": 0.5}, {"type": "2bit"}])
+def test_lists_give_the_values_counts_and_checkpoints_of_the_general_way(make_job, monkeypatch, compression, tmp_path):
+    def work(store):
+        if compression:
+            store.set_gradient_compression(compression)
+        store.set_optimizer("sgd", momentum=0.9, lr_mult={"3": 0.0}, schedule={"name": "cosine", "max_update": 9})
+        keys, random, seen = list(range(300)), np.random.default_rng(store.rank), []
+        outs = [np.zeros((2, 1 + key % 7), np.float32) for key in keys]
+        store.init(keys, outs)
+        for number in range(4):
+            some = keys[number % 2 :: 1 + number % 2]
+            store.pushpull(
+                some, [random.standard_normal(outs[k].shape, np.float32) for k in some], [outs[k] for k in some]
+            )
+            seen.append([out.tobytes() for out in outs])
+            store.save(tmp_path / "saved")
+            store.load(tmp_path / "saved")
+        counts = store.stats()["total"]
+        return seen, {name: count for name, count in counts.items() if "seconds" not in name}
+
+    short = make_job(2, 2).parallel(work)
+    monkeypatch.setattr(traffic, "singles", lambda *_: [])
+    monkeypatch.setattr("kvstore.server.shard.push_pull.LEAST_KEYS", 10_000)
+    assert short == make_job(2, 2).parallel(work)
+
+
+def test_the_outs_of_a_list_may_be_the_values_of_other_keys(make_job):
+    (store,) = make_job(1, 1).stores
+    keys = list(range(600))
+    arrays = [ONES * key for key in keys]
+    store.init(keys, arrays)
+    store.pushpull(keys, arrays, out=arrays[::-1])
+    assert [array[0] for array in arrays] == keys[::-1]
+
+
+def test_mistakes_in_a_list_get_the_usual_errors(make_job):
+    (store,) = make_job(1, 1).stores
+    store.init([0, 1], [ONES, ONES])
+    with pytest.raises(ParameterError, match="occurs twice"):
+        store.push([0, 0], [ONES, ONES])
+    with pytest.raises(ArrayError, match="2 keys, but 1 values"):
+        store.push([0, 1], [ONES])
+    with pytest.raises(ParameterError, match="cannot be a key"):
+        store.push([0, True], [ONES, ONES])
+    assert store.round == 0
+
+
+LOOPS = {
+    "in turn": lambda store, keys: [(store.push(key, ONES), store.pull(key, out=ONES.copy())) for key in keys],
+    "pushpull": lambda store, keys: [store.pushpull(key, ONES, out=ONES.copy()) for key in keys],
+    "pushes first": lambda store, keys: ([store.push(key, ONES) for key in keys], [store.pull(key) for key in keys]),
+    "handles": lambda store, keys: [one.wait() for one in [store.pushpull_async(key, ONES) for key in keys]],
+    "one key": lambda store, keys: [store.pushpull(0, ONES, out=ONES.copy()) for _ in keys],
+}
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_a_loop_that_waits_for_each_of_many_keys_is_told_the_faster_way_once(make_job, caplog, loop):
+    job, keys = make_job(2, 1), list(range(prefetch.MANY_KEYS))
+    job.parallel(lambda store: (store.expect_identical_pushes(), store.init(keys, [ONES] * len(keys))))
+    job.parallel(lambda store: [LOOPS[loop](store, keys) for _ in range(2)])
+    assert caplog.text.count("push all keys before the first pull") == (loop in ("in turn", "pushpull"))
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("servers", [1, 2])
+def test_ranks_that_wait_for_each_others_keys_are_told_so(make_job, servers):
+    job = make_job(2, servers, timeout=2.0)
+    job.parallel(lambda store: store.init([0, 1], [ONES, ONES]))
+    errors = job.errors(lambda store: (store.push(store.rank, ONES), store.pull(store.rank, out=ONES.copy())))
+    for rank, error in enumerate(errors):
+        assert isinstance(error, OperationTimeoutError)
+        assert f"wait for each other: worker {1 - rank} pulls key {1 - rank}, which worker {rank} has not" in str(error)
+
+
+def test_rows_are_exchanged_directly_with_the_results_of_the_usual_way(make_job, monkeypatch):
+    monkeypatch.setattr("kvstore.runtime.thread.LINGER", 0.1)
+    monkeypatch.setattr("kvstore.distributed.direct.PATIENCE", 10.0)
+
+    def work(store, blocking):
+        random, shape, seen = np.random.default_rng(store.rank), (50, 3), []
+        store.init("table", RowSparse.from_dense(np.ones(shape, np.float32)))
+        store.set_optimizer("adam")
+        for _ in range(40):
+            ids, wanted = random.integers(50, size=(2, random.integers(8)))
+            store.push("table", RowSparse(ids, random.standard_normal((ids.size, 3), np.float32), shape))
+            pull = store.row_sparse_pull if blocking else lambda *a, **k: store.row_sparse_pull_async(*a, **k).wait()
+            rows = pull("table", row_ids=wanted)
+            seen.append((rows.indices.tolist(), rows.values.tolist()))
+        return seen, store.stats()["total"]["pulled_bytes"]
+
+    expected = make_job(2, 3).parallel(lambda store: work(store, blocking=False))
+    usual, pull = [], Rounds.pull
+    monkeypatch.setattr(Rounds, "pull", lambda *arguments: usual.append(1) or pull(*arguments))
+    assert make_job(2, 3).parallel(lambda store: work(store, blocking=True)) == expected
+    assert len(usual) < 80
