@@ -149,10 +149,13 @@ def check(timeout: float, **root: Any) -> int:
     help="Time after which a test job counts as failed.",
 )  # fmt: skip
 def doctor(timeout: float) -> int:
-    """Test fine-tuning on this machine, and print a report.
+    """Test fine-tuning and CuPy on this machine, and print a report.
 
     Two workers train a tiny adapter with local steps. If there is a GPU, they share it, and its rounds are compared
     with the host's. This takes about a minute, downloads nothing, and needs PyTorch, transformers, accelerate and PEFT.
+
+    Where CuPy is installed, the stores' results for its arrays are compared with NumPy's, and the 2-bit kernel is
+    timed. That needs none of those packages.
 
     Exits with 0 if the test passed, with 1 if it failed, and with 3 if a package is missing or a GPU was not used.
     """

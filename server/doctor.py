@@ -1,7 +1,8 @@
 """`gradkv doctor`: runs a tiny fine-tuning job on this machine, and judges it.
 
 With a GPU it runs the job twice, with rounds on the device and on the host. Both train on the GPU, so their adapters
-differ only if the rounds do. PyTorch is imported only by the workers, so a crash of the driver still leaves a report.
+differ only if the rounds do. Where CuPy is installed, another job checks the stores with its arrays (`doctor_cupy`).
+PyTorch and CuPy are imported only by the workers, so a crash of the driver still leaves a report.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 import msgspec
@@ -29,12 +31,15 @@ from kvstore import __version__
 from kvstore.compression.kernels.choose import SETTING as KERNELS
 from kvstore.config import STATE_DIR
 from kvstore.errors import KVStoreError
+from kvstore.server import doctor_cupy
+from kvstore.server.doctor_cupy import CupyReport
 from kvstore.server.export import export
 from kvstore.server.launch.processes.gpus import CUDA, Gpus, find_gpus
 from kvstore.values.dtypes import NDArray
 
 NEEDED = ("torch", "transformers", "accelerate", "peft")
 WORKER = (sys.executable, "-m", "kvstore.bindings.huggingface.doctor_worker")
+CUPY_WORKER = (sys.executable, "-m", doctor_cupy.__name__)
 TOLERANCE = 0.01
 """Of what training has changed. A GPU adds in another order, which in rare cases changes an encoded value."""
 _LISTED = (*NEEDED, "trl", "unsloth", "bitsandbytes", "numpy", "numba", "pyzmq")
@@ -100,12 +105,19 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
             progress("They train it again, with rounds on the host.")
             jobs.append(run_job(environment, timeout, cpu_offload=True))
         verdict, reason = judge(jobs, len(gpus.ids), os.environ.get(KERNELS, ""))
+    cupy_lines: list[str] = []
+    if find_spec("cupy") is not None:
+        progress("One worker compares the stores' results for CuPy and NumPy arrays.")
+        job, report = run_cupy_job(_own_variables(os.environ), timeout)
+        cupy_lines = _cupy_results(job, report)
+        verdict, reason = with_cupy(verdict, reason, judge_cupy(job, report, len(gpus.ids)), "torch" in versions)
     lines = [
         f"gradkv {__version__}, Python {platform.python_version()}, {platform.platform()}",
         ", ".join(f"{name} {version}" for name, version in versions.items()),
         *(f"{name}={os.environ[name]}" for name in _KEPT if name in os.environ),
         f"CPUs: {os.cpu_count()}, GPUs listed by the system: {len(gpus.ids)}",
         *_results(jobs),
+        *cupy_lines,
         "",
         f"{verdict.name} after {time.monotonic() - began:.0f} s: {reason}",
     ]
@@ -136,6 +148,31 @@ def judge(jobs: Sequence[Job], visible_gpus: int, kernels: str) -> tuple[Verdict
     return Verdict.INCOMPLETE, f"the job works, but its rounds did not run on the GPU: {cause}"
 
 
+def judge_cupy(job: Job, report: CupyReport, visible_gpus: int) -> tuple[Verdict, str] | None:
+    """Return None on a machine without a GPU, where there is nothing to check."""
+    if job.error:
+        return Verdict.FAILED, f"with CuPy, {job.error}"
+    if report.no_gpu:
+        return (Verdict.INCOMPLETE, f"CuPy cannot use the GPU: {report.no_gpu}") if visible_gpus else None
+    for store, keys in report.differing.items():
+        if keys:
+            text = f"{store!r} gives other results with CuPy than with NumPy, for {', '.join(keys)}. Please report this"
+            return Verdict.FAILED, text
+    if report.on_host:
+        return Verdict.INCOMPLETE, f"CuPy's results are right, but 'dist_sync' compressed on the host: {report.on_host}"
+    return Verdict.PASSED, "the stores give NumPy's results with CuPy"
+
+
+def with_cupy(verdict: Verdict, reason: str, cupy: tuple[Verdict, str] | None, has_torch: bool) -> tuple[Verdict, str]:
+    """Return the worse of two verdicts. Without PyTorch, only CuPy's counts: its users need no fine-tuning job."""
+    if cupy is None:
+        return verdict, reason
+    if not has_torch:
+        return cupy[0], f"{cupy[1]}. Fine-tuning was not checked, because PyTorch is not installed"
+    worse = min(verdict, cupy[0], key=(Verdict.FAILED, Verdict.INCOMPLETE, Verdict.PASSED).index)
+    return worse, f"{reason}; {cupy[1]}"
+
+
 def _failure(job: Job) -> str:
     if job.error:
         return job.error
@@ -164,9 +201,29 @@ def _difference(adapter: Mapping[str, NDArray], reference: Mapping[str, NDArray]
 
 def job_environment(environment: Mapping[str, str], gpus: Gpus) -> dict[str, str]:
     """Both workers see only the first GPU, and nothing of a job that this shell belongs to, such as its secret."""
-    own = {name: value for name, value in environment.items() if name in _KEPT or not name.startswith(_OF_OTHER_JOBS)}
+    own = _own_variables(environment)
     first_gpu = replace(gpus, per_worker=1).of_worker(0) if gpus.ids else {}
     return {CUDA: "0", **own, **first_gpu, "HF_HUB_OFFLINE": "1", "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+
+
+def _own_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in environment.items() if name in _KEPT or not name.startswith(_OF_OTHER_JOBS)}
+
+
+def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Job, CupyReport]:
+    command = [
+        sys.executable, "-m", "kvstore.server", "launch", "-n", "1", "-s", "2", "--dashboard", "off", "--grace", "5",
+        "--", *CUPY_WORKER,
+    ]  # fmt: skip
+    with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
+        folder = Path(name)
+        job = Job(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
+        job.output = (folder / "output").read_text(errors="replace")
+        try:
+            return job, msgspec.json.decode((folder / doctor_cupy.REPORT).read_bytes(), type=CupyReport)
+        except (OSError, msgspec.DecodeError) as error:
+            job.error = job.error or f"the job's results cannot be read: {error}"
+            return job, CupyReport()
 
 
 def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -> Job:
@@ -237,4 +294,18 @@ def _results(jobs: Sequence[Job]) -> list[str]:
         lines += ["", _NO_COMPILER]  # it is no failure, since the plain Trainer needs none
     if jobs and jobs[-1].error:
         lines += ["", "The end of the job's output:", *jobs[-1].output.splitlines()[-_LAST_LINES:]]
+    return lines
+
+
+def _cupy_results(job: Job, report: CupyReport) -> list[str]:
+    if job.error:
+        return ["", "The end of the CuPy job's output:", *job.output.splitlines()[-_LAST_LINES:]]
+    if report.no_gpu:
+        return ["", f"CuPy was not checked, because it has no GPU: {report.no_gpu}"]
+    lines = ["", f"CuPy {report.version} on {', '.join(report.devices)}"]
+    lines += [f"{store}: {'DIFFERS from' if keys else 'equals'} NumPy" for store, keys in report.differing.items()]
+    if report.kernel:
+        lines.append(
+            f"2-bit kernel: {report.kernel:.3g} GB/s of gradients; a copy on the device: {report.copy:.3g} GB/s"
+        )
     return lines

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from kvstore.server import doctor
 from kvstore.server.cli import cli
 from kvstore.server.doctor import Job, Verdict, WorkerReport
+from kvstore.server.doctor_cupy import CupyReport
 from kvstore.server.launch.processes.gpus import find_gpus
 from scripts.tools import gpu_report
 
@@ -116,3 +117,28 @@ def test_a_machine_without_a_gpu_passes(monkeypatch, tmp_path):
     rows = re.findall(r"^worker \d, host(.*) to ", report, re.MULTILINE)
     assert [[float(cell) > 0 for cell in row.split()[:6]] for row in rows] == [[True] * 5 + [False]] * 2, report
     assert list(tmp_path.iterdir()) == []
+
+
+PASSED_CUPY = CupyReport("14", devices=["a device"], differing={"device": [], "dist_sync": []})
+
+
+@pytest.mark.parametrize(
+    ("error", "report", "gpus", "has_torch", "before", "verdict", "text"),
+    [
+        ("", PASSED_CUPY, 1, True, "PASSED", "PASSED", "before; the stores give NumPy's results"),
+        ("", PASSED_CUPY, 1, True, "FAILED", "FAILED", "before;"),
+        ("", PASSED_CUPY, 1, True, "INCOMPLETE", "INCOMPLETE", "before;"),
+        ("", PASSED_CUPY, 1, False, "INCOMPLETE", "PASSED", "Fine-tuning was not checked"),
+        ("", CupyReport(differing={"device": ["raw/1000"]}), 1, True, "INCOMPLETE", "FAILED", "for raw/1000"),
+        ("", CupyReport(on_host="it is full"), 1, True, "PASSED", "INCOMPLETE", "on the host: it is full"),
+        ("", CupyReport(no_gpu="an old driver"), 1, True, "PASSED", "INCOMPLETE", "an old driver"),
+        ("", CupyReport(no_gpu="no driver"), 0, True, "PASSED", "PASSED", "before"),
+        ("", CupyReport(no_gpu="no driver"), 0, False, "INCOMPLETE", "INCOMPLETE", "before"),
+        ("it crashed", CupyReport(), 0, True, "PASSED", "FAILED", "with CuPy, it crashed"),
+    ],
+)
+def test_verdicts_with_cupy(error, report, gpus, has_torch, before, verdict, text):
+    cupy = doctor.judge_cupy(Job(error=error), report, gpus)
+    found, reason = doctor.with_cupy(Verdict[before], "before", cupy, has_torch)
+    assert found is Verdict[verdict]
+    assert text in reason

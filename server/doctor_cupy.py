@@ -1,0 +1,121 @@
+"""The part of `gradkv doctor` that checks CuPy. It runs as the only worker of a job, and writes a `CupyReport`."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+import kvstore
+from kvstore.compression.kernels.choose import kernels_for, prefers_devices
+from kvstore.compression.kernels.reference.twobit import packed_size
+
+REPORT = "cupy.json"
+SETTINGS = {"fixed": {"type": "2bit", "threshold": "0.5"}, "auto": {"type": "2bit"}, "raw": {"type": "none"}}
+SIZES = (1000, 300_001)
+ROUNDS = 3
+MOST_ELEMENTS = 1 << 25
+"""Of the timed array. It is smaller if a launch takes `LONG_ENOUGH` seconds before that."""
+LONG_ENOUGH = 0.01
+
+
+class CupyReport(msgspec.Struct):
+    """`no_gpu`: why nothing was checked. `differing`: by store, the keys whose results are not NumPy's.
+
+    `on_host`: why `dist_sync` did not encode on the GPU. The throughputs are in GB of float32 per second.
+    """
+
+    version: str = ""
+    no_gpu: str = ""
+    devices: list[str] = []
+    differing: dict[str, list[str]] = {}
+    on_host: str = ""
+    kernel: float = 0.0
+    copy: float = 0.0
+
+
+class _Warnings(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.texts: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.texts.append(record.getMessage())
+
+
+def check(store: kvstore.KVStore) -> CupyReport:
+    try:
+        cupy = importlib.import_module("cupy")
+        numbers = range(min(cupy.cuda.runtime.getDeviceCount(), 2))
+        names = [cupy.cuda.runtime.getDeviceProperties(number)["name"].decode() for number in numbers]
+    except Exception as error:  # a missing driver or library raises many kinds of errors
+        return CupyReport(no_gpu=f"{type(error).__name__}: {error}".strip().partition("\n")[0])
+    if not names:
+        return CupyReport(no_gpu="it finds no device")
+
+    def put(values: Any, position: int) -> Any:
+        with cupy.cuda.Device(position % len(names)):
+            return cupy.asarray(values)
+
+    report, warnings = CupyReport(cupy.__version__, devices=names), _Warnings()
+    logging.getLogger("kvstore").addHandler(warnings)
+    # Under ROCm, only a store that compresses on the host works.
+    for kv in [store] if cupy.cuda.runtime.is_hip else [kvstore.create("device"), store]:
+        kv.set_gradient_compression(SETTINGS["fixed"], per_key={f"*/{name}/*": own for name, own in SETTINGS.items()})
+        expected, found = _rounds(kv, "numpy", lambda values, _: values), _rounds(kv, "cupy", put)
+        report.differing[kv.type] = [name for name in expected if found[name] != expected[name]]
+    report.on_host = next((text for text in warnings.texts if "on the GPU" in text), "")
+    if not prefers_devices():
+        report.on_host = "KVSTORE_KERNELS asks for the host's kernels. Unset it"
+    if not cupy.cuda.runtime.is_hip:
+        report.kernel, report.copy = _throughputs(cupy)
+    return report
+
+
+def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -> dict[str, bytes]:
+    """Push two arrays for each key, and return the bytes of all that was pulled."""
+    sizes = {f"{name}/{size}": size for name in SETTINGS for size in SIZES}
+    keys, random, seen = [f"{library}/{name}" for name in sizes], np.random.default_rng(0), dict.fromkeys(sizes, b"")
+    outs = [[put(np.zeros(size, np.float32), position) for position in range(2)] for size in sizes.values()]
+    kv.init(keys, [own[0] for own in outs])
+    for _ in range(ROUNDS):
+        values = [random.standard_normal((2, size), np.float32) for size in sizes.values()]
+        kv.pushpull(keys, [[put(pair[position], position) for position in range(2)] for pair in values], out=outs)
+        for name, own in zip(sizes, outs, strict=True):
+            seen[name] += b"".join(out.tobytes() for out in own)
+    return seen
+
+
+def _throughputs(cupy: Any) -> tuple[float, float]:
+    """Return those of the 2-bit kernel and of a copy within the device."""
+
+    def seconds(call: Callable[..., object], *arguments: Any) -> float:
+        times = []
+        for _ in range(3):
+            cupy.cuda.Device().synchronize()
+            started = time.perf_counter()
+            call(*arguments)
+            cupy.cuda.Device().synchronize()
+            times.append(time.perf_counter() - started)
+        return min(times)
+
+    size = MOST_ELEMENTS >> 6
+    while True:
+        gradient = cupy.asarray(np.random.default_rng(0).standard_normal(size, np.float32))
+        residual, codes = cupy.zeros(size, np.float32), cupy.empty(packed_size(size), np.uint8)
+        kernel = seconds(kernels_for("twobit", gradient).quantise2, gradient, residual, 0.5, 0.5, codes)
+        if kernel >= LONG_ENOUGH or size == MOST_ELEMENTS:
+            copy = seconds(residual.data.copy_from_device_async, gradient.data, gradient.nbytes)
+            return gradient.nbytes / kernel / 1e9, gradient.nbytes / copy / 1e9
+        size *= 4
+
+
+if __name__ == "__main__":
+    with kvstore.create("dist_sync") as worker:
+        Path(REPORT).write_bytes(msgspec.json.encode(check(worker)))
