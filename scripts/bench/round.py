@@ -7,8 +7,8 @@
 
 Each repetition starts every cluster once, one after the other, so that a busy machine disturbs all alike; medians are
 over the rounds of all repetitions. Without .venv-mxnet there are only our own rows. `shared` is ours as a job
-on one machine runs by itself: through shared memory. Also shown is by how much the memory of all servers together has
-grown since before the first key.
+on one machine runs by itself: through shared memory. Also shown are the CPU time of all servers together in a round,
+and by how much their memory has grown since before the first key.
 """
 
 from __future__ import annotations
@@ -32,47 +32,52 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
-import kvstore
-from kvstore.server.measure.codecs import resnet50_shapes
-
 ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT))  # last, so that PYTHONPATH can choose another checkout's kvstore
+import kvstore  # noqa: E402
+from kvstore.server.measure.codecs import resnet50_shapes  # noqa: E402
+from scripts.peers.server_cpu import cpu_ms, find_servers  # noqa: E402
+
 MXNET = ROOT / ".venv-mxnet" / "bin" / "python"
 LOADS = {
     "resnet50": [math.prod(shape) for shape in resnet50_shapes()],
     "one25m": [25_000_000],
+    "million": [100_000] * 10,
     "small100": [1000] * 100,
     "small1000": [1000] * 1000,
     "tiny": [10],
 }
 """Element counts, one per key."""
-CALLS = ("lists", "pushes-first", "alternating", "async")
-"""A round is a `push` and a `pull` of all keys, or a call for each key. `async` alternates too, but waits only at the
-end, as MXNet does in every form."""
+CALLS = ("lists", "pushes-first", "alternating", "async", "pull-async")
+"""A round is a `push` and a `pull` of all keys, or a call for each key. `async` (with `pushpull_async`) and
+`pull-async` alternate too, but wait only at the end, as MXNet does in every form."""
 
 
 class Row(NamedTuple):
-    """One thing measured: whose store, its compression, the cluster's size (as many servers as workers), its calls."""
+    """One thing measured: whose store, its compression, the numbers of workers and servers, its calls."""
 
     system: str
     compression: str
     size: int
+    servers: int
     calls: str
 
     @property
     def name(self) -> str:
-        return f"{self.system} {self.compression.replace('none', 'raw')} {self.size}+{self.size} {self.calls}"
+        return f"{self.system} {self.compression.replace('none', 'raw')} {self.size}+{self.servers} {self.calls}"
 
 
-def measure(row: Row, options: dict[str, Any], against: Path | None) -> tuple[list[float], float]:
-    """Run one cluster; return the milliseconds of every round, by its slowest worker, and the servers' growth in MB."""
-    size = str(row.size)
+def measure(row: Row, options: dict[str, Any], against: Path | None) -> tuple[list[float], float, float]:
+    """Run one cluster. Return each round's ms, by its slowest worker, and the servers' CPU ms and growth in MB."""
+    size, servers = str(row.size), str(row.servers)
     with tempfile.TemporaryDirectory() as folder:
         program = json.dumps({**options, "compression": row.compression, "calls": row.calls, "out": folder})
         if row.system == "mxnet":
             worker = [str(MXNET), str(ROOT / "scripts/peers/mxnet_round.py"), program]
-            command = [str(ROOT / "scripts/peers/launch_mxnet"), size, size, *worker]
+            command = [str(ROOT / "scripts/peers/launch_mxnet"), size, servers, *worker]
         else:
-            launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", size, "-s", size, "--dashboard", "off"]
+            launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", size, "-s", servers]
+            launch += ["--dashboard", "off"]
             # MXNet's connections are neither authenticated nor encrypted: nor are ours here.
             launch += ["--insecure", "--transport", "auto" if row.system == "shared" else "tcp", "--"]
             command = [*launch, sys.executable, str(Path(__file__).resolve()), program]
@@ -85,13 +90,12 @@ def measure(row: Row, options: dict[str, Any], against: Path | None) -> tuple[li
             raise SystemExit(f"{row.name} ended with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
         found = [json.loads(path.read_text()) for path in sorted(Path(folder).iterdir())]
     rounds = [max(times) for times in zip(*(worker["rounds_ms"] for worker in found), strict=True)]
-    return rounds, found[0].get("growth", math.nan) / 1e6
+    return rounds, statistics.median(one["server_ms"] for one in found), found[0].get("growth", math.nan) / 1e6
 
 
 def server_memory() -> int:
-    """Resident bytes of all servers of this job, which are processes of our launcher."""
-    below = psutil.Process().parent().children()
-    return sum(process.memory_info().rss for process in below if process.environ().get("DMLC_ROLE") == "server")
+    """Resident bytes of all servers of this job."""
+    return sum(psutil.Process(pid).memory_info().rss for pid in find_servers())
 
 
 def exchange(store: kvstore.KVStore, calls: str, gradients: list[Any], outs: list[Any]) -> None:
@@ -109,6 +113,13 @@ def exchange(store: kvstore.KVStore, calls: str, gradients: list[Any], outs: lis
         for key in keys:
             store.push(key, gradients[key], priority=-key)
             store.pull(key, out=outs[key], priority=-key)
+    elif calls == "pull-async":
+        handles = []
+        for key in keys:
+            store.push(key, gradients[key], priority=-key)
+            handles.append(store.pull_async(key, out=outs[key], priority=-key))
+        for handle in handles:
+            handle.wait()
     else:
         for handle in [store.pushpull_async(key, gradients[key], out=outs[key], priority=-key) for key in keys]:
             handle.wait()
@@ -129,13 +140,18 @@ def work(counts: list[int], compression: str, calls: str, warm: int, rounds: int
         source = np.random.default_rng(store.rank).standard_normal(max(counts), dtype=np.float32)
         keys, outs, times = list(range(len(counts))), [np.zeros(count, np.float32) for count in counts], []
         store.init(keys, outs)
-        for _ in range(warm + rounds):
+        servers, cpu = find_servers(), 0.0
+        for number in range(warm + rounds):
+            if number == warm:
+                cpu = cpu_ms(servers)
             gradients = [source[:count].copy() for count in counts]
             store.barrier()
             start = time.perf_counter()
             exchange(store, calls, gradients, outs)
             times.append((time.perf_counter() - start) * 1e3)
-        result = {"rounds_ms": times[warm:], "growth": server_memory() - before}
+        store.barrier()
+        cpu = (cpu_ms(servers) - cpu) / rounds
+        result = {"rounds_ms": times[warm:], "server_ms": cpu, "growth": server_memory() - before}
         Path(out, f"{store.rank}.json").write_text(json.dumps(result))
         store.barrier()
 
@@ -145,6 +161,7 @@ def work(counts: list[int], compression: str, calls: str, warm: int, rounds: int
 @click.option(
     "--size", "sizes", type=int, multiple=True, default=(1, 2), show_default=True, help="Workers; repeatable."
 )
+@click.option("--servers", type=click.IntRange(1), help="By default as many as workers.")
 @click.option("--calls", type=click.Choice([*CALLS, "all"]), default="lists", show_default=True)
 @click.option(
     "--against", type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
@@ -156,27 +173,36 @@ def work(counts: list[int], compression: str, calls: str, warm: int, rounds: int
 @click.option("--repeat", default=5, show_default=True, help="How often each cluster is started.")
 @click.option("--momentum", default=0.0, help="Above 0: sgd with it runs on our servers.")
 def main(
-    load: str, sizes: tuple[int, ...], calls: str, against: Path | None, only: str, repeat: int, **options: Any
+    load: str,
+    sizes: tuple[int, ...],
+    servers: int | None,
+    calls: str,
+    against: Path | None,
+    only: str,
+    repeat: int,
+    **options: Any,
 ) -> None:
     systems = [*(["mxnet"] if MXNET.exists() else []), *(["other"] if against else []), "ours", "shared"]
     cases = itertools.product(sizes, CALLS if calls == "all" else [calls], ("none", "2bit"), systems)
-    rows = [Row(system, codec, size, form) for size, form, codec, system in cases]
+    rows = [Row(system, codec, size, servers or size, form) for size, form, codec, system in cases]
     rows = [row for row in rows if re.search(only, row.name)]
     console, rounds, growth = Console(), {row: list[float]() for row in rows}, dict[Row, float]()
+    server_ms = {row: list[float]() for row in rows}
     for repetition in range(1, repeat + 1):
         for row in rows:
-            taken, growth[row] = measure(row, {**options, "counts": LOADS[load]}, against)
+            taken, cpu, growth[row] = measure(row, {**options, "counts": LOADS[load]}, against)
+            server_ms[row].append(cpu)
             rounds[row] += taken
             console.print(f"{repetition}/{repeat} {row.name}: {statistics.median(taken):.1f} ms", style="dim")
 
-    table = Table(
-        "system", "median ms", "min ms", "max ms", "GB/s", "growth MB", title=f"one round of {load}, push + pull"
-    )
+    columns = "system", "median ms", "min ms", "max ms", "GB/s", "server CPU ms", "growth MB"
+    table = Table(*columns, title=f"one round of {load}, push + pull")
     dense = 2 * 4 * sum(LOADS[load])  # float32 bytes pushed and pulled by one worker, whatever the wire carried
     medians = {row: statistics.median(times) for row, times in rounds.items()}
     for row, median in medians.items():
         times = (f"{value:.1f}" for value in (median, min(rounds[row]), max(rounds[row])))
-        table.add_row(row.name, *times, f"{dense / median / 1e6:.2f}", f"{growth[row]:.0f}")
+        costs = f"{statistics.median(server_ms[row]):.1f}", f"{growth[row]:.0f}"
+        table.add_row(row.name, *times, f"{dense / median / 1e6:.2f}", *costs)
     console.print(table)
     for row, median in medians.items():
         for theirs in row._replace(system="mxnet"), row._replace(system="other"):

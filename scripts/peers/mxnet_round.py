@@ -11,9 +11,12 @@ from typing import Any
 import mxnet
 import numpy
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+from scripts.peers.server_cpu import cpu_ms, find_servers
+
 
 def run(counts: list[int], compression: str, calls: str, warm: int, rounds: int, out: str, **ours: object) -> None:
-    """All rounds of one rank; writes the milliseconds of the timed ones."""
+    """All rounds of one rank; writes the milliseconds of the timed ones, and the servers' CPU time for one."""
     store = mxnet.kv.create("dist_sync")
     if compression == "2bit":
         store.set_gradient_compression({"type": "2bit", "threshold": 0.5})
@@ -22,8 +25,14 @@ def run(counts: list[int], compression: str, calls: str, warm: int, rounds: int,
     outs = [mxnet.nd.zeros((count,)) for count in counts]
     for key, out_array in enumerate(outs):
         store.init(key, out_array)
-    times = [one_round(store, calls, gradients, outs) for _ in range(warm + rounds)]
-    Path(out, f"{store.rank}.json").write_text(json.dumps({"rounds_ms": times[warm:]}))
+    for _ in range(warm):
+        one_round(store, calls, gradients, outs)
+    servers = find_servers()
+    before = cpu_ms(servers)
+    times = [one_round(store, calls, gradients, outs) for _ in range(rounds)]
+    store._barrier()
+    result = {"rounds_ms": times, "server_ms": (cpu_ms(servers) - before) / rounds}
+    Path(out, f"{store.rank}.json").write_text(json.dumps(result))
     store._barrier()
 
 
