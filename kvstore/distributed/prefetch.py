@@ -33,7 +33,7 @@ from kvstore.shared_types import Frame, Key
 log = logging.getLogger("kvstore")
 
 MANY_KEYS = 64
-"""A script that waits for so many keys of one round in turn is told the faster way."""
+"""A script that waits for so many different keys in turn is told the faster way."""
 PATIENCE = 1.0
 """Seconds that a pull waits for its prefetched value, before it asks again."""
 
@@ -61,15 +61,9 @@ class Prefetcher:
         """The keys that are pushed, and to be prefetched."""
         self._started: dict[DistKey, tuple[_EarlyPull, Operation]] = {}
         self._has_pushed_since = False
-        self._last_pushed: tuple[Key, int] | None = None
-        """The key and round of the latest push, if that had one key and nobody has waited for it."""
-        self._in_turn = (0, 0)
-        """A round, and how many of its keys were pulled right after their push."""
-        self._has_advised = False
 
     def note_push(self, keys: Sequence[DistKey], is_pulled: bool) -> None:
         """Call it before the keys count their next round. `is_pulled`: the same call pulls them."""
-        self._last_pushed = (keys[0].key, keys[0].round + 1) if len(keys) == 1 else None
         self._has_pushed_since = True
         if is_pulled:
             self.note_request()
@@ -101,8 +95,6 @@ class Prefetcher:
     def fill(self, target: Single) -> bool:
         """Note a blocking pull. If its value has arrived already, write it and return True."""
         key = target.key
-        if (key.key, key.round) == self._last_pushed:
-            self.note_wait()
         if not self._enabled:
             return False
         self._pulled_at[key.key] = key.round
@@ -144,17 +136,26 @@ class Prefetcher:
         if not (pull.has_arrived or operation.done):
             self._calls.give_up(operation, KVStoreError("the prefetch is not needed any more"))
 
-    def note_wait(self) -> None:
-        """Note that the caller waits for what it has just pushed. A script that does so key by key gets advice."""
-        if self._last_pushed is None:
+
+class InTurnAdvice:
+    """Tells a script that waits for each of many keys right after its push the faster way, once and on rank 0."""
+
+    def __init__(self) -> None:
+        self._last_pushed: DistKey | None = None
+        self._waited_for: set[Key] = set()
+
+    def note_push(self, keys: Sequence[DistKey]) -> None:
+        self._last_pushed = keys[0] if len(keys) == 1 and keys[0].rank == 0 else None
+
+    def note_wait(self, key: DistKey | None) -> None:
+        """Note a blocking call that pulls one key."""
+        is_in_turn, self._last_pushed = key is self._last_pushed, None
+        if key is None or not is_in_turn or len(self._waited_for) >= MANY_KEYS:
             return
-        (name, pushed), (number, count) = self._last_pushed, self._in_turn
-        count = count + 1 if number == pushed else 1
-        self._in_turn, self._last_pushed = (pushed, count), None
-        if count == MANY_KEYS and not self._has_advised and self._keys[name].rank == 0:
-            self._has_advised = True
+        self._waited_for.add(key.key)
+        if len(self._waited_for) == MANY_KEYS:
             log.warning(
                 "this script has pushed and pulled %d keys in turn, and waited for a round trip each time. It is "
                 "several times faster to push all keys before the first pull, or to pass them as lists: "
-                "kv.pushpull(keys, gradients, out=weights)", count,
+                "kv.pushpull(keys, gradients, out=weights)", MANY_KEYS,
             )  # fmt: skip

@@ -188,7 +188,7 @@ class DistStore(KVStore):
 
     def pushpull(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
         with held():
-            return self._traffic.wait_for_pushpull(self.pushpull_async(key, value, out, priority))
+            return self._traffic.wait_for_pushpull(key, self.pushpull_async(key, value, out, priority))
 
     def broadcast(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
         pairs = single_values(key, value, "broadcast")

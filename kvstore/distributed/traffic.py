@@ -19,7 +19,7 @@ from kvstore.distributed.destination import Destination, avoid_overlap, result_o
 from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Pull
-from kvstore.distributed.prefetch import Prefetcher
+from kvstore.distributed.prefetch import InTurnAdvice, Prefetcher
 from kvstore.distributed.prepare import Preparer
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, destination_of
@@ -67,6 +67,7 @@ class Traffic:
         self._check_open, self._before_push = hooks
         self._preparer = Preparer("_device_" in name, config.limits.frame)
         self._prefetcher = Prefetcher(calls, keys, enabled=name.endswith("_sync"))
+        self._advice = InTurnAdvice()
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
@@ -98,7 +99,8 @@ class Traffic:
         """Return the result of a blocking `pull`."""
         priority = check_priority(priority)
         self._check_open()
-        if isinstance(names, int | str) and (key := self._keys.get(names)) is not None:
+        self._advice.note_wait(key := self._only_key(names))
+        if key is not None:
             self._prefetcher.await_value(key)
         with self._lock.calls:
             target = single(self._keys, names, out, may_allocate=True) if self._allows_short_way else None
@@ -113,6 +115,9 @@ class Traffic:
                 handle = self._rounds.pull_single(target, priority)
                 self._prefetcher.start(priority)
         return self._calls.wait(self.pull(names, out, priority) if target is None else handle)
+
+    def _only_key(self, names: Keys) -> DistKey | None:
+        return self._keys.get(names) if isinstance(names, int | str) else None
 
     def _pull_directly(self, key: DistKey, pulls: Sequence[Pull]) -> bool:
         started = time.perf_counter()
@@ -182,10 +187,9 @@ class Traffic:
         self._calls.leave_behind(handle, deferred)
         return handle
 
-    def wait_for_pushpull(self, handle: Handle) -> Any:
+    def wait_for_pushpull(self, names: Keys, handle: Handle) -> Any:
         """Return the result of a blocking `pushpull`."""
-        with self._lock.calls:
-            self._prefetcher.note_wait()
+        self._advice.note_wait(self._only_key(names))
         return self._calls.wait(handle)
 
     def _push_short_way(self, names: Keys, value: Array, priority: int, pull: bool, out: Array) -> Handle | None:
@@ -210,6 +214,7 @@ class Traffic:
     def _begin_push(self, keys: Sequence[DistKey], pull: bool) -> None:
         self._before_push(keys, "pushpull" if pull else "push")
         self._prefetcher.note_push(keys, is_pulled=pull)
+        self._advice.note_push(keys)
 
     def _push(self, names: Keys, value: Array, priority: int, pull: bool, out: Array, deferred: bool) -> Handle:
         what = "pushpull" if pull else "push"
