@@ -133,7 +133,7 @@ def lending(start: Callable[[], Handle]) -> Handle:
     return handle
 
 
-class _Interruption(msgspec.Struct, frozen=True):
+class _Interruption(msgspec.Struct, frozen=True, gc=False):
     """Ends an operation whose wait was interrupted."""
 
     calls: Calls
@@ -162,7 +162,7 @@ class Calls:
         self._thread = thread
         self._waiting = waiting
         self._budget = Budget(config.queue_bytes)
-        self._give_room = self._budget.give
+        self._give_room, self._on_settled = self._budget.give, self._settle  # bound once for all operations
         self._guard = threading.Lock()
         self._background: dict[Handle, bool] = {}
         """Pushes in the background. True marks a deferred one: nobody holds its handle, so a later call raises."""
@@ -334,7 +334,7 @@ class Calls:
         """Remember a push that is in flight. Nobody waits for a `deferred` one, so a later call raises its error."""
         with self._guard:
             self._background[handle] = deferred
-        handle.observe(self._settle)
+        handle.observe(self._on_settled)
 
     def _settle(self, handle: Handle) -> None:
         """Forget a push that has ended, except for an error that a later call has to raise."""

@@ -24,7 +24,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -57,23 +57,28 @@ class _BegunPush(NamedTuple):
     error: KVStoreError | None = None
 
 
-class _CallRounds(msgspec.Struct, frozen=True, gc=False):
-    """The round of each key of one call."""
+class _NoteError(msgspec.Struct, frozen=True, gc=False):
+    """Records an error that has aborted the `rounds` of a call."""
 
     owner: Rounds
     rounds: dict[DistKey, int]
 
-    def note_error(self, error: KVStoreError) -> None:
+    def __call__(self, error: KVStoreError) -> None:
         if error.round is not None:
             for key, number in self.rounds.items():
                 key.aborts_raised_until = max(key.aborts_raised_until, number)
                 key.has_aborted_residual = True
             self.owner.aborts += 1
 
-    def count_wait(self, seconds: float) -> None:
-        """Count the time in which the caller waits, not all that the call takes."""
-        for key in self.rounds:
-            key.counters.wait_seconds += seconds / len(self.rounds)
+
+class _CountWait(msgspec.Struct, frozen=True, gc=False):
+    """Counts the time in which the caller waits for some keys, not all that the call takes."""
+
+    keys: Collection[DistKey]
+
+    def __call__(self, seconds: float) -> None:
+        for key in self.keys:
+            key.counters.wait_seconds += seconds / len(self.keys)
 
 
 class Rounds:
@@ -258,9 +263,9 @@ class Rounds:
         self._encoder = encoder
 
     def _begin(self, what: str, rounds: dict[DistKey, int], parts: int, finish: Callable[[], Any]) -> Operation:
-        call = _CallRounds(self, rounds)
-        operation = self._calls.begin(f"{what} of {listed([*rounds])}", parts, finish=finish, failed=call.note_error)
-        operation.handle.on_waited = call.count_wait
+        what = f"{what} of {listed([*rounds])}"
+        operation = self._calls.begin(what, parts, finish=finish, failed=_NoteError(self, rounds))
+        operation.handle.on_waited = _CountWait(rounds)
         return operation
 
     def _until_all_are_taken(self, batches: Iterable[Sequence[Part]]) -> Iterator[Sequence[Part]]:

@@ -1,4 +1,9 @@
-"""What a caller waits for: an operation, and the parts that it is made of. `session` describes how they are used."""
+"""What a caller waits for: an operation, and the parts that it is made of. `session` describes how they are used.
+
+A round of small keys has thousands of parts in flight. They, and the callbacks of an operation, are structs that the
+garbage collector does not track, or else its full collections would take a fifth of the round. So an operation breaks
+its reference cycles itself when it ends.
+"""
 
 from __future__ import annotations
 
@@ -119,8 +124,10 @@ class Operation:
         self.release(*parts)
 
 
-@dataclass(eq=False, slots=True)
-class Push:
+_UNSUBMITTED: Any = None
+
+
+class Push(msgspec.Struct, eq=False, gc=False):
     """An encoded chunk on its way to a server."""
 
     server: int
@@ -129,16 +136,16 @@ class Push:
     priority: int = 0
     stands_for: int = 1
     """How many chunks it pushes at once, from the entry's on."""
-    operation: Operation = field(init=False)
+    operation: Operation = _UNSUBMITTED
     """What waits for its acknowledgement; set when it is submitted."""
-    size: int = field(init=False)
+    size: int = 0
+    """That of the frame."""
 
     def __post_init__(self) -> None:
         self.size = frame_bytes(self.frame)
 
 
-@dataclass(eq=False, slots=True)
-class Pull:
+class Pull(msgspec.Struct, eq=False, gc=False):
     """A chunk that is fetched from a server into `target`, a flat uint8 view of where it goes.
 
     `receiver`, `counters` and `contribution` are those of the key.
@@ -148,12 +155,12 @@ class Pull:
     entry: ChunkEntry
     target: npt.NDArray[np.uint8]
     priority: int = 0
-    receiver: Receiver = field(default_factory=Receiver)
-    counters: Counters = field(default_factory=Counters)
+    receiver: Receiver = msgspec.field(default_factory=Receiver)
+    counters: Counters = msgspec.field(default_factory=Counters)
     contribution: Contribution | None = None
     frames: Sequence[Frame] = ()
     """What is sent with the entry: the row numbers of a `RowQuery`."""
-    operation: Operation = field(init=False)
+    operation: Operation = _UNSUBMITTED
     """What waits for the value; set when it is submitted."""
 
     @property

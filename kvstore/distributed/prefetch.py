@@ -17,7 +17,6 @@ import logging
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 import numpy as np
 
@@ -38,7 +37,6 @@ PATIENCE = 1.0
 """Seconds that a pull waits for its prefetched value, before it asks again."""
 
 
-@dataclass(eq=False, slots=True)
 class _EarlyPull(Pull):
     has_arrived: bool = False
     awaited: threading.Event | None = None

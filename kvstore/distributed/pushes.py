@@ -18,6 +18,7 @@ from kvstore.distributed.destination import Destination, pull_parts
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Part, Push
 from kvstore.errors import KVStoreError, NonFiniteError, to_wire
+from kvstore.network.joined import LARGEST_MEAN
 from kvstore.network.messages import PushEntry
 from kvstore.runtime.trace import ENCODE, Trace
 from kvstore.shared_types import Failure
@@ -174,7 +175,9 @@ def push_of(
         pull_bits=pull_bits,
     )
     stands_for = len(key.chunks) if chunk.whole else 1
-    return Push(key.server(chunk.index), entry, memoryview(chunk.payload.data), priority, stands_for)
+    view = memoryview(chunk.payload.data)
+    frame = view if size > LARGEST_MEAN else view.tobytes()  # the garbage collector would track the view
+    return Push(key.server(chunk.index), entry, frame, priority, stands_for)
 
 
 def push_parts(

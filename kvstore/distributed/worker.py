@@ -169,8 +169,14 @@ class _Lingering(msgspec.Struct, frozen=True, gc=False):
     def __call__(self, now: float) -> list[Action]:
         return self.state_machine.queue(self.operation, self.parts, now)
 
-    def refuse(self, error: KVStoreError) -> None:
-        self.operation.refuse(self.parts, error)
+
+class _Refusal(msgspec.Struct, frozen=True, gc=False):
+    """What becomes of a task that no thread takes."""
+
+    task: _Lingering
+
+    def __call__(self, error: KVStoreError) -> None:
+        self.task.operation.refuse(self.task.parts, error)
 
 
 class WorkerThread(StateMachineThread[WorkerStateMachine]):
@@ -184,6 +190,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
         self._far_servers: set[str] = set()
         self._direct: DirectLine | None = None
         self._single_connection: set[str] = set()
+        self._hurry = self.hurry  # bound once for all handles
         self.trace = Trace(config.trace) if config.trace else None
         super().__init__(
             config, WorkerStateMachine(config, member, self.trace.step if self.trace else None, in_parallel)
@@ -209,9 +216,9 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
 
     def submit_single(self, operation: Operation, parts: list[Push | Pull]) -> None:
         """As `submit`, for the push or pull of one small key. They linger, so that calls in a row share messages."""
-        operation.handle.before_blocking = self.hurry
+        operation.handle.before_blocking = self._hurry
         task = _Lingering(self.state_machine, operation, parts)
-        self.post(task, task.refuse, may_linger=True)
+        self.post(task, _Refusal(task), may_linger=True)
 
     def allow_direct_exchange(self) -> None:
         """Call it after `start`, for a synchronous store. It has no effect where a second connection would not do."""

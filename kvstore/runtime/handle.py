@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import logging
 import threading
@@ -36,7 +35,7 @@ class Handle:
         self._is_done = False
         self._result: Any = None
         self._error: BaseException | None = None
-        self._callbacks: list[Callable[[Handle], object]] = []
+        self._callbacks: tuple[Callable[[Handle], object], ...] = ()
         self.before_blocking: Callable[[], None] | None = None  # called by a thread that is about to wait
         self.interrupted: Callable[[], None] | None = None
         """Called when Ctrl-C or the like ends a wait. It must cancel the call, as the caller may reuse its arrays."""
@@ -115,8 +114,8 @@ class Handle:
                 if self.before_blocking is not None:
                     self.before_blocking()
                 if not gate.acquire(timeout=-1 if timeout is None else max(timeout, 0)):
-                    with self._guard, contextlib.suppress(ValueError):
-                        self._callbacks.remove(open_gate)
+                    with self._guard:
+                        self._callbacks = tuple(other for other in self._callbacks if other is not open_gate)
         return self.done()
 
     def resolve(self, result: Any) -> None:
@@ -133,7 +132,7 @@ class Handle:
             if self._is_done:
                 return False
             self._result, self._error, self._is_done = result, error, True
-            callbacks, self._callbacks = self._callbacks, []
+            callbacks, self._callbacks = self._callbacks, ()
         for callback in callbacks:
             self._call(callback)
         return True
@@ -142,7 +141,7 @@ class Handle:
         """Have `callback` called on completion. Returns False if that is over."""
         with self._guard:
             if not self._is_done:
-                self._callbacks.insert(0 if first else len(self._callbacks), callback)
+                self._callbacks = (callback, *self._callbacks) if first else (*self._callbacks, callback)
             return not self._is_done
 
     def _call(self, callback: Callable[[Handle], object]) -> None:

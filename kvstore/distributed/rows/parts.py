@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
-from msgspec import structs
+from msgspec import field, structs
 
 from kvstore.distributed.destination import Destination, NoDestination, pull_parts
 from kvstore.distributed.direct import MOST_ROW_BYTES
@@ -59,7 +58,6 @@ class RowPush(KeyPush):
             yield pull_parts([destination], priority), 0
 
 
-@dataclass(eq=False, slots=True)
 class _RowPull(Pull):
     """A pull of `count` known rows, which go to these `positions` of `target` (rows, width)."""
 
@@ -79,7 +77,6 @@ class _RowPull(Pull):
         put_rows(self.target, self.positions, values.reshape(self.count, width))
 
 
-@dataclass(eq=False, slots=True)
 class _TouchedPull(Pull):
     """A pull of the rows that a round has updated. Only the server knows how many `pieces` its answer has."""
 

@@ -115,14 +115,14 @@ class _Window(Generic[P]):
         return dropped
 
 
-class _ChunkOrder(msgspec.Struct):
+class _ChunkOrder(msgspec.Struct, gc=False):
     """The unanswered pulls of one chunk, and the pushes of later rounds that wait for them.
 
     Each pull has the number of its message, or None while it is queued.
     """
 
     pulls: dict[Pull, int | None] = {}
-    blocked: list[Push] = []
+    blocked: tuple[Push, ...] = ()
 
     def holds(self, push: Push) -> bool:
         return any(pull.entry.round < push.entry.round for pull in self.pulls)
@@ -163,7 +163,7 @@ class Lane:
         for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.stands_for) if self._order else ():
             order = self._order.get((push.entry.key, chunk))
             if order is not None and (order.blocked or order.holds(push)):
-                order.blocked.append(push)
+                order.blocked += (push,)
                 return
         self._pushes.put(push)
 
@@ -324,7 +324,8 @@ class Lane:
         order = self._order[key, chunk]
         del order.pulls[pull]
         while order.blocked and not order.holds(order.blocked[0]):
-            self.queue_push(order.blocked.pop(0), first=chunk + 1)
+            push, order.blocked = order.blocked[0], order.blocked[1:]
+            self.queue_push(push, first=chunk + 1)
         if not order.pulls:
             del self._order[key, chunk]
 
