@@ -20,6 +20,7 @@ import numpy as np
 from kvstore.compression.codec import LEAST_CHUNK, Context, Payload
 from kvstore.compression.kernels.reference.twobit import packed_size
 from kvstore.compression.registry import codec_named
+from kvstore.compression.sent_share import is_counted
 from kvstore.errors import PayloadError
 from kvstore.network.messages import PushEntry
 from kvstore.network.wire import frame_bytes
@@ -139,8 +140,11 @@ def _apply_together(rounds: Sequence[_HeldRound]) -> None:
     grid, total, start = complete.grid(), complete.finish(writable=False), 0
     for held, length in zip(rounds, lengths, strict=True):
         chunk, stored = held.chunk, held.updates.stored
-        context = Context(chunk.key, chunk.size, round=held.number)
-        for frame in held.frames.values():
-            stored.count_push(codec, Payload(frame), context)
+        if is_counted(held.number):
+            for frame in held.frames.values():
+                stored.count_push(codec, Payload(frame), Context(chunk.key, chunk.size, round=held.number))
+        else:
+            stored.raw_bytes += 4 * chunk.size * len(held.frames)
+            stored.received_bytes += held.size * len(held.frames)
         held.updates.apply_sum(chunk, complete, total[start : start + chunk.size].copy(), grid)
         start += length

@@ -7,7 +7,7 @@ of it, and the answer gives that back. Unless the user has set it, it grows with
 
 from __future__ import annotations
 
-import heapq
+import itertools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -57,20 +57,26 @@ class _Window(Generic[P]):
     link: LinkEstimate = field(default_factory=LinkEstimate)
     _departures: dict[int, Departure] = field(default_factory=dict)
     _order: int = 0
+    _is_sorted: bool = True
+    _answered: dict[int, tuple[Departure, int]] = field(default_factory=dict)
+    """By message, the bytes that `link` has yet to be told of."""
 
     def put(self, part: P) -> None:
         self._order += 1
-        heapq.heappush(self.queue, (-part.priority, self._order, part))
+        self.queue.append((-part.priority, self._order, part))
+        self._is_sorted = False
 
     def batch(self, find_credit: Callable[[], int], message_bytes: int, is_far: bool = False) -> dict[P, int]:
         """Take the next parts that fit one message and the credit, with their sizes; an oversized part goes alone."""
         if len(self.queue) == 1 and not self.flights:
             part = self.queue.pop()[2]
             return {part: part.size}
+        if not self._is_sorted:  # parts come nearly in order, so this is faster than a heap
+            self.queue.sort()
+            self._is_sorted = True
         parts: dict[P, int] = {}
         credit, size, least = find_credit(), 0, max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
-        while self.queue and len(parts) < MAX_ENTRIES:
-            part = self.queue[0][2]
+        for _, _, part in itertools.islice(self.queue, MAX_ENTRIES):
             more = part.size
             if parts and size + more > message_bytes:
                 break
@@ -80,7 +86,8 @@ class _Window(Generic[P]):
             if self.bytes + size + more > credit and (parts or self.flights):
                 break
             size += more
-            parts[heapq.heappop(self.queue)[2]] = more
+            parts[part] = more
+        del self.queue[: len(parts)]
         return parts
 
     def launch(self, sequence: int, parts: dict[P, int], now: float) -> None:
@@ -90,6 +97,16 @@ class _Window(Generic[P]):
 
     def answer(self, sequence: int, answered: Sequence[P], now: float) -> None:
         self.link.deliver(self._departures[sequence], self.land(sequence, answered), now)
+
+    def answer_part(self, sequence: int, part: P) -> None:
+        """As `answer`, for one of many parts that arrive at once. Call `report_answers` after them."""
+        departure, size = self._answered.get(sequence) or (self._departures[sequence], 0)
+        self._answered[sequence] = departure, size + self.land(sequence, (part,))
+
+    def report_answers(self, now: float) -> None:
+        for departure, size in self._answered.values():
+            self.link.deliver(departure, size, now)
+        self._answered.clear()
 
     def land(self, sequence: int, landed: Iterable[P]) -> int:
         """Give back the credit of some parts of a message, and return its amount."""
@@ -109,7 +126,6 @@ class _Window(Generic[P]):
         """Remove and return some parts."""
         dropped = [part for part in self.parts() if unwanted(part)]
         self.queue = [item for item in self.queue if not unwanted(item[2])]
-        heapq.heapify(self.queue)
         for sequence, flight in list(self.flights.items()):
             self.land(sequence, [part for part in flight if unwanted(part)])
         return dropped
@@ -179,6 +195,7 @@ class Lane:
     def pump(self, now: float) -> list[Action]:
         """Send what the credits allow, small chunks fused into messages of up to `message_bytes`."""
         actions: list[Action] = []
+        self._pulls.report_answers(now)
         if self.disconnected and now - self._reconnected_at >= PAUSE:
             self.disconnected, self._reconnected_at = False, now
             actions += [Reconnect(self.address), *self.repeat(now)]
@@ -275,10 +292,11 @@ class Lane:
         pulls = order.pulls.items() if order else ()
         return next((pull for pull, sequence in pulls if sequence is not None and pull.entry == entry), None)
 
-    def take_pulls(self, entry: ChunkEntry, now: float) -> list[Pull]:
+    def take_pulls(self, entry: ChunkEntry) -> list[Pull]:
         """Return the pulls that asked for exactly this version of a chunk, which has arrived.
 
         Pass each to `end_pull`, or to `queue_pull` again. Until it ends, it holds back the pushes of later rounds.
+        The next `pump` counts their bytes as delivered.
         """
         order = self._order.get((entry.key, entry.chunk))
         if order is None:
@@ -286,7 +304,7 @@ class Lane:
         answered = []
         for pull, sequence in order.pulls.items():
             if sequence is not None and pull.entry == entry:
-                self._pulls.answer(sequence, (pull,), now)
+                self._pulls.answer_part(sequence, pull)
                 order.pulls[pull] = None
                 self._stretched = 1
                 answered.append(pull)

@@ -286,7 +286,7 @@ class Session:
             if waiting is not None and not waiting.gather(value, frame):
                 self._progressed(waiting.operation, now)
                 continue
-            for pull in lane.take_pulls(value.asked, now):
+            for pull in lane.take_pulls(value.asked):
                 operation, chunk = pull.operation, (value.asked.key, value.asked.chunk)
                 if self._versions.get(chunk) != value.version or now - operation.started > self._heartbeat:
                     self.progressed_at, self._has_progress = now, True

@@ -40,7 +40,7 @@ class Harness:
         return part
 
     def answer(self, entry: ChunkEntry) -> list[Pull]:
-        pulls = self.lane.take_pulls(entry, 0.0)
+        pulls = self.lane.take_pulls(entry)
         for pull in pulls:
             self.lane.end_pull(pull)
         return pulls
