@@ -19,6 +19,7 @@ from tests.launched import ROOT, run, run_program
 pytestmark = pytest.mark.slow
 
 EXAMPLES = sorted(path.name for path in (ROOT / "scripts" / "examples").iterdir() if path.suffix == ".py")
+EXAMPLES.remove("cupy_store.py")  # it needs CuPy, so tests/cuda/test_cupy_jobs.py runs it
 SMALL = {
     "lstm.py": ["--epochs", "2", "--warm", "1", "--steps", "4"],
     "transformer.py": ["25", "32"],
