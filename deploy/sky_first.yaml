@@ -1,4 +1,4 @@
-# SkyPilot: the small on-demand machine at which the spot machines meet. See docs/how_to/clouds.md.
+# SkyPilot: the small on-demand machine at which the spot machines meet. See docs/how_to/clusters.md.
 resources:
   cpus: 4+
   memory: 16+

@@ -1,4 +1,4 @@
-# SkyPilot: one spot machine in any cloud, which joins the job of sky_first.yaml. See docs/how_to/clouds.md.
+# SkyPilot: one spot machine in any cloud, which joins the job of sky_first.yaml. See docs/how_to/clusters.md.
 resources:
   accelerators: {L4: 1, A10G: 1, A100: 1}
   use_spot: true
