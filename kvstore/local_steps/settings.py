@@ -69,7 +69,7 @@ class Declaration:
     """Describes one setting.
 
     Attributes:
-        meaning: its row in docs/reference/local_steps.md.
+        meaning: its row in docs/how_to/local_steps.md.
         must_match: whether all workers need the same value.
         alias: another name. Under either name, None then stands for the default.
         allowed: words its values in errors, where its type would do so poorly.
@@ -98,7 +98,7 @@ class Settings:
 
     sync_every: _Positive | Literal["auto"] = _setting(
         100,
-        'optimizer steps between rounds, or [`"auto"`](#automatic-round-length)',
+        'optimizer steps between rounds, or [`"auto"`](scaling.md#the-length-of-a-round)',
         must_match=True,
         alias="every",
         allowed="an integer >= 1, or 'auto'",
@@ -122,37 +122,40 @@ class Settings:
         None, "the outer optimizer's Nesterov momentum", must_match=True, alias="momentum"
     )
     outer_merge: Merge | None = _setting(
-        None, 'the [merge](#the-scaled-merge): `"scaled"`, `"spectral"` or `"mean"`', must_match=True
+        None, 'the [merge](#the-outer-optimizer): `"scaled"`, `"spectral"` or `"mean"`', must_match=True
     )
     auto_scale: AutoScaleSetting = _setting(
         None,
-        '[scales the job to its machines](#scaling-to-the-machines). `None` means on with `sync_every="auto"` under '
-        'PyTorch, unless an `outer_*` setting is given. `"diversity"` gives a fixed `sync_every` the same rule',
+        '[scales the job to its machines](scaling.md#when-it-applies): `True`, `False` or `"diversity"`. `None` '
+        'usually means on with `sync_every="auto"`',
         must_match=True,
     )
     compression_params: Mapping[str, Any] | str | None = _setting(
         AUTO,
-        "the [codec](codecs.md), or `None`. For a slow upload, consider [SparseLoCo](codecs.md#sparseloco)",
+        "the [codec](../reference/codecs.md), or `None`. For a slow upload, consider "
+        "[SparseLoCo](../reference/codecs.md#sparseloco)",
         must_match=True,
         is_converted=False,
     )
     balance: bool | None = _setting(
         None,
-        "lets [slower workers](#stragglers) take fewer steps. `None` turns it on if the job has both "
-        '`sync_every="auto"` and shared data, and [its training loop allows it](#skipped-steps)',
+        "lets [slower workers](scaling.md#stragglers) take fewer steps. `None` means on with "
+        '`sync_every="auto"` and shared data, if the loop allows it',
         must_match=True,
         takes_any_truth=True,
     )
     round_deadline: Annotated[float, Meta(gt=0, le=1e9), SECONDS.meta] | None = _setting(
-        None, "how long a round waits for [late workers](elastic.md#late-workers)", must_match=True
+        None, "how long a round waits for [late workers](../reference/elastic.md#late-workers)", must_match=True
     )
     outlier_factor: Annotated[float, Meta(gt=1)] | None = _setting(
-        OUTLIER_FACTOR, "the threshold for [faulty workers](elastic.md#faulty-workers), or `None`", must_match=True
+        OUTLIER_FACTOR,
+        "the threshold for [faulty workers](../reference/elastic.md#faulty-workers), or `None`",
+        must_match=True,
     )
-    cpu_offload: bool = _setting(False, "keeps rounds [off the GPU](gpus.md#local-steps)")
+    cpu_offload: bool = _setting(False, "keeps rounds [off the GPU](../reference/gpus.md#local-steps)")
     run_name: str | None = _setting(
         None,
-        "identifies one of [several training runs in a script](checkpoints.md#several-training-runs-in-one-script)",
+        "identifies one of [several training runs](../reference/checkpoints.md#several-training-runs-in-one-script)",
         Interface.ARRAYS | Interface.BINDINGS,
     )
     kvstore: Any = _setting(
@@ -160,7 +163,7 @@ class Settings:
     )
     replica_size: _Positive | None = _setting(
         None,
-        "the [processes per replica](#ddp-within-a-machine-local-steps-between-machines). `None` means those of one "
+        "the [processes per replica](#machines-with-several-gpus). `None` means those of one "
         "machine, or 1 in a job of one machine",
         Interface.BINDINGS,
     )
@@ -185,24 +188,25 @@ class Settings:
     sync_frozen: bool | None = _setting(
         True,
         "`False` skips the initial broadcast of frozen parameters and buffers. Periodic checkpoints then lack the "
-        "buffers, unless you register the model. `None` broadcasts them only in [one group](../begin/concepts.md"
-        "#launching-a-job). The Trainer's callback defaults to `None`",
+        "buffers, unless you register the model. `None` broadcasts them only in "
+        "[one group](../begin/concepts.md#launching-a-job). The Trainer's callback defaults to `None`",
         Interface.BINDINGS | Interface.LAUNCH,
         takes_any_truth=True,
     )
     detect_edits: bool = _setting(
         True,
-        "`False` turns off [edit detection](model_changes.md#how-edits-are-detected)",
+        "`False` turns off [edit detection](../reference/model_changes.md#how-edits-are-detected)",
         Interface.BINDINGS | Interface.LAUNCH,
     )
     share_data: bool = _setting(
         False,
-        "[divides the data](elastic.md#sharing-the-data) among the machines. Other loops call the method of this name",
+        "[divides the data](../reference/elastic.md#sharing-the-data) among the machines. "
+        "Other loops call the method of this name",
         Interface.CALLBACKS | Interface.LAUNCH,
     )
     divide_accumulation: bool | None = _setting(
         None,
-        "lets the machines [divide the gradient accumulation](#dividing-the-accumulation). `None` means on with "
+        "[divides the gradient accumulation](scaling.md#dividing-the-accumulation). `None` means on with "
         '`share_data` and `sync_every="auto"` or `auto_scale="diversity"`, in a job that ends by epochs',
         Interface.CALLBACKS | Interface.LAUNCH,
     )

@@ -1,4 +1,4 @@
-"""Rewrites the reference's tables of settings from `kvstore.Config` and from the `Settings` of local steps.
+"""Rewrites the manual's tables of settings from `kvstore.Config` and from the `Settings` of local steps.
 
 python scripts/tools/settings_table.py
 """
@@ -13,7 +13,7 @@ from pathlib import Path
 from kvstore.config import ENVIRONMENT, KEYWORDS, Config
 from kvstore.local_steps.settings import DECLARATIONS, Interface
 
-REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 INTERFACES = {
     Interface.ARRAYS: "arrays",
     Interface.TORCH: "PyTorch",
@@ -53,8 +53,8 @@ def local_steps_settings() -> list[str]:
 
 
 TABLES = {
-    REFERENCE / "variables.md": ("| variable | keyword | default | meaning |\n|---|---|---|---|\n", job_settings),
-    REFERENCE / "local_steps.md": (
+    DOCS / "reference/variables.md": ("| variable | keyword | default | meaning |\n|---|---|---|---|\n", job_settings),
+    DOCS / "how_to/local_steps.md": (
         "| setting | default | meaning | taken by | must match |\n|---|---|---|---|---|\n",
         local_steps_settings,
     ),
