@@ -1,4 +1,4 @@
-"""The tables of docs/reference agree with the package."""
+"""The manual's tables of settings and versions agree with the package."""
 
 import re
 import tomllib
