@@ -43,6 +43,8 @@ BLOCK = 4096
 """The most elements that a codec rotates or scales together by default. Chunks begin at multiples of it."""
 LEAST_CHUNK = 12 * BLOCK
 """Fewer elements are not worth a chunk of their own, which takes 0.1 to 0.2 ms of computing whatever it holds."""
+FIXED_META_BYTES = 40
+"""The most bytes that a payload's meta takes as msgpack, if its codec sets `fixed_payload_size`."""
 
 
 def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
@@ -222,6 +224,21 @@ class Codec(ABC):
     """Servers apply error feedback to the sums that they send with it."""
     pull_condition: ClassVar[str] = ""
     """If only some parameters suit pulls, the words that name them in messages, such as 'from 2 bits'."""
+
+    suits_two_stages: bool | Literal["with_feedback"] = False
+    """The DDP hook may encode the mean of decoded gradients again, so that its traffic does not grow with the ranks.
+    That suits a dense codec whose error is small, unbiased or fed back. `suits_pulls` implies it, and `with_feedback`
+    allows it only while error feedback is on. Subclasses do not inherit the class attribute."""
+    fixed_payload_size: bool = False
+    """Every payload has exactly `max_bytes`, and a meta of at most `FIXED_META_BYTES` as msgpack. The DDP hook then
+    does not exchange sizes first. Subclasses do not inherit the class attribute."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        # A subclass may add to its parent's payloads or make them sparse, so it has to make these promises itself.
+        super().__init_subclass__(**kwargs)
+        for name in ("suits_two_stages", "fixed_payload_size"):
+            if name not in vars(cls):
+                setattr(cls, name, False)
 
     def __init__(self, params: Params | None = None) -> None:
         self.params = params or self.params_type()

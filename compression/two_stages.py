@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from kvstore.compression.codec import Codec
-from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.registry import feedback_enabled
 
 
@@ -13,7 +12,5 @@ def encodes_twice(codec: Codec) -> bool:
     A sparse codec would drop most of what the ranks selected, and one like TernGrad would add noise larger than the
     mean itself, which does not average out over ranks.
     """
-    if codec.params.type in ("2bit", "1bit"):
-        return feedback_enabled(codec)
-    dense = codec.suits_pulls or isinstance(codec, Eden) or codec.params.type in ("none", "natural")
-    return dense and codec.unit == "chunk"
+    declared = feedback_enabled(codec) if codec.suits_two_stages == "with_feedback" else codec.suits_two_stages
+    return (declared or codec.suits_pulls) and codec.unit == "chunk"

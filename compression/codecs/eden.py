@@ -60,6 +60,7 @@ class Eden(Codec):
     params_type: ClassVar[type[Params]] = EdenParams
     params: DriveParams
     pull_condition = "from 2 bits"
+    fixed_payload_size = True
     whole_levels = False
     """See `kernels.reference.eden.levels_of`."""
 
@@ -72,6 +73,7 @@ class Eden(Codec):
         self.unbiased = not scaled
         self.contraction = self.feedback = self.takes_feedback = scaled
         self.suits_pulls = self.bits >= 2
+        self.suits_two_stages = True  # set here, so that it holds for subclasses too
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         return _size(n, self.block, self.bits)
@@ -114,6 +116,7 @@ class Drive(Eden):
     """Random rotation, then the sign alone; unbiased, one bit an element."""
 
     params_type: ClassVar[type[Params]] = DriveParams
+    fixed_payload_size = True
 
 
 @cache

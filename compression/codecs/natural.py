@@ -34,6 +34,8 @@ class Natural(Codec):
 
     params_type = NaturalParams
     params: NaturalParams
+    suits_two_stages = True
+    fixed_payload_size = True
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)

@@ -20,6 +20,8 @@ class NoneCodec(Codec):
 
     params_type: ClassVar[type[Params]] = NoneParams
     unbiased = True
+    suits_two_stages = True
+    fixed_payload_size = True
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         return n * dtype.itemsize

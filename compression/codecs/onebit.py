@@ -38,6 +38,8 @@ class OneBit(FusedFeedback):
     params_type = OneBitParams
     params: OneBitParams
     feedback = True
+    suits_two_stages = "with_feedback"
+    fixed_payload_size = True
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)

@@ -67,6 +67,7 @@ class Fp16(FloatCodec, Scaled):
     largest = FP16.largest
     usual_shares = LEAST_SHARE, 1.0
     suits_pulls = True
+    fixed_payload_size = True
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         return 2 * n
@@ -96,6 +97,7 @@ class Bf16(Fp16):
     kind: ClassVar[Format] = BF16
     largest = BF16.largest
     usual_shares = Scaled.usual_shares  # no value is too small for it, so zeros are no reason to warn
+    fixed_payload_size = True
 
 
 class BlockParams(Params, frozen=True):
@@ -145,6 +147,7 @@ class Fp8(FloatCodec, BlockCodec):
 
     params_type = Fp8Params
     params: Fp8Params
+    fixed_payload_size = True
 
     def round(self, x: Array, scales: Array, codes: Array, ctx: Context) -> dict[str, str]:
         kind, block, dense = FORMATS[self.params.format], self.params.block, kernels_for("dense", x)
@@ -166,6 +169,7 @@ class Int8(BlockCodec):
 
     params_type = Int8Params
     params: Int8Params
+    fixed_payload_size = True
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)

@@ -78,6 +78,8 @@ class TwoBit(FusedFeedback, Scaled):
     params: TwoBitParams
     linear = True
     feedback = True
+    suits_two_stages = "with_feedback"
+    fixed_payload_size = True
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)

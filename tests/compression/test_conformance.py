@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from kvstore.compression.codec import Codec, Context, FusedFeedback, Params, Payload
+from kvstore.compression.codec import FIXED_META_BYTES, Codec, Context, FusedFeedback, Params, Payload
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import (
     codec_class,
@@ -85,6 +85,9 @@ def test_size_is_never_above_what_is_declared(codec: Codec, rng: np.random.Gener
             assert payload.nbytes <= codec.max_bytes(n, F4)
             assert payload.data.dtype == np.uint8
             assert payload.data.ndim == 1
+            if codec.fixed_payload_size:
+                assert payload.nbytes == codec.max_bytes(n, F4)
+                assert len(msgspec.msgpack.encode(payload.meta)) <= FIXED_META_BYTES
             if isinstance(codec, FusedFeedback):
                 residual = rng.standard_normal(n).astype(np.float32) * np.abs(x).max(initial=0)
                 p = x + residual

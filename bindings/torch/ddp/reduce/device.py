@@ -18,6 +18,7 @@ from kvstore.compression.batched import batch as batching
 from kvstore.compression.batched.batch import Batch, Encoded, all_finite
 from kvstore.compression.batched.coders import assuming_live_rows
 from kvstore.compression.batched.transfers import to_host
+from kvstore.compression.registry import make_codec
 from torch import Tensor
 
 _NUMBER_BYTES = 4
@@ -53,7 +54,7 @@ class DeviceCoder:
         self._mark = 0
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
-        return all(piece.params.type != "balanced" for piece in pieces)
+        return all(make_codec(piece.params).fixed_payload_size for piece in pieces)
 
     def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
         return self._encode(groups, torch.cat(self._views([*chain(*groups)])), self._rank)

@@ -18,19 +18,19 @@ import torch
 from kvstore.bindings.torch.ddp.reduce.all_reduce import Pieces, Received, by_owner
 from kvstore.bindings.torch.ddp.reduce.plan import Piece
 from kvstore.bindings.torch.ddp.reduce.state import Memory, mean_key
-from kvstore.compression.codec import Array, Codec, Opened, Params, Payload
+from kvstore.compression.codec import FIXED_META_BYTES, Array, Codec, Opened, Params, Payload
 from kvstore.compression.conversions import saturated
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels.threads import in_parallel
+from kvstore.compression.plugins import is_built_in
 from kvstore.compression.registry import codec_named, make_codec
 from kvstore.compression.sent_share import SentWatch
-from kvstore.errors import PayloadError
+from kvstore.errors import ConfigError, PayloadError
 from kvstore.values.arrays import host_view
 from torch import Tensor
 
-FIXED_SIZE = frozenset({"none", "eden", "drive", "2bit", "1bit", "fp16", "bf16", "fp8", "int8", "natural"})
-"""Codecs whose payloads always have `max_bytes`, and whose labels fit into `_LABEL_BYTES`."""
-_LABEL_BYTES = 56
+_LABEL_BYTES = 16 + FIXED_META_BYTES
+"""The room for each label in a message of a fixed size."""
 
 
 class _Label(msgspec.Struct, array_like=True):
@@ -58,7 +58,7 @@ class HostCoder:
         self._nonfinite: set[int] = set()
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
-        return all(piece.params.type in FIXED_SIZE for piece in pieces)
+        return _has_fixed_size(pieces)
 
     def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
         values = host_view(self._flat, "bucket")
@@ -105,10 +105,12 @@ class HostCoder:
         data, nonfinite = chunk.payload.data, self._rank if prepared.nonfinite else -1
         if prepared.nonfinite:
             codec = make_codec(piece.params)
-            usual = codec.max_bytes(piece.n, encoder.dtype) if piece.params.type in FIXED_SIZE else 0
+            usual = codec.max_bytes(piece.n, encoder.dtype) if codec.fixed_payload_size else 0
             data = np.zeros(min(usual, chunk.nbytes), np.uint8)
         elif prepared.codec is None and piece.params.on_nonfinite == "refuse" and not np.isfinite(values).all():
             nonfinite = self._rank
+        elif chunk.codec != "none" and not is_built_in(piece.params):
+            _check_fixed_size(piece, chunk.payload)
         return _Label(data.nbytes, chunk.codec != "none", nonfinite, dict(chunk.payload.meta)), data
 
     def _write(self, piece: Piece, parts: Sequence[_Part], first_rank: int) -> None:
@@ -119,6 +121,24 @@ class HostCoder:
             self._nonfinite.add(nonfinite)
         if not direct:
             host_view(target, piece.key)[:] = _converted(mean, piece)
+
+
+def _has_fixed_size(pieces: Pieces) -> bool:
+    return all(make_codec(piece.params).fixed_payload_size for piece in pieces)
+
+
+def _check_fixed_size(piece: Piece, payload: Payload) -> None:
+    """Raise ConfigError if a codec sets `fixed_payload_size` wrongly: the other ranks would expect another size."""
+    codec = make_codec(piece.params)
+    if not codec.fixed_payload_size:
+        return
+    expected, meta_bytes = codec.max_bytes(piece.n, piece.gradient.dtype), len(msgspec.msgpack.encode(payload.meta))
+    if payload.nbytes != expected or meta_bytes > FIXED_META_BYTES:
+        raise ConfigError(
+            f"the codec {piece.params.type!r} made {payload.nbytes} bytes of data and {meta_bytes} of meta for "
+            f"{piece.gradient.name!r}, expected exactly {expected} and at most {FIXED_META_BYTES}: "
+            "set its fixed_payload_size to False"
+        )
 
 
 def _encoder(piece: Piece, rank: int) -> KeyEncoder:
@@ -176,8 +196,7 @@ def _pack(pieces: Pieces, parts: Sequence[_Part]) -> Tensor:
     if not pieces:
         return torch.empty(0, dtype=torch.uint8)
     header = msgspec.msgpack.encode([label for label, _ in parts])
-    fixed = all(piece.params.type in FIXED_SIZE for piece in pieces)
-    room = _LABEL_BYTES * len(pieces) if fixed else _aligned(len(header))
+    room = _LABEL_BYTES * len(pieces) if _has_fixed_size(pieces) else _aligned(len(header))
     assert len(header) <= room
     message = np.zeros(4 + room + sum(_aligned(label.nbytes) for label, _ in parts), np.uint8)
     message[: 4 + len(header)] = np.frombuffer(len(header).to_bytes(4, "little") + header, np.uint8)

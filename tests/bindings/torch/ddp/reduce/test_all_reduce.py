@@ -5,17 +5,23 @@ from __future__ import annotations
 import io
 import math
 import re
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
+from types import ModuleType
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from kvstore.compression import registry
+from kvstore.compression.codec import Payload
+from kvstore.compression.codecs import natural
 from kvstore.compression.registry import codec_class, known_names
 from kvstore.errors import (
     CheckpointError,
+    ConfigError,
     MismatchError,
     NonFiniteError,
     OperationTimeoutError,
@@ -145,6 +151,42 @@ def test_sizes_are_exchanged_only_if_they_vary(count, stages, codec, collectives
         ranks.mean(drawn(count))
         sent = ranks.sent()
     assert [len(own) for own in sent] == [stages * collectives] * count
+
+
+@pytest.fixture
+def copied(monkeypatch):
+    """The class in a copy of `natural.py`, registered as `copied`."""
+    module = ModuleType("copied")
+    monkeypatch.setitem(sys.modules, "copied", module)
+    exec(Path(natural.__file__).read_text().replace('tag="natural"', 'tag="copied"'), vars(module))
+    monkeypatch.setitem(registry._CODECS, "copied", module.Natural)
+    yield module.Natural
+    for cached in (registry.make_codec, registry.codec_named, registry.wire_name):
+        cached.cache_clear()
+
+
+def test_a_copy_of_natural_under_another_name_has_two_stages_too(copied):
+    tensors = drawn(4, {"w": (400, 500)})
+    original, copy = Ranks(4, {"type": "natural"}), Ranks(4, {"type": "copied"})
+    for _ in range(2):
+        means, sent = [original.mean(tensors), copy.mean(tensors)], [original.sent(), copy.sent()]
+    # Each stage sends three quarters of the 9-bit elements, and no sizes. An all-gather would send them three times.
+    assert np.mean(sent[1], axis=0).tolist() == pytest.approx([200_000 * 9 / 8 * 3 / 4] * 2, rel=0.01)
+    assert sent[1] == sent[0]
+    assert same(*means)
+
+
+@pytest.mark.parametrize(("size", "meta", "meta_bytes"), [(10, {}, 16), (9, {"a": 22 * "x"}, 41)])
+def test_a_codec_that_breaks_its_fixed_size_is_refused(copied, size, meta, meta_bytes):
+    encode = copied.encode
+    copied.encode = lambda *given: (Payload(encode(*given)[0].data, {"scale": 1.0, **meta}), None)
+    copied.max_bytes = lambda self, n, dtype: n * size // 8
+    expected = (
+        f"the codec 'copied' made 9 bytes of data and {meta_bytes} of meta for 'w', expected exactly {size} and at "
+        "most 40: set its fixed_payload_size to False"
+    )
+    errors = Ranks(2, {"type": "copied"}).errors(drawn(2, {"w": (8,)}))
+    assert [(type(found), str(found)) for found in errors] == [(ConfigError, expected)] * 2
 
 
 @pytest.mark.parametrize("count", [2, 4])
