@@ -1,4 +1,4 @@
-"""Trains one classifier with every codec, and prints the table of docs/reference/codecs.md.
+"""Trains one classifier with every codec, and prints a table of their accuracies.
 
     python scripts/accuracy/codec.py
     python scripts/accuracy/codec.py --codecs raw --codecs 'qsgd 4 bit'
