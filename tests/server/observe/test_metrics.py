@@ -58,7 +58,7 @@ def test_logged_values_keep_their_names_and_last_until_the_next() -> None:
 
 
 def test_the_manual_lists_all_that_is_served_without_the_token() -> None:
-    manual = (Path(__file__).resolve().parents[3] / "docs" / "reference" / "monitoring.md").read_text()
+    manual = (Path(__file__).resolve().parents[3] / "docs" / "how_to" / "monitoring.md").read_text()
     listed = {name: set(re.findall(r"\w+", labels)) for name, labels in re.findall(r"`(gradkv_\w+)(.*?)`", manual)}
     served = {
         family.name + "_total" * (family.type == "counter"): set(family.samples[0].labels) - {"le"}
