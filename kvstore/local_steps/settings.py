@@ -132,8 +132,7 @@ class Settings:
     )
     compression_params: Mapping[str, Any] | str | None = _setting(
         AUTO,
-        "the [codec](../reference/codecs.md), or `None`. For a slow upload, consider "
-        "[SparseLoCo](../reference/codecs.md#sparseloco)",
+        "the [codec](codecs.md), or `None`. For a slow upload, consider [SparseLoCo](codecs.md#sparseloco)",
         must_match=True,
         is_converted=False,
     )
@@ -145,17 +144,17 @@ class Settings:
         takes_any_truth=True,
     )
     round_deadline: Annotated[float, Meta(gt=0, le=1e9), SECONDS.meta] | None = _setting(
-        None, "how long a round waits for [late workers](../reference/elastic.md#late-workers)", must_match=True
+        None, "how long a round waits for [late workers](internet.md#late-workers)", must_match=True
     )
     outlier_factor: Annotated[float, Meta(gt=1)] | None = _setting(
         OUTLIER_FACTOR,
-        "the threshold for [faulty workers](../reference/elastic.md#faulty-workers), or `None`",
+        "the threshold for [faulty workers](failures.md#faulty-workers), or `None`",
         must_match=True,
     )
-    cpu_offload: bool = _setting(False, "keeps rounds [off the GPU](../reference/gpus.md#local-steps)")
+    cpu_offload: bool = _setting(False, "keeps rounds [off the GPU](gpus.md#local-steps)")
     run_name: str | None = _setting(
         None,
-        "identifies one of [several training runs](../reference/checkpoints.md#several-training-runs-in-one-script)",
+        "identifies one of [several training runs](checkpoints.md#several-training-runs-in-one-script)",
         Interface.ARRAYS | Interface.BINDINGS,
     )
     kvstore: Any = _setting(
@@ -200,8 +199,7 @@ class Settings:
     )
     share_data: bool = _setting(
         False,
-        "[divides the data](../reference/elastic.md#sharing-the-data) among the machines. "
-        "Other loops call the method of this name",
+        "[divides the data](data.md) among the machines. Other loops call the method of this name",
         Interface.CALLBACKS | Interface.LAUNCH,
     )
     divide_accumulation: bool | None = _setting(

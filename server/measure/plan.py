@@ -41,7 +41,7 @@ RULE = (
     "Use local steps if the machines are distant, or may come and go. Use the hook if a fixed set of machines shares "
     "a slow local network. Keep plain DDP if the network is fast."
 )
-"""README.md, the index and the quick start have the same conditions."""
+"""The quick start has the same conditions."""
 DEFAULT_CODEC = "auto"
 BACKWARD = 2 / 3
 """The share of a training step that `backward` takes (twice the multiplications of `forward`)."""
