@@ -1,6 +1,6 @@
 """Trains digits through every PyTorch binding and by one process on the joint batches, and compares.
 
-    python scripts/accuracy/torch_bindings.py --seeds 5    # 2 workers, 2 servers; see docs/measured/accuracy.md
+    python scripts/accuracy/torch_bindings.py --seeds 5    # 2 workers, 2 servers
 
 Ends with 1 if weights differ by more than 1e-5 after 20 raw steps, or if 2bit is 2 points or more below one process.
 """

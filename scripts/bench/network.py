@@ -5,7 +5,7 @@
 
 `tc` limits the rates. If links have latency or loss, hosts send through the hub, which routes each packet through the
 sender's TUN device `fromN` and so through `delay.py`. Only root can make a network. It changes nothing outside its
-namespaces, and is removed at the end. docs/measured/wan.md describes the profiles.
+namespaces, and is removed at the end. docs/measured/performance.md describes the profiles.
 """
 
 from __future__ import annotations

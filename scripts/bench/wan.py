@@ -6,7 +6,7 @@
     python scripts/bench/wan.py exchange continent --per-host 1 --per-host 2 --only hook --only optimizer
     python scripts/bench/wan.py tcp ocean -c 1 -c 8 -c 32          # plain TCP, to check the links themselves
 
-docs/measured/wan.md describes the links and the method.
+docs/measured/performance.md describes the links and the method.
 """
 
 from __future__ import annotations
