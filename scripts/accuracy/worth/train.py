@@ -36,12 +36,18 @@ def trained_weights(task: Task) -> torch.Tensor:
     return torch.cat([weight.detach().flatten() for weight in task.model.parameters() if weight.requires_grad])
 
 
+def held_out_metrics(task: Task, trainer: Any) -> dict[str, float]:
+    trainer.model.eval()
+    with torch.no_grad():
+        return task.metrics(trainer, task.held_out) if task.metrics else {"loss": task.loss(trainer, task.held_out)}
+
+
 def evaluate(task: Task, trainer: Any, start: torch.Tensor) -> dict[str, Any]:
     """`start`: the `trained_weights` before training."""
     trainer.model.eval()
     with torch.no_grad():
         result = {"steps": trainer.state.global_step, "distance": float(trained_weights(task).dist(start))}
-        result |= task.metrics(trainer, task.held_out) if task.metrics else {"loss": task.loss(trainer, task.held_out)}
+        result |= held_out_metrics(task, trainer)
         if task.unrelated_loss is not None:
             result["unrelated_loss"] = task.unrelated_loss(trainer.model)
     return result

@@ -4,10 +4,12 @@
     python scripts/bench/speedup --losses-only                # the untimed runs of one machine and DDP
     python scripts/bench/speedup --smoke-test --profile ocean --machines 2
     python scripts/bench/speedup --method gradkv --profile ocean --machines 8
+    python scripts/bench/speedup --method torchft --profile ocean --machines 8 --seed 11
     python scripts/bench/speedup --report
 
 Timed runs need root. Invocations may share --results, also concurrently. One machine's and DDP's results are reused.
-A gradkv job always runs, and replaces its earlier result. docs/measured/speedup.md describes the method.
+So are the trials that tune torchft, which use seed 0. A timed job always runs, and replaces its earlier result.
+docs/measured/speedup.md describes the method.
 """
 
 from __future__ import annotations
@@ -15,8 +17,11 @@ from __future__ import annotations
 import signal
 import sys
 import tempfile
+from dataclasses import replace
+from functools import partial
 from itertools import product
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -27,8 +32,10 @@ from scripts.accuracy.worth.__main__ import POSITIVE, ROOT, train
 from scripts.accuracy.worth.cache import Cache
 from scripts.accuracy.worth.run import Run
 from scripts.bench.speedup import job, losses, report, results
-from scripts.bench.speedup.case import HEADLINE_TASK, TRAINABLE_PARAMETERS, Case, default_step_time
+from scripts.bench.speedup.case import HEADLINE_TASK, LINKS, TRAINABLE_PARAMETERS, Case, default_step_time
+from scripts.bench.speedup.plot import plot
 from scripts.bench.speedup.results import Result
+from scripts.bench.speedup.tuning import Settings
 
 TIMES = "times.jsonl"
 SMOKE_TEST_EPOCHS_PER_MACHINE = 0.02
@@ -50,15 +57,35 @@ def new_log_folder(case: Case, seed: int, folder: Path) -> Path:
     return Path(tempfile.mkdtemp(prefix=f"{case.profile}-x{case.machines}-seed{seed}-", dir=folder))
 
 
+def at_constant_pace(
+    case: Case, seed: int, baseline: list[tuple[int, float]], run: dict[str, Any], step_time: float
+) -> Result:
+    """Return the result of an untimed run whose steps all take `step_time`."""
+    curve = [point | {"time": point["step"] * step_time} for point in run["curve"]]
+    seconds = run["steps"] * step_time
+    return Result(case, seed, baseline, run["loss"], run["steps"], seconds, accuracy=run.get("accuracy"), curve=curve)
+
+
+def tuned_torchft(case: Case, cache: Cache, folder: Path) -> Settings:
+    from scripts.bench.speedup import rival  # it imports torchft
+
+    baseline = losses.baseline(cache, Run(case.task, rival.TUNING_SEED))
+    return rival.tuned(case, baseline, all_reduce_time(replace(case, method="ddp"), folder), folder)
+
+
 def measure(case: Case, seed: int, cache: Cache, folder: Path) -> Result:
     alone = Run(case.task, seed)
     baseline = losses.baseline(cache, alone)
     if case.method == "gradkv":
         return Result(case, seed, baseline, **job.measure(case, seed, 1, new_log_folder(case, seed, folder)))
-    run, all_reduce = losses.best_ddp(cache, alone, case.machines), all_reduce_time(case, folder)
-    steps, loss = baseline[-1]
-    kept = Result(case, seed, baseline, loss, steps, steps * (case.step_time / case.machines + all_reduce))
-    larger = Result(case, seed, baseline, run["loss"], run["steps"], run["steps"] * (case.step_time + all_reduce))
+    if case.method == "torchft":
+        from scripts.bench.speedup import diloco
+
+        settings = tuned_torchft(case, cache, folder)
+        return Result(case, seed, baseline, **diloco.train(case, seed, settings, is_timed=True))
+    all_reduce, paced = all_reduce_time(case, folder), partial(at_constant_pace, case, seed, baseline)
+    kept = paced(losses.full_run(cache, alone), case.step_time / case.machines + all_reduce)
+    larger = paced(losses.best_ddp(cache, alone, case.machines), case.step_time + all_reduce)
     return larger if larger.speedup > kept.speedup else kept
 
 
@@ -69,22 +96,27 @@ def print_losses(cache: Cache, run: Run, ddp_counts: tuple[int, ...]) -> None:
         click.echo(f"DDP x{count}, seed {run.seed}: loss {losses.best_ddp(cache, run, count)['loss']:.4f}")
 
 
-def print_report(folder: Path, task: str, step_time: float | None) -> None:
-    found = [
-        result
-        for result in results.read(folder / TIMES)
-        if result.case.task == task and result.case.step_time == (step_time or default_step_time(result.case.machines))
-    ]
-    if not found:
-        raise click.UsageError(f"{folder} has no results with this --step-time and --task: run without --report first")
-    click.echo("\n".join([report.HEADER, *map(report.row, found)]))
-    report.plot(found, folder / "speedup.png")
+def print_report(folder: Path, tasks: tuple[str, ...], profiles: tuple[str, ...], step_time: float | None) -> None:
+    """Print each task's results. The plot has those of the most machines on `profiles`, beside one machine."""
+    everything, drawn = results.read(folder / TIMES), []
+    for task in tasks:
+        found = [
+            result
+            for result in everything
+            if (result.case.task, result.case.step_time) == (task, step_time or default_step_time(result.case.machines))
+        ]
+        if not found:
+            raise click.UsageError(f"{folder} has no results of {task} with this --step-time: run without --report")
+        click.echo("\n".join([report.HEADER, *map(report.row, found)]))
+        found = [result for result in found if result.case.profile in profiles] or found
+        drawn += [result for result in found if result.case.machines == max(other.case.machines for other in found)]
+    plot(drawn, folder / "speedup.png")
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
-@click.option("--task", type=click.Choice(list(TRAINABLE_PARAMETERS)), default=HEADLINE_TASK)
-@click.option("--method", "methods", type=click.Choice(list(report.NAMES)), multiple=True, default=list(report.NAMES))
-@click.option("--profile", "profiles", type=click.Choice(list(report.STYLES)), multiple=True, default=["ocean", "home"])
+@click.option("--task", "tasks", type=click.Choice(list(TRAINABLE_PARAMETERS)), multiple=True, default=[HEADLINE_TASK])
+@click.option("--method", "methods", type=click.Choice(list(report.NAMES)), multiple=True, default=["gradkv", "ddp"])
+@click.option("--profile", "profiles", type=click.Choice(LINKS), multiple=True, default=["ocean", "home"])
 @click.option("--machines", "counts", type=click.IntRange(1), multiple=True, default=[1, 2, 4, 8])
 @click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=[0])
 @click.option("--step-time", type=POSITIVE, help="Seconds to which steps are padded.  [default: 1, or machines / 4]")
@@ -93,7 +125,7 @@ def print_report(folder: Path, task: str, step_time: float | None) -> None:
 @click.option("--smoke-test", is_flag=True, help="Only run short, unrecorded gradkv jobs. They fill the kernel cache.")
 @click.option("--report", "report_only", is_flag=True, help="Only print the table, and draw speedup.png in --results.")
 def main(
-    task: str,
+    tasks: tuple[str, ...],
     methods: tuple[str, ...],
     profiles: tuple[str, ...],
     counts: tuple[int, ...],
@@ -105,24 +137,25 @@ def main(
     report_only: bool,
 ) -> None:
     if report_only:
-        print_report(folder, task, step_time)
+        print_report(folder, tasks, profiles, step_time)
         return
     folder.mkdir(parents=True, exist_ok=True)
     cache = Cache(folder / "losses.jsonl", ROOT, train)
     if losses_only:
-        for seed in seeds:
+        for task, seed in product(tasks, seeds):
             print_losses(cache, Run(task, seed), counts if "ddp" in methods else ())
     elif smoke_test:
-        for seed, profile, count in product(seeds, profiles, counts):
+        for task, seed, profile, count in product(tasks, seeds, profiles, counts):
             case = Case("gradkv", profile, count, step_time or default_step_time(count), task)
             epochs = SMOKE_TEST_EPOCHS_PER_MACHINE * count
             click.echo(job.measure(case, seed, epochs, new_log_folder(case, seed, folder)))
     else:
         click.echo(report.HEADER)
-        for seed, method, profile, count in product(seeds, methods, profiles, counts):
+        for task, seed, method, profile, count in product(tasks, seeds, methods, profiles, counts):
             if count > 1 or profile == profiles[0]:  # one machine uses no link
                 case = Case(method, profile, count, step_time or default_step_time(count), task)
                 result = measure(case, seed, cache, folder)
+                result = replace(result, alone=losses.full_run(cache, Run(task, seed)))
                 results.append(folder / TIMES, result)
                 click.echo(report.row(result))
 

@@ -12,7 +12,8 @@ from scripts.accuracy.worth.report import TYPICAL_PARAMETERS, TYPICAL_STEP_SECON
 from scripts.bench.network import PROFILES, Link, Network, execute, made
 
 HEADLINE_TASK = "lora_2048"
-TRAINABLE_PARAMETERS = {HEADLINE_TASK: 65_536, "pairs_128": 109_376}
+TRAINABLE_PARAMETERS = {HEADLINE_TASK: 65_536, "pairs_128": 109_376, "answers": 196_608}
+CURVE_POINTS = 10
 BYTES_PER_PARAMETER = 0.25
 TABLE_BYTES = 8 * COORDINATES
 """They are sent with each round, whatever the model's size."""
@@ -21,6 +22,7 @@ HEARTBEAT_MBITS = 0.06
 MEETING = "+meeting"
 MEETING_MBITS = 1000
 """After a profile's name, that suffix gives the first machine a link of this rate."""
+LINKS = ("ocean", "home", f"home{MEETING}")
 
 
 def default_step_time(machines: int) -> float:
@@ -40,8 +42,11 @@ class Case:
 
     @property
     def scale(self) -> float:
-        """With it, what a machine sends at a time takes as many steps as in the typical job on the unscaled link."""
-        tables = TABLE_BYTES / BYTES_PER_PARAMETER if self.method == "gradkv" else 0
+        """The factor for the link's rates, with which gradkv's exchange takes as many steps as in the typical job.
+
+        The other methods get the same link, although they send no tables.
+        """
+        tables = TABLE_BYTES / BYTES_PER_PARAMETER
         size = (TRAINABLE_PARAMETERS[self.task] + tables) / (TYPICAL_PARAMETERS + tables)
         return size * TYPICAL_STEP_SECONDS / self.step_time
 
@@ -54,7 +59,7 @@ class Case:
         up, down = self.link.up, self.link.down
         if machine == 0 and self.profile.endswith(MEETING):
             up = down = MEETING_MBITS * self.scale
-        heartbeats = HEARTBEAT_MBITS * (1 if machine else self.machines - 1) if self.method == "gradkv" else 0
+        heartbeats = HEARTBEAT_MBITS * (1 if machine else self.machines - 1)
         return up + heartbeats, down + heartbeats
 
     @contextmanager

@@ -26,8 +26,11 @@ TIMEOUT_IN_STEPS = 2000
 """For the training itself: four times as long as one machine takes."""
 
 
-def measure(case: Case, seed: int, epochs: float, folder: Path) -> dict[str, Any]:
-    """Return the measured fields of a `Result`. `folder` keeps each machine's log and timeline."""
+def measure(case: Case, seed: int, share: float, folder: Path) -> dict[str, Any]:
+    """Return the measured fields of a `Result`, for that share of the task's epochs.
+
+    `folder` keeps each machine's log and timeline.
+    """
     path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     variables = {"PYTHONPATH": path, "PYTHONSAFEPATH": "1", "HF_HUB_OFFLINE": "1"}
     # Fragments, bits and the first rounds depend on seconds and parameters, which have to be the typical job's.
@@ -38,7 +41,7 @@ def measure(case: Case, seed: int, epochs: float, folder: Path) -> dict[str, Any
         case.network() as network,
         hosts(network, **variables) as machines,
     ):
-        job = _Job(machines, folder, [seed, case.step_time, epochs, case.task])
+        job = _Job(machines, folder, [seed, case.step_time, share, case.task])
         remote = ["--remote-workers", case.machines - 1, "--host", FIRST] if case.machines > 1 else []
         job.start("launch", "--local-steps", "-n", case.machines, *remote, "--checkpoint-dir", checkpoints)
         for _ in range(case.machines - 1):
@@ -70,7 +73,14 @@ def summarize(began: float, records: Sequence[dict[str, Any]]) -> dict[str, Any]
         "batches": [(size, len(list(steps))) for size, steps in groupby(step["batches"] for step in timelines[0])],
         "overruns": sum(record["overruns"] for record in records),
     }
-    return {"loss": records[0]["loss"], "steps": max(map(len, timelines)), "seconds": ended - began, "details": details}
+    return {
+        "loss": records[0]["loss"],
+        "accuracy": records[0].get("accuracy"),
+        "curve": [point | {"time": point["time"] - began} for point in records[0]["curve"]],
+        "steps": max(map(len, timelines)),
+        "seconds": ended - began,
+        "details": details,
+    }
 
 
 def _training_share(timeline: Sequence[dict[str, Any]]) -> float:

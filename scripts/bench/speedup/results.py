@@ -15,7 +15,11 @@ from scripts.bench.speedup.case import Case
 
 @dataclass(frozen=True)
 class Result:
-    """`baseline` has the steps and the loss of one machine's runs, the shortest first. `details` are gradkv's."""
+    """`baseline` has the steps and the loss of one machine's runs, the shortest first.
+
+    `details` describe a job that was timed as a whole. `curve` has the time and the metrics of points before the end.
+    `alone` is one machine's untimed run on all of the data.
+    """
 
     case: Case
     seed: int
@@ -24,6 +28,9 @@ class Result:
     steps: int
     seconds: float
     details: dict[str, Any] = field(default_factory=dict)
+    accuracy: float | None = None
+    curve: list[dict[str, float]] = field(default_factory=list)
+    alone: dict[str, Any] = field(default_factory=dict)
 
     @property
     def is_capped(self) -> bool:
@@ -57,17 +64,25 @@ class Result:
 
 
 def append(path: Path, result: Result) -> None:
-    with path.open("a") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        file.write(json.dumps(asdict(result)) + "\n")
+    append_record(path, asdict(result))
 
 
 def read(path: Path) -> list[Result]:
     """Return the latest result of each case and seed."""
+    results = [Result(**record | {"case": Case(**record["case"])}) for record in read_records(path)]
+    latest = {(result.case, result.seed): result for result in results}
+    return [latest[key] for key in sorted(latest)]
+
+
+def append_record(path: Path, record: dict[str, Any]) -> None:
+    with path.open("a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.write(json.dumps(record) + "\n")
+
+
+def read_records(path: Path) -> list[dict[str, Any]]:
     if not path.exists():
         return []
     with path.open() as file:
         fcntl.flock(file, fcntl.LOCK_SH)
-        results = [Result(**record | {"case": Case(**record["case"])}) for record in map(json.loads, file)]
-    latest = {(result.case, result.seed): result for result in results}
-    return [latest[key] for key in sorted(latest)]
+        return [json.loads(line) for line in file]

@@ -1,6 +1,6 @@
 """One machine's Trainer script. It leaves all distribution to `gradkv launch --local-steps`.
 
-    python -m scripts.bench.speedup.worker FOLDER MACHINE SEED STEP_TIME EPOCHS TASK
+    python -m scripts.bench.speedup.worker FOLDER MACHINE SEED STEP_TIME SHARE TASK
 
 Files in FOLDER are the barriers before and after the timed part. `job.py` opens them.
 """
@@ -13,11 +13,12 @@ import time
 from pathlib import Path
 from typing import Any
 
+from scripts.accuracy.worth.curve import Curve
 from scripts.accuracy.worth.execute import load_task
 from scripts.accuracy.worth.pace import Pace
 from scripts.accuracy.worth.run import Run
 from scripts.accuracy.worth.train import evaluate, trained_weights, trainer_of
-from scripts.bench.speedup.case import TRAINABLE_PARAMETERS
+from scripts.bench.speedup.case import CURVE_POINTS, TRAINABLE_PARAMETERS
 
 BARRIER_TIMEOUT = 900.0
 
@@ -52,24 +53,26 @@ def barrier(path: Path, machine: int) -> None:
         time.sleep(0.02)
 
 
-def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float, name: str) -> None:
+def main(folder: Path, machine: int, seed: int, step_time: float, share: float, name: str) -> None:
     run = Run(name, seed)
     task = load_task(run.task_module, seed)
     start = trained_weights(task)
     count = len(start)
     if count != TRAINABLE_PARAMETERS[name]:
         raise SystemExit(f"the task trains {count} parameters: update TRAINABLE_PARAMETERS, which scales the link")
+    epochs = share * task.arguments.get("num_train_epochs", 1)
     barrier(folder / "loaded", machine)
     record: dict[str, Any] = {"cpu_at_start": time.process_time()}
     with trainer_of(task, run.arguments | {"seed": seed, "num_train_epochs": epochs}) as trainer:
         pace = RecordedPace(step_time, trainer)
         trainer.add_callback(pace)
+        trainer.add_callback(curve := Curve(task, CURVE_POINTS))
         trainer.train()
         record |= {"ended": time.monotonic(), "cpu_at_end": time.process_time()}
         record |= {"overruns": pace.overruns, "timeline": pace.timeline}
         barrier(folder / "trained", machine)
         if machine == 0:  # all have the same model
-            record |= evaluate(task, trainer, start)
+            record |= evaluate(task, trainer, start) | {"curve": curve.evaluate(trainer)}
     (folder / f"machine{machine}.json").write_text(json.dumps(record))
 
 

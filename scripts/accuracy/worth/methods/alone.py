@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from scripts.accuracy.worth.curve import Curve
 from scripts.accuracy.worth.forked import in_processes
 from scripts.accuracy.worth.task import Task
 from scripts.accuracy.worth.train import evaluate, trained_weights, trainer_of
 
 
-def train(task: Task, arguments: dict[str, Any], part: float = 1) -> dict[str, Any]:
-    """Train on 1 / `part` of the data, with a schedule that ends there."""
+def train(task: Task, arguments: dict[str, Any], part: float = 1, points: int = 0) -> dict[str, Any]:
+    """Train on 1 / `part` of the data, with a schedule that ends there. The learning curve has `points` points."""
     start, given = trained_weights(task), task.arguments | arguments
     if "max_steps" in task.arguments:
         arguments = arguments | {"max_steps": int(given["max_steps"] / part)}
@@ -22,7 +23,8 @@ def train(task: Task, arguments: dict[str, Any], part: float = 1) -> dict[str, A
 
     def machine() -> dict[str, Any]:
         with trainer_of(task, arguments) as trainer:
+            trainer.add_callback(curve := Curve(task, points))
             trainer.train()
-            return evaluate(task, trainer, start)
+            return evaluate(task, trainer, start) | {"curve": curve.evaluate(trainer)}
 
     return in_processes([machine])[0]

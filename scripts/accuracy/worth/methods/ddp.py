@@ -15,11 +15,12 @@ WARMUP = 0.05
 """The share of its steps in which DDP warms up. Its scaled rate is too high for the first ones."""
 
 
-def train(task: Task, arguments: dict[str, Any], workers: int, scale_beta1: bool) -> dict[str, Any]:
+def train(task: Task, arguments: dict[str, Any], workers: int, scale_beta1: bool, points: int = 0) -> dict[str, Any]:
     """`scale_beta1` keeps Adam's momentum as long, in samples, as on one machine."""
     arguments = {"warmup_steps": WARMUP} | task.arguments | arguments
     if "max_steps" in arguments:
         arguments["max_steps"] //= workers
     if scale_beta1:
         arguments["adam_beta1"] = arguments.get("adam_beta1", TrainingArguments.adam_beta1) ** workers
-    return alone.train(replace(task, rate=task.rate * math.sqrt(workers), batch=task.batch * workers), arguments)
+    task = replace(task, rate=task.rate * math.sqrt(workers), batch=task.batch * workers)
+    return alone.train(task, arguments, points=points)
