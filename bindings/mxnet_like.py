@@ -7,7 +7,7 @@
     mx.lr_scheduler      `FactorScheduler(...)` and the other three, for `lr_scheduler=` of an optimizer
     mx.cpu               device names, all of which refer to host memory
 
-It has no operators, no `gluon` and no `Module`. docs/coming_from/mxnet.md compares the APIs call by call.
+It has no operators, no `gluon` and no `Module`. docs/how_to/mxnet.md compares the APIs call by call.
 """
 
 from __future__ import annotations

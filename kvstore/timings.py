@@ -26,7 +26,7 @@ class Durations(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
 
 class Timings(Durations, frozen=True):
-    """docs/reference/timings.md describes the entries. With a `step`, nothing is measured."""
+    """docs/project/rules.md describes the entries. With a `step`, nothing is measured."""
 
     jitter: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     changes: dict[int, Durations] = msgspec.field(default_factory=dict)

@@ -3,7 +3,7 @@
     scripts/peers/setup_mxnet
     .venv-mxnet/bin/python scripts/peers/mxnet_programs.py tests/bindings/mxnet_programs.npz
 
-They avoid the differences that docs/coming_from/mxnet.md lists. They draw only from `Random.random`, whose sequence is
+They avoid the differences that docs/how_to/mxnet.md lists. They draw only from `Random.random`, whose sequence is
 the same in all releases of Python.
 """
 

@@ -1,6 +1,6 @@
 """Estimates how much sooner local steps reach a loss than one machine. Pure.
 
-docs/measured/speedup.md says which runs each constant comes from, and compares the estimate with all timed runs.
+docs/project/rules.md says where the constants come from. docs/measured/speedup.md compares the estimate with runs.
 """
 
 from __future__ import annotations

@@ -30,9 +30,9 @@ def is_runnable(code):
 
 
 def identity(code):
-    """Return a program's command and syntax tree. Other comments and the layout do not make it a new program."""
+    """Return a program's command and syntax tree. Other comments, the layout and the command's alias do not count."""
     command = COMMAND.match(code)
-    return command and command[1], ast.dump(ast.parse(code))
+    return command and command[1].replace("kvstore-server", "gradkv"), ast.dump(ast.parse(code))
 
 
 def new_programs(root=ROOT, programs=PROGRAMS):

@@ -16,5 +16,5 @@ of dtypes and devices, pinned memory, streams, `ProcessGroupNCCL` and the framew
 | `cupy_adapter` | connects CuPy to `device.cpp`, and runs the PTX of its kernels on the CPU |
 | `cupy_trace`, `cupy_memory` | for tests with CuPy: its launches, copies and waits, and a shortage of memory |
 
-docs/reference/gpus.md says what this can show.
+docs/how_to/gpus.md says what this can show.
 """

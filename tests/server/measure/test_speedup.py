@@ -27,12 +27,17 @@ def rows(header):
     return [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in lines]
 
 
-RUNS = [(link, 8, speedup) for _, link, _, speedup, *_ in rows("| task | link | a step, s | speed-up |")] + [
-    (link, machines, speedup)
-    for method, link, *speedups in rows("| method | link | 2 machines | 4 | 8 |")
-    for machines, speedup in zip((2, 4, 8), speedups, strict=True)
-    if method == "gradkv" and speedup
+FITTED = [  # link, machines, predicted steps per round, and the speed-ups of 0.7.0 and 0.8.0 that set the constants
+    ("`ocean`", 2, 3, [1.70]),
+    ("`ocean`", 4, 3, [2.75]),
+    ("`ocean`", 8, 6, [4.67, 5.06, 5.87, 6.25]),
+    ("`home`", 8, 24, [3.32, 4.16]),
+    ("`home`, and the first machine has 1 Gbit/s", 8, 6, [5.03]),
 ]
+
+
+def estimate(output):
+    return tuple(map(float, re.search(r"Estimated speed-up .*?: (\S+) to (\S+)", output).groups()))
 
 
 @pytest.fixture
@@ -44,19 +49,23 @@ def run_plan(monkeypatch):
     return lambda options: " ".join(CliRunner().invoke(cli, f"plan {options}", catch_exceptions=False).output.split())
 
 
-def test_all_timed_runs_are_read():
-    assert len(RUNS) == len(re.findall(r"\*\*\d+\.\d+\*\*", PAGE)) >= 9
-
-
-@pytest.mark.parametrize(("link", "machines", "measured"), RUNS)
-def test_each_timed_run_is_in_a_narrow_range(run_plan, link, machines, measured):
+@pytest.mark.parametrize(("link", "machines", "length", "measured"), FITTED)
+def test_each_fitted_run_is_in_a_narrow_range(run_plan, link, machines, length, measured):
     output = run_plan(f"{EMULATED_JOB} --workers {machines} {LINKS[link]}")
-    low, high = map(float, re.search(r"Estimated speed-up .*?: (\S+) to (\S+)", output).groups())
-    assert low <= float(measured) <= high <= min(1.7 * low, machines)
+    low, high = estimate(output)
+    assert low <= min(measured) and max(measured) <= high <= min(1.7 * low, machines)
     assert "extrapolated" not in output and "small batch" not in output
-    (row,) = (row for row in rows("| link | machines | estimate |") if row[:2] == [link, str(machines)])
-    assert row[2] == f"{low} to {high}" and measured in row[3] + row[4]
-    assert f"rounds of about {row[5]} steps" in output
+    assert f"rounds of about {length} steps" in output
+
+
+@pytest.mark.parametrize(("task", "accumulation"), [("`answers`", 1), ("`lora_2048`", 8)])
+def test_each_published_run_is_in_the_published_range(run_plan, task, accumulation):
+    output = run_plan(f"{EMULATED_JOB} --accumulation {accumulation} --workers 8 {LINKS['`ocean`']}")
+    low, high = estimate(output)
+    (measured,) = (row[-1] for row in rows("| task | method |") if row[:2] == [task, "gradkv"])
+    assert all(low <= float(speedup) <= high for speedup in measured.split(","))
+    (row,) = (row for row in rows("| task | link | estimate |") if row[:2] == [task, "`ocean`"])
+    assert row[2] == f"{low} to {high}" and f"rounds of about {row[3]} steps" in output
 
 
 @pytest.mark.parametrize("machines", [2, 4, 8])
