@@ -35,6 +35,12 @@ def test_one_machines_time_is_interpolated_and_never_extrapolated(loss, steps):
     assert result.is_capped == (loss == 3.0)
 
 
+@pytest.mark.parametrize(("loss", "steps"), [(4.0, 200), (3.7, 450), (3.625, 650), (3.5, 800), (4.1, math.nan)])
+def test_one_machine_may_stop_its_full_run_early(loss, steps):
+    curve = [{"step": 0, "loss": 5}, {"step": 400, "loss": 3.75}, {"step": 500, "loss": 3.65}]
+    assert replace(GRADKV, loss=loss, alone={"curve": curve}).steps_alone == pytest.approx(steps, nan_ok=True)
+
+
 def test_only_the_rates_of_a_profile_are_scaled():
     link = DDP.case.link
     assert (link.up, link.down) == pytest.approx((0.2946706, 1.473353))
@@ -111,7 +117,7 @@ def test_ddp_has_the_better_batch_and_reuses_the_time_of_an_all_reduce(tmp_path,
         return {"steps": round(800 / run.options["part"]), "loss": 3.0 + run.options["part"], "curve": halfway(800)}
 
     def halfway(steps):
-        return [{"step": steps / 2, "time": 1234.5}]
+        return [{"step": steps / 2, "time": 1234.5, "loss": 6.0}]
 
     monkeypatch.setattr(command, "train", train)
     results.append(tmp_path / command.TIMES, DDP)

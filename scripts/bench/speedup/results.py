@@ -43,7 +43,16 @@ class Result:
 
     @property
     def steps_alone(self) -> float:
-        """One machine's steps to this loss, which is linear in their logarithm between two runs.
+        """One machine's steps to this loss: in a shorter run, or on the way through its full run if that is sooner."""
+        steps = self._steps_of_shorter_run()
+        curve = [(point["step"], point["loss"]) for point in self.alone.get("curve", ())]
+        for (earlier, higher), (later, lower) in pairwise([*curve, self.baseline[-1]]):
+            if lower <= self.loss < higher and not math.isnan(steps):
+                return float(min(steps, earlier + (later - earlier) * (higher - self.loss) / (higher - lower)))
+        return steps
+
+    def _steps_of_shorter_run(self) -> float:
+        """Interpolate between two whole runs, with a loss that is linear in the logarithm of the steps.
 
         Nothing is extrapolated: a loss below all runs counts as the full run, and one above the shortest gives NaN.
         """
