@@ -28,6 +28,7 @@ STUB = """#!/bin/sh
 line="$(echo "${0##*/}" "$@")"
 echo "$line${GRADKV_VENV:+ in ${GRADKV_VENV##*/}}" >>"$LOG"
 echo "$GRADKV_CONSTRAINTS" >>"$LOG.constraints"
+case "$line" in test | "test "*) echo "${GRADKV_TEST_DURATIONS#"$PWD"/}" >>"$LOG.durations" ;; esac
 case "$line" in $FAILING) ;; *) exit 0 ;; esac
 [ -z "$TESTS" ] || { mkdir -p "${GRADKV_TEST_FAILURES%/*}" && echo "$TESTS" >>"$GRADKV_TEST_FAILURES"; }
 exit "$CODE"
@@ -37,6 +38,7 @@ make_test_venv() { install "${VENV##*/}" quick; }
 make_slow_test_venv() { install "${VENV##*/}" slow; }
 make_venv() { install "${VENV##*/}" "$@"; }
 _pip() { install "${VENV##*/}" "$@"; }
+_find_python() { echo .venv/bin/python; }
 """
 STUBS = (
     "scripts/check", "scripts/test", "scripts/test-pythons", "scripts/with-fake-cuda", "bin/apt-get", "bin/install",
@@ -95,7 +97,26 @@ def test_the_stages_run_what_the_whole_run_does(script: Script) -> None:
     cuda, cupy = (f"test {option} -n 0 --durations 10" for option in ("--cuda", "--cupy"))
     assert sorted(whole.checks) == ["check", "test", cuda, cupy, REAL_CLOCK, SLOW, "test-pythons --wheel"]
     assert {SLOW if call.startswith(SLOW) else call for call in staged.checks} == {*whole.checks, GATE}
-    assert whole.calls[-1] == REAL_CLOCK
+    assert whole.calls[-2:] == [REAL_CLOCK, f"python scripts/tools/durations.py {script.folder}/.ci/durations"]
+
+
+def test_a_run_stores_the_durations_of_its_own_stages_even_if_they_fail(script: Script) -> None:
+    def timed_stages() -> list[str]:
+        return [line.split("\t")[0] for line in (script.folder / ".ci/durations/stages.tsv").read_text().splitlines()]
+
+    with_tests = ["cuda", "cupy", "quick", "real-clock", "slow"]
+    script.run(failing="test*")
+    assert {*with_tests, "check", "wheel", "install-quick", "install-slow"} <= set(timed_stages())
+    folders = (script.folder / "log.durations").read_text().split()
+    assert sorted(folders) == [f".ci/durations/{stage}" for stage in with_tests]
+
+    assert script.run("check", "quick", failing="install*").calls[-1].startswith("python scripts/tools/durations.py")
+    assert timed_stages() == ["check", "quick"]
+
+
+def test_a_failed_installation_ends_the_whole_run(script: Script) -> None:
+    result = script.run(failing="install .venv slow")
+    assert (result.code, sorted(result.checks)) == (1, ["check", "test"])
 
 
 def test_no_package_is_installed_while_the_slow_tests_run(script: Script) -> None:
@@ -232,7 +253,7 @@ def test_the_constraints_pin_every_requirement_that_ci_installs() -> None:
     pinned = dict(line.split("==") for line in lines)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     scripts = (ROOT / "scripts/venv.sh").read_text() + (ROOT / ".ci/run").read_text()
-    extras = " ".join(re.findall(r"^ +make_venv ([\w -]+)", scripts, re.MULTILINE)).split()
+    extras = " ".join(re.findall(r"^ +(?:timed \S+ )?make_venv ([\w -]+)", scripts, re.MULTILINE)).split()
     assert {"test", "trl", "release"} <= {*extras}
     texts = [*project["dependencies"], *(text for extra in extras for text in project["optional-dependencies"][extra])]
     for requirement in map(Requirement, texts):
@@ -242,19 +263,26 @@ def test_the_constraints_pin_every_requirement_that_ci_installs() -> None:
 
 @pytest.mark.parametrize("name", ["ci.yml", "weekly.yml"])
 def test_the_workflows_have_micromamba_and_pass_ci_through_sudo(name: str) -> None:
-    *setup, last = workflow(name)["jobs"]["stage"]["steps"]
+    *setup, run, _ = workflow(name)["jobs"]["stage"]["steps"]
     assert any("setup-micromamba" in step["uses"] for step in setup)
-    assert last["run"].startswith('sudo env CI=true PATH="$PATH" ')
+    assert run["run"].startswith('sudo env CI=true PATH="$PATH" ')
+
+
+@pytest.mark.parametrize("name", ["ci.yml", "weekly.yml"])
+def test_the_workflows_keep_the_durations_of_failed_runs_too(name: str) -> None:
+    upload = workflow(name)["jobs"]["stage"]["steps"][-1]
+    assert upload["uses"].startswith("actions/upload-artifact@")
+    assert (upload["if"], upload["with"]["path"]) == ("${{ !cancelled() }}", ".ci/durations/")
 
 
 def test_the_workflow_has_a_job_for_each_stage(script: Script) -> None:
     job = workflow("ci.yml")["jobs"]["stage"]
     assert job["strategy"]["matrix"] == {"stage": script.stages()}
-    assert job["steps"][-1]["run"].endswith('.ci/run "$STAGE"')
-    assert job["steps"][-1]["env"]["STAGE"] == "${{ matrix.stage }}"
+    assert job["steps"][-2]["run"].endswith('.ci/run "$STAGE"')
+    assert job["steps"][-2]["env"]["STAGE"] == "${{ matrix.stage }}"
 
 
 def test_the_weekly_workflow_runs_the_weekly_stage() -> None:
     weekly = workflow("weekly.yml")
     assert weekly["on"].keys() == {"schedule", "workflow_dispatch"}
-    assert weekly["jobs"]["stage"]["steps"][-1]["run"].endswith(f".ci/run {WEEKLY}")
+    assert weekly["jobs"]["stage"]["steps"][-2]["run"].endswith(f".ci/run {WEEKLY}")

@@ -33,3 +33,9 @@ jobs:
         env:
           STAGE: ${{ matrix.stage }}
           PYTHON: ${{ steps.python.outputs.python-path }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: durations-${{ matrix.stage }}
+          path: .ci/durations/
+          include-hidden-files: true # the folder's name begins with a dot

@@ -27,3 +27,9 @@ jobs:
       - run: sudo env CI=true PATH="$PATH" PYTHON="$PYTHON" .ci/run newest-transformers
         env:
           PYTHON: ${{ steps.python.outputs.python-path }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: durations
+          path: .ci/durations/
+          include-hidden-files: true # the folder's name begins with a dot
