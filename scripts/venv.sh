@@ -147,7 +147,7 @@ make_test_venv() {
 }
 
 make_slow_test_venv() {
-    make_venv jax docs ray huggingface lightning trl test-8bit test-notebook
+    make_venv jax docs ray huggingface lightning trl test-8bit test-notebook test-search
 }
 
 # The tests of the C API need a C and a C++ compiler. Where none is installed, pip brings both.
