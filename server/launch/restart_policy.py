@@ -6,7 +6,8 @@
     a server        the job restarts from its checkpoint    the job stops
 
 Each replacement or restart uses one of `--max-restarts`. A worker that fails because a server is lost counts as that
-server. The job also restarts, even without checkpoints, if the scheduler exits with `MUST_RESTART`.
+server. The job also restarts, even without checkpoints, if the scheduler exits with `MUST_RESTART`. A scheduler that
+crashes before it listens is replaced in any kind of job.
 
 A worker that is refused for its settings, model or data is not replaced, since that would happen again. If the launcher
 has started it, the job ends with the last running command, and waits for no joiner.
@@ -136,6 +137,17 @@ class RestartPolicy:
         if exit.process.role is Role.SERVER:
             return self._server_exited(exit, job)
         return self._worker_exited(exit, job)
+
+    def decide_at_start(self, exit: Exit) -> Decision:
+        """Decide on a scheduler that has exited before it listened, at the job's first start or at a restart.
+
+        Servers and workers start only once they can be given its address. So a replacement has no state to recover.
+        """
+        reason = f"{exit} before the job had started"
+        has_crashed = exit.process.role is Role.SCHEDULER and exit.code not in (0, WRONG_SETTINGS)
+        if has_crashed and self.restarts_left:
+            return self._replace(reason)
+        return self.stop(exit, reason, self._used_up())
 
     def took_part(self, rank: int, roster: RosterView) -> bool:
         """Return whether a remote worker that has exited was part of the job.

@@ -399,7 +399,7 @@ class Supervision:
 
     def _decide(self, exit: Exit, now: float, suspended: Sequence[Process]) -> Decision:
         if self.phase is Phase.STARTING:
-            return self.policy.stop(exit, f"{exit} before the job had started")
+            return self.policy.decide_at_start(exit)
         if self.phase in (Phase.GRACE, Phase.OVER):
             return Continue()  # the first failure counts
         situation = Situation(

@@ -257,8 +257,8 @@ def test_a_process_that_stood_still_is_to_blame_not_who_lost_it() -> None:
     assert supervision.verdict == "worker 1 was killed by SIGKILL", "which it did not do by itself"
 
 
-def starting() -> Supervision:
-    supervision = not_started(running().plan)
+def starting(restarts: int = 0, **settings: Any) -> Supervision:
+    supervision = not_started(running(restarts, **settings).plan)
     supervision.started(SCHED, 100.0)
     return supervision
 
@@ -288,6 +288,31 @@ def test_job_that_starts(events: list[tuple[Any, ...]], phase: Phase, code: int,
     supervision = starting()
     play(supervision, *events)
     assert (supervision.phase, supervision.exit_code, supervision.verdict) == (phase, code, verdict)
+
+
+@pytest.mark.parametrize("settings", [{}, {"gossip": True, "servers": 0}, {"share": Share(True, (0,))}])
+@pytest.mark.parametrize("code", [-9, 1])
+def test_a_scheduler_that_dies_before_it_listens_costs_one_restart(code: int, settings: dict[str, Any]) -> None:
+    supervision = starting(restarts=2, **settings)
+    crash = Exit(SCHED, code)
+    assert supervision.exited(crash, 129.0) == [
+        Say(f"{crash} before the job had started; starting a replacement"),
+        Restart(crash),
+    ]
+
+    # The replacement has the whole start timeout of 30 s.
+    play(supervision, ("started", SCHED, 129.0), ("tick", 158.9))
+    assert (supervision.phase, supervision.policy.restarts_left) == (Phase.STARTING, 1)
+
+    play(supervision, ("exited", crash, 158.9), ("started", SCHED, 158.9), ("exited", crash, 159.0))
+    assert (supervision.phase, supervision.verdict) == (Phase.OVER, f"{crash} before the job had started")
+
+
+@pytest.mark.parametrize("code", [0, 2])
+def test_a_scheduler_that_refuses_to_start_is_not_replaced(code: int) -> None:
+    supervision = starting(restarts=2)
+    assert supervision.exited(Exit(SCHED, code), 101.0) == []
+    assert (supervision.phase, supervision.policy.restarts_left) == (Phase.OVER, 2)
 
 
 def test_nothing_started_at_all() -> None:
