@@ -44,12 +44,25 @@ def is_tensor(value: Any) -> bool:
     return type(value) in (torch.Tensor, torch.nn.Parameter)
 
 
+def is_cupy(value: object) -> bool:
+    """Return whether this is a CuPy array, without importing CuPy."""
+    cupy: Any = sys.modules.get("cupy")
+    return cupy is not None and isinstance(value, cupy.ndarray)
+
+
 def on_host(value: Any) -> Array:
-    """Return an array or a number as an array in host memory. A PyTorch tensor becomes float32."""
+    """Return an array or a number as an array in host memory. A PyTorch tensor becomes float32.
+
+    A CuPy array is copied on the current stream of its own device, and so after the work that writes it. CuPy's `get`,
+    `asnumpy`, `tolist` and `float` take the stream of the current device, so use them only if that is the array's.
+    """
     if type(value) is np.ndarray:
         return value
     if is_tensor(value):
         return value.detach().cpu().float().numpy()
+    if is_cupy(value):
+        with value.device:
+            return value.get()
     return value.get() if hasattr(value, "get") else np.asarray(value)
 
 

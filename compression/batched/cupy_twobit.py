@@ -18,7 +18,7 @@ from msgspec import structs
 
 from kvstore.compression.codec import Array, Params, Payload
 from kvstore.compression.codecs.twobit import TwoBit, sampled_lines, threshold_for
-from kvstore.compression.conversions import moved_to
+from kvstore.compression.conversions import moved_to, on_host
 from kvstore.compression.encoder import EncodedOnDevice, KeyEncoder, Prepared
 from kvstore.compression.kernels.cuda import device, spans, twobit
 from kvstore.compression.kernels.reference.twobit import packed_size
@@ -116,7 +116,7 @@ class _DeviceBatch:
 
     def finish_checks(self) -> None:
         """Wait for the device, drop the keys that are not finite, and allocate the results of the others."""
-        found = self._checks.get().tolist()
+        found = on_host(self._checks).tolist()
         peaks, suitable = iter(found), iter(found[sum(len(key.chunks) for key in self.keys) :])
         finite = []
         for key in self.keys:

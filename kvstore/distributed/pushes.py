@@ -22,7 +22,7 @@ from kvstore.network.joined import LARGEST_MEAN
 from kvstore.network.messages import PushEntry
 from kvstore.runtime.trace import ENCODE, Trace
 from kvstore.shared_types import Failure
-from kvstore.values.arrays import encoder_state, is_cupy, steps_on
+from kvstore.values.arrays import is_cupy, steps_on
 from kvstore.values.machine_sum import MachineSum
 from kvstore.values.magnitude import Magnitude
 from kvstore.values.work import Work
@@ -123,7 +123,7 @@ class EmptyPush(KeyPush):
 
     def _hand_over_residual(self) -> None:
         """Move the key's error feedback to the caller, since no push of this worker would send it."""
-        state = encoder_state(self.key.encoder)
+        state = self.key.encoder.state()
         self.key.encoder.reset()
         # The momentum would have added m + m² + ... times itself to later pushes.
         factors = {"residual": 1.0, "momentum": self._momentum / (1 - self._momentum)}

@@ -27,7 +27,6 @@ from kvstore.store import Updater
 from kvstore.values.arrays import (
     current,
     describe,
-    encoder_state,
     flattened,
     host_view,
     steps_on,
@@ -196,7 +195,7 @@ class LocalKey:
         if self.master.dtype != self.template.dtype:
             arrays[MASTER] = on_host(self.master).reshape(shape)
         arrays |= prefixed(OPTIMIZER, self.state or {})
-        encoder_states = [encoder_state(encoder) for encoder in self.encoders]
+        encoder_states = [encoder.state() for encoder in self.encoders]
         if any(RESIDUAL in state for state in encoder_states):
             nothing = np.zeros(self.n, np.float32)
             arrays[RESIDUAL] = np.concatenate([state.pop(RESIDUAL, nothing) for state in encoder_states])

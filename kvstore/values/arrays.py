@@ -11,20 +11,18 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
-from kvstore.compression.conversions import moved_to
+from kvstore.compression.conversions import is_cupy as is_cupy
+from kvstore.compression.conversions import moved_to, on_host
 from kvstore.compression.copies import LazyDifference
 from kvstore.errors import ArrayError, KVStoreError, NotSupportedError
 from kvstore.shared_types import Key
 from kvstore.values.contribution import DevicePseudoGradient
 from kvstore.values.dtypes import DTYPES, DType, NDArray, accumulator, is_float, named_dtype, stored_dtype
 from kvstore.values.machine_sum import MachineSum
-
-if TYPE_CHECKING:
-    from kvstore.compression.encoder import KeyEncoder
 
 _KINDS = {"numpy": "numpy", "cupy": "cupy", "torch": "torch", "jax": "jax", "jaxlib": "jax"}
 _PROTOCOLS = ("__array_interface__", "__array__", "__cuda_array_interface__", "__dlpack__")
@@ -63,11 +61,6 @@ def is_array(value: object) -> bool:
     if isinstance(value, np.generic | int | float | list | tuple):
         return False
     return isinstance(value, np.ndarray) or any(hasattr(value, name) for name in _PROTOCOLS) or _is_sparse(value)
-
-
-def is_cupy(value: object) -> bool:
-    cupy: Any = sys.modules.get("cupy")
-    return cupy is not None and isinstance(value, cupy.ndarray)
 
 
 def is_immutable(value: object) -> bool:
@@ -293,12 +286,6 @@ def steps_on(flat: Any, steps: Iterator[_Item]) -> Iterator[_Item]:
         yield item
 
 
-def encoder_state(encoder: KeyEncoder) -> dict[str, NDArray]:
-    """Return `encoder.state()`, whichever device its arrays are on."""
-    with current(encoder.residual), current(encoder.momentum):
-        return encoder.state()
-
-
 def _kind(array: Any, key: Key) -> str:
     if type(array) is np.ndarray:  # asked several times for each key of each call
         return "numpy"
@@ -349,7 +336,7 @@ def _host(array: Any, kind: str, key: Key) -> NDArray:
         if kind == "python":
             return _numbers(array, key, None)
         if kind == "cupy":
-            return np.asarray(import_module("cupy").asnumpy(array))
+            return np.asarray(on_host(array))
         if kind == "torch":
             return _torch_host(array)
         return _by_protocol(array) if kind == "other" else np.asarray(array)
@@ -392,7 +379,15 @@ def _by_protocol(array: Any) -> NDArray:
         raise ArrayError(
             f"a {type(array).__name__} on a CUDA device requires CuPy: pip install cupy-cuda13x (or cupy-cuda12x)"
         ) from error
-    return np.asarray(cupy.asnumpy(cupy.asarray(array) if on_cuda else cupy.from_dlpack(array)))
+    if not on_cuda:
+        return np.asarray(on_host(cupy.from_dlpack(array)))
+
+    # `asarray` copies from any other device to the current one, without waiting for the other's stream.
+    # An empty array has no valid address.
+    interface = array.__cuda_array_interface__
+    owner = cupy.cuda.runtime.pointerGetAttributes(interface["data"][0]).device if all(interface["shape"]) else None
+    with cupy.cuda.Device(owner):
+        return np.asarray(cupy.asarray(array).get())
 
 
 def _target(out: Any, kind: str, key: Key) -> NDArray:

@@ -15,6 +15,7 @@ import numpy as np
 from cupy.cuda import nvrtc
 
 from kvstore.compression.codec import Array
+from kvstore.compression.conversions import on_host
 from kvstore.compression.kernels.cuda.sources import OPTIONS, files_by_kernel, source
 from kvstore.errors import ArrayError, NotSupportedError
 
@@ -75,7 +76,7 @@ def moved(array: Array, device: int | None) -> Array:
     source, and the source's later work waits for it.
     """
     if device is None:
-        return cupy.asnumpy(array)
+        return on_host(array)
     if isinstance(array, np.ndarray):
         with cupy.cuda.Device(device):
             return cupy.asarray(array)
@@ -167,5 +168,8 @@ def _binary(file: str, capability: str) -> bytes:
         nvrtc.compileProgram(program, (*OPTIONS, f"--gpu-architecture={target}_{nearest}"))
         binary: bytes = result(program)
         return binary
+    except nvrtc.NVRTCError as error:  # it has only a status, and the log names the cause
+        log = nvrtc.getProgramLog(program).strip()
+        raise NotSupportedError(f"NVRTC cannot compile {file}.cu for {target}_{nearest}: {error}\n{log}") from error
     finally:
         nvrtc.destroyProgram(program)

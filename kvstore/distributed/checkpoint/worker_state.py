@@ -12,7 +12,6 @@ from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
 from kvstore.errors import KVStoreError
 from kvstore.shared_types import Key
-from kvstore.values.arrays import encoder_state
 from kvstore.values.state import CODEC, RESIDUAL, SERVER_INCREMENTS, Arrays
 
 WORKERS = "workers"
@@ -56,7 +55,7 @@ def codec_state(key: DistKey, increments: bool) -> Arrays:
     """
     return {
         name if name == RESIDUAL else CODEC + name: array
-        for name, array in encoder_state(key.encoder).items()
+        for name, array in key.encoder.state().items()
         if increments or not is_increment_state(name)
     }
 
