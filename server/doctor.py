@@ -154,6 +154,9 @@ def judge_cupy(job: Job, report: CupyReport, visible_gpus: int) -> tuple[Verdict
         return Verdict.FAILED, f"with CuPy, {job.error}"
     if report.no_gpu:
         return (Verdict.INCOMPLETE, f"CuPy cannot use the GPU: {report.no_gpu}") if visible_gpus else None
+    if report.no_compiler:
+        text = "CuPy cannot compile kernels, for the reason above. If NVRTC or CUDA's headers are missing"
+        return Verdict.INCOMPLETE, f"{text}: {report.install}"
     for store, keys in report.differing.items():
         if keys:
             text = f"{store!r} gives other results with CuPy than with NumPy, for {', '.join(keys)}. Please report this"
@@ -303,6 +306,7 @@ def _cupy_results(job: Job, report: CupyReport) -> list[str]:
     if report.no_gpu:
         return ["", f"CuPy was not checked, because it has no GPU: {report.no_gpu}"]
     lines = ["", f"CuPy {report.version} on {', '.join(report.devices)}"]
+    lines += report.no_compiler.splitlines()[:_LAST_LINES]
     lines += [f"{store}: {'DIFFERS from' if keys else 'equals'} NumPy" for store, keys in report.differing.items()]
     if report.kernel:
         lines.append(

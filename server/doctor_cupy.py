@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import logging
+import shlex
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +14,7 @@ import msgspec
 import numpy as np
 
 import kvstore
+from kvstore.compression.conversions import on_host
 from kvstore.compression.kernels.choose import kernels_for, prefers_devices
 from kvstore.compression.kernels.reference.twobit import packed_size
 
@@ -26,9 +28,10 @@ LONG_ENOUGH = 0.01
 
 
 class CupyReport(msgspec.Struct):
-    """`no_gpu`: why nothing was checked. `differing`: by store, the keys whose results are not NumPy's.
+    """`no_gpu` or `no_compiler`: why nothing was checked. `install`: the `pip` command that provides a compiler.
 
-    `on_host`: why `dist_sync` did not encode on the GPU. The throughputs are in GB of float32 per second.
+    `differing`: by store, the keys whose results are not NumPy's. `on_host`: why `dist_sync` did not encode on the GPU.
+    The throughputs are in GB of float32 per second.
     """
 
     version: str = ""
@@ -38,6 +41,8 @@ class CupyReport(msgspec.Struct):
     on_host: str = ""
     kernel: float = 0.0
     copy: float = 0.0
+    no_compiler: str = ""
+    install: str = ""
 
 
 class _Warnings(logging.Handler):
@@ -58,6 +63,9 @@ def check(store: kvstore.KVStore) -> CupyReport:
         return CupyReport(no_gpu=f"{type(error).__name__}: {error}".strip().partition("\n")[0])
     if not names:
         return CupyReport(no_gpu="it finds no device")
+    if not cupy.cuda.runtime.is_hip and (problem := _why_no_compiler(cupy, numbers)):
+        install = _pip_command(cupy.__version__, cupy.cuda.runtime.runtimeGetVersion() // 1000)
+        return CupyReport(cupy.__version__, devices=names, no_compiler=problem, install=install)
 
     def put(values: Any, position: int) -> Any:
         with cupy.cuda.Device(position % len(names)):
@@ -78,6 +86,28 @@ def check(store: kvstore.KVStore) -> CupyReport:
     return report
 
 
+def _why_no_compiler(cupy: Any, devices: range) -> str:
+    """Return why gradkv's kernels or CuPy's own cannot be compiled, or ''. Only CuPy's need CUDA's headers."""
+    from kvstore.compression.kernels.cuda.device import why_no_kernels
+
+    try:
+        if problem := max(map(why_no_kernels, devices)):
+            return problem
+        cupy.ones(1, np.float16)
+    except Exception as error:  # each release of CuPy has its own error for missing headers
+        return f"{type(error).__name__}: {error}".strip()
+    return ""
+
+
+def _pip_command(cupy_version: str, cuda_major: int) -> str:
+    """Return the command that installs NVRTC and CUDA's headers, as the extras `cuda12` and `cuda13` do."""
+    suffix = f"-cu{cuda_major}" if cuda_major < 13 else f"=={cuda_major}.*"
+    packages = [f"nvidia-cuda-nvrtc{suffix}", f"nvidia-cuda-runtime{suffix}"]
+    if int(cupy_version.partition(".")[0]) < 14:  # earlier releases do not look for NVRTC among pip's packages
+        packages.append(f"cupy-cuda{cuda_major}x>=14")
+    return shlex.join(["pip", "install", *packages])
+
+
 def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -> dict[str, bytes]:
     """Push two arrays for each key, and return the bytes of all that was pulled."""
     sizes = {f"{name}/{size}": size for name in SETTINGS for size in SIZES}
@@ -88,7 +118,7 @@ def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -
         values = [random.standard_normal((2, size), np.float32) for size in sizes.values()]
         kv.pushpull(keys, [[put(pair[position], position) for position in range(2)] for pair in values], out=outs)
         for name, own in zip(sizes, outs, strict=True):
-            seen[name] += b"".join(out.tobytes() for out in own)
+            seen[name] += b"".join(on_host(out).tobytes() for out in own)
     return seen
 
 

@@ -1,7 +1,9 @@
 """`gradkv doctor`: its verdicts, and its real jobs. tests/cuda/test_doctor.py has those on a GPU."""
 
 import re
+import shlex
 import sys
+import tomllib
 
 import numpy as np
 import pytest
@@ -10,9 +12,10 @@ from click.testing import CliRunner
 from kvstore.server import doctor
 from kvstore.server.cli import cli
 from kvstore.server.doctor import Job, Verdict, WorkerReport
-from kvstore.server.doctor_cupy import CupyReport
+from kvstore.server.doctor_cupy import CupyReport, _pip_command
 from kvstore.server.launch.processes.gpus import find_gpus
 from scripts.tools import gpu_report
+from tests.launched import ROOT
 
 ON_HOST = {"round": 5.0}
 
@@ -134,6 +137,7 @@ PASSED_CUPY = CupyReport("14", devices=["a device"], differing={"device": [], "d
         ("", CupyReport(no_gpu="an old driver"), 1, True, "PASSED", "INCOMPLETE", "an old driver"),
         ("", CupyReport(no_gpu="no driver"), 0, True, "PASSED", "PASSED", "before"),
         ("", CupyReport(no_gpu="no driver"), 0, False, "INCOMPLETE", "INCOMPLETE", "before"),
+        ("", CupyReport(no_compiler="why", install="pip x"), 1, True, "PASSED", "INCOMPLETE", "missing: pip x"),
         ("it crashed", CupyReport(), 0, True, "PASSED", "FAILED", "with CuPy, it crashed"),
     ],
 )
@@ -142,3 +146,11 @@ def test_verdicts_with_cupy(error, report, gpus, has_torch, before, verdict, tex
     found, reason = doctor.with_cupy(Verdict[before], "before", cupy, has_torch)
     assert found is Verdict[verdict]
     assert text in reason
+
+
+@pytest.mark.parametrize("cuda", [12, 13])
+def test_the_advice_installs_what_the_extra_adds_to_cupy(cuda):
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    _cupy, *compiler = extras[f"cuda{cuda}"]
+    assert shlex.split(_pip_command("14.0.0", cuda)) == ["pip", "install", *compiler]
+    assert shlex.split(_pip_command("13.6.0", cuda)) == ["pip", "install", *compiler, f"cupy-cuda{cuda}x>=14"]
