@@ -14,6 +14,7 @@ from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.kernels.choose import SETTING, prefers_devices
 from kvstore.distributed.key import DistKey
 from kvstore.errors import NotSupportedError
+from kvstore.shared_types import Key
 from kvstore.values.arrays import flattened, is_cupy
 from kvstore.values.cupy_batches import converted, on_one_or_more_gpus, summed
 
@@ -31,6 +32,7 @@ class GpuEncoding:
     def __init__(self, on_device: bool) -> None:
         self._on_device = on_device
         self._has_left = False
+        self._room = _ResidualRoom()
 
     def batch(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch | None:
         """Sum and check the next round's gradients that a batch can take. It changes nothing."""
@@ -44,9 +46,9 @@ class GpuEncoding:
                 return None
             self._has_left = True
             log.warning(
-                "rank %d cannot compress its CuPy gradients on the GPU (%s: %s). From now on it copies them to the "
-                "host and compresses them there, with the same results. %s=numba does so without this warning",
-                suitable[0][0].rank, type(error).__name__, str(error).strip().partition("\n")[0], SETTING,
+                "rank %d cannot compress its CuPy gradients on the GPU. From now on it copies them to the host and "
+                "compresses them there, with the same results. %s=numba does so without this warning. Cause: %s: %s",
+                suitable[0][0].rank, SETTING, type(error).__name__, str(error).strip(),
             )  # fmt: skip
             return None
 
@@ -60,7 +62,7 @@ class GpuEncoding:
             if problem := device.why_no_kernels(number):
                 raise NotSupportedError(problem)
         if not self._on_device:
-            _check_room([(key, arrays) for key, arrays, _ in chosen])
+            self._room.reserve([(key, arrays) for key, arrays, _ in chosen])
         lists = {key: [flattened(a, key.key, key.dtype, on_device=True) for a in arrays] for key, arrays, _ in chosen}
         several = [key for key in lists if len(lists[key]) > 1]
         sums = dict(zip(several, summed([lists[key] for key in several], [key.dtype for key in several]), strict=True))
@@ -69,14 +71,50 @@ class GpuEncoding:
         return TwoBitBatch([Gradient(k.encoder, flat, codec, k.round + 1) for (k, _, codec), flat in pushes], True)
 
 
-def _check_room(gradients: Sequence[tuple[DistKey, Sequence[Any]]]) -> None:
-    """Raise MemoryError if new residuals would leave the script less than half of a GPU's free memory."""
-    from kvstore.compression.kernels.cuda.device import free_bytes
+class _ResidualRoom:
+    """Limits all residuals of a store on a GPU to half of the memory that would be free without them.
 
-    needed = Counter[int]()
-    for key, arrays in gradients:
-        if not is_cupy(key.encoder.residual):
-            needed[arrays[0].device.id] += 4 * key.elements
-    for number, size in needed.items():
-        if size > (free := free_bytes(number)) // 2:
-            raise MemoryError(f"the residuals need {size / 1e6:.1f} MB of the {free / 1e6:.1f} MB free on GPU {number}")
+    It keeps running totals, because a model may have many keys, each pushed by a call of its own.
+    """
+
+    def __init__(self) -> None:
+        self._residuals: dict[Key, tuple[int, int]] = {}
+        """The GPU and the bytes of each key's residual."""
+        self._held = Counter[int]()
+        """The bytes of all residuals, by GPU."""
+        self._most_copied = Counter[int]()
+        """The most bytes of float32 copies that a call has needed, by GPU."""
+
+    def reserve(self, gradients: Sequence[tuple[DistKey, Sequence[Any]]]) -> None:
+        """Count the residuals that this call puts on a GPU, and raise MemoryError if they exceed the limit.
+
+        Gradients of another dtype get float32 copies, all at once, which must fit beside the residuals. A call that
+        needs no more than earlier ones is not checked, because the script may use the other half.
+        """
+        from kvstore.compression.kernels.cuda.device import free_bytes
+
+        new = Counter[int]()
+        copies = Counter[int]()
+        for key, arrays in gradients:
+            number, size = arrays[0].device.id, 4 * key.elements
+            if key.dtype != _FLOAT32:
+                copies[number] += size
+            residual: Any = key.encoder.residual
+            if not is_cupy(residual) or residual.device.id != number:
+                # A residual that was counted earlier has been dropped, as by `load`, or now moves to another GPU.
+                old_number, old_size = self._residuals.get(key.key, (number, 0))
+                self._held[old_number] -= old_size
+                self._residuals[key.key] = number, size
+                new[number] += size
+
+        for number in new | (copies - self._most_copied):
+            needed = self._held[number] + new[number] + copies[number]
+            available = self._held[number] + free_bytes(number)
+            if needed > available // 2:
+                what = "the residuals and the gradients' float32 copies" if copies[number] else "the residuals"
+                raise MemoryError(
+                    f"{what} need {needed / 1e6:.1f} MB, over half of the {available / 1e6:.1f} MB that are free "
+                    f"without them on GPU {number}"
+                )
+        self._held += new
+        self._most_copied |= copies

@@ -10,6 +10,8 @@ import pytest
 
 import kvstore
 from kvstore.errors import NonFiniteError
+from kvstore.server import doctor, doctor_cupy
+from kvstore.values.arrays import host_view, is_cupy
 from kvstore.values.dtypes import DTYPES
 from scripts.tools.fake_cuda import cupy_memory, cupy_trace
 from scripts.tools.fake_cuda.cupy_trace import Copy, EventRecord, Launch, StreamWaitEvent, Wait
@@ -237,6 +239,7 @@ def test_copies_between_devices_are_ordered_with_the_callers_streams(
             kv.pushpull(names, gradients, out=gradients)
             kv.pull(names)
     assert all(event.stream == streams[event.device].ptr for event in events if isinstance(event, Launch | Copy))
+    assert all(event.device in (event.source, event.target) for event in events if isinstance(event, Copy))
     between = [at for at, e in enumerate(events) if isinstance(e, Copy) and {e.source, e.target} == {0, 1}]
     assert between or "dist" in name
     for at in between:
@@ -245,6 +248,32 @@ def test_copies_between_devices_are_ordered_with_the_callers_streams(
         assert awaited == StreamWaitEvent(copy.device, copy.stream, produced.event)
         assert done == EventRecord(copy.device, copy.stream, done.event)
         assert released == StreamWaitEvent(copy.source, streams[copy.source].ptr, done.event)
+
+
+class InterfaceOnly:
+    """An array of an unknown library, which names no stream."""
+
+    def __init__(self, array):
+        self._array = array
+        self.__cuda_array_interface__ = array.__cuda_array_interface__ | {"stream": None}
+
+
+class DlpackOnly:
+    def __init__(self, array):
+        self.__dlpack__ = array.__dlpack__
+        self.__dlpack_device__ = array.__dlpack_device__
+
+
+@pytest.mark.parametrize("size", [0, 5])
+@pytest.mark.parametrize("foreign", [InterfaceOnly, DlpackOnly])
+def test_a_foreign_array_is_read_from_its_own_device(put, foreign, size):
+    values = np.arange(size, dtype=np.float32)
+    array = put(values, 1)
+    with array.device:
+        wrapped = foreign(array)
+    with cupy_trace.recording() as events:
+        assert host_view(wrapped, "w").tolist() == values.tolist()
+    assert all(event.source == 1 and event.target == "pageable" for event in events if isinstance(event, Copy))
 
 
 def use_default_stream(cupy, device):
@@ -306,3 +335,105 @@ def test_without_a_compiler_pulls_into_several_arrays_launch_nothing(create, put
         found = train(create("dist_sync", FIXED), put, [DTYPES["float32"]], [(5, 3), (2, 9)], [plain])
     assert_equal(found, train(create("dist_sync", FIXED), on_host, [DTYPES["float32"]], [(5, 3), (2, 9)], [plain]))
     assert not any(isinstance(event, Launch) for event in events)
+
+
+RESIDUAL_BYTES = 1 << 16
+
+
+@pytest.fixture
+def limit_free_memory(fake_cupy, monkeypatch):
+    """Returns a function that leaves GPU 0 so many free bytes, in a new pool. Later allocations reduce them."""
+    pool = fake_cupy.cuda.MemoryPool()
+    monkeypatch.setattr(fake_cupy, "get_default_memory_pool", lambda: pool)
+    with fake_cupy.cuda.using_allocator(pool.malloc):
+        yield lambda size: pool.set_limit(pool.used_bytes() + size)
+
+
+def eight_keys(create, put, dtype):
+    """Return a store, its keys, and a gradient for each. Each key's residual has `RESIDUAL_BYTES`."""
+    kv, keys = create("dist_sync", FIXED), list(range(8))
+    values = np.full(RESIDUAL_BYTES // 4, 0.3, dtype)
+    kv.init(keys, [values] * 8)
+    return kv, keys, [put(values, 0) for _ in keys]
+
+
+def push_in_calls(kv, keys, gradients, keys_per_call):
+    """Push each key once, and return how many residuals are then on the GPU."""
+    for start in range(0, len(keys), keys_per_call):
+        call = slice(start, start + keys_per_call)
+        kv.pushpull(keys[call], gradients[call])
+    return sum(is_cupy(key.encoder.residual) for key in kv._keys.values())
+
+
+@pytest.mark.parametrize(
+    ("dtype", "keys_per_call", "free_residuals", "on_gpu"),
+    [
+        (np.float32, 1, 11, 5),
+        (np.float32, 2, 11, 4),
+        (np.float32, 8, 11, 0),
+        (np.float32, 1, 17, 8),
+        (np.float32, 8, 17, 8),
+        (np.float16, 1, 17, 7),  # beside the residuals, there is one float32 copy
+        (np.float16, 1, 19, 8),
+        (np.float16, 8, 31, 0),  # and here there are eight
+        (np.float16, 8, 33, 8),
+    ],
+)
+def test_all_residuals_take_at_most_half_of_the_free_memory(
+    create, put, limit_free_memory, caplog, dtype, keys_per_call, free_residuals, on_gpu
+):
+    kv, keys, gradients = eight_keys(create, put, dtype)
+    limit_free_memory(free_residuals * RESIDUAL_BYTES)
+    assert push_in_calls(kv, keys, gradients, keys_per_call) == on_gpu
+    assert push_in_calls(kv, keys, gradients, keys_per_call) == (8 if on_gpu == 8 else 0)
+    assert caplog.text.count("over half of the") == (on_gpu < 8)
+
+
+def test_a_later_call_with_more_float32_copies_is_checked_too(create, put, limit_free_memory):
+    kv, keys, gradients = eight_keys(create, put, np.float16)
+    limit_free_memory(31 * RESIDUAL_BYTES)
+    assert push_in_calls(kv, keys, gradients, 1) == 8
+    assert push_in_calls(kv, keys, gradients, 8) == 0
+
+
+def test_residuals_count_once_and_stay_while_the_script_fills_the_gpu(
+    fake_cupy, create, put, limit_free_memory, tmp_path
+):
+    kv, keys, gradients = eight_keys(create, put, np.float32)
+    limit_free_memory(17 * RESIDUAL_BYTES)
+    assert push_in_calls(kv, keys, gradients, 1) == 8
+
+    kv.save(tmp_path / "saved")
+    kv.load(tmp_path / "saved")  # the residuals are on the host now
+    assert push_in_calls(kv, keys, gradients, 1) == 8
+
+    activations = fake_cupy.empty(8 * RESIDUAL_BYTES, np.uint8)
+    assert push_in_calls(kv, keys, gradients, 1) == 8
+    del activations
+
+
+def test_the_warning_shows_the_log_of_a_failed_compilation(create, put, without_compiler, monkeypatch, caplog):
+    from kvstore.compression.kernels.cuda import device
+
+    monkeypatch.setattr(device, "source", lambda file: "int broken = undeclared_name;")
+    monkeypatch.setattr(device, "_module", lambda file, number: device._binary.__wrapped__(file, "80"))
+    device.why_no_kernels.cache_clear()  # the fixture does that again at the end
+    kv, keys, gradients = eight_keys(create, put, np.float32)
+    assert push_in_calls(kv, keys, gradients, 8) == 0
+    assert 'identifier "undeclared_name" is undefined' in caplog.text
+
+
+@pytest.mark.parametrize("lack", ["libnvrtc.so", "CUDA headers"])
+def test_the_doctor_says_what_to_install(fake_cupy, create, without_compiler, monkeypatch, lack):
+    def without_headers(*_):
+        raise RuntimeError("Failed to find CUDA headers")
+
+    if lack == "CUDA headers":
+        monkeypatch.setattr(fake_cupy, "ones", without_headers)
+    else:
+        without_compiler()
+    report = doctor_cupy.check(create("dist_sync"))
+    verdict, reason = doctor.judge_cupy(doctor.Job(), report, visible_gpus=1)
+    assert verdict is doctor.Verdict.INCOMPLETE
+    assert reason.endswith(": pip install 'nvidia-cuda-nvrtc==13.*' 'nvidia-cuda-runtime==13.*'")
+    assert lack in doctor._cupy_results(doctor.Job(), report)[-1]
