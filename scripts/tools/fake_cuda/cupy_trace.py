@@ -11,7 +11,7 @@ default stream of the device, so only `(device, stream)` identifies a stream.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Literal
@@ -67,6 +67,8 @@ class StreamWaitEvent(Event):
 
 
 _recordings: dict[int, list[Event]] = {}
+listeners: list[Callable[[Event], None]] = []
+"""They are called with each event, in the thread that has caused it."""
 
 
 @contextmanager
@@ -81,6 +83,8 @@ def recording() -> Iterator[list[Event]]:
 
 
 def emit(event: Event) -> None:
-    """For the adapter: add an event to all open recordings."""
+    """For the adapter: add an event to all open recordings, and tell the listeners."""
+    for listener in listeners:
+        listener(event)
     for events in _recordings.copy().values():
         events.append(event)

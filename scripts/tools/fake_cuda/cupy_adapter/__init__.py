@@ -10,6 +10,7 @@ compiled by g++ and run in the calling thread. So all work is complete when its 
 | `site/cupy.py`, `loader` | answer `import cupy`; other processes load nothing of this |
 | `tables` | redirects the function tables of cuda-bindings, through which CuPy calls CUDA |
 | `runtime` | the calls that are traced or checked; the others go straight to `device.cpp` |
+| `stream_check` | finds the copies of gradkv that do not run on the stream of their array's device |
 | `ptx` | parses PTX |
 | `instructions`, `prelude.h` | what each instruction computes |
 | `translate` | assembles the C++ of a module, compiles it and caches the result |
@@ -19,8 +20,8 @@ compiled by g++ and run in the calling thread. So all work is complete when its 
 A kernel is aborted, and its launch raises a CUDA error with the reason, if it uses a misaligned address, pageable
 memory or another device's memory, or if its threads deadlock. An unknown instruction raises when its module is loaded.
 
-This cannot show speed, data races, missing synchronization of streams (but see `cupy_trace`), an overrun within CuPy's
-memory pool, or the exact results of approximate instructions. CuPy's reductions use its own kernels, and not CUB.
+This cannot show speed, data races, missing synchronization other than what `stream_check` finds, an overrun within
+CuPy's memory pool, or the exact results of approximate instructions. CuPy's reductions use its own kernels, not CUB.
 Lanes do not run in lockstep: a kernel must call `__syncwarp` before it reads what another lane has written.
 """
 

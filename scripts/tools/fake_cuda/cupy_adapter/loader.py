@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 from importlib.machinery import PathFinder
@@ -18,11 +19,23 @@ def load_cupy() -> None:
         CUPY_ACCELERATORS="",  # CUB's reductions are machine code
         CUPY_COMPILE_WITH_PTX="1",  # saves the time of assembling CuPy's kernels
     )
-    from scripts.tools.fake_cuda.cupy_adapter import runtime, substitutes
+    from scripts.tools.fake_cuda.cupy_adapter import runtime, stream_check, substitutes
 
+    _load_own_nvrtc(packages)
     runtime.install()
     _execute_real_package(packages)
     substitutes.install(sys.modules["cupy"])
+    stream_check.install(sys.modules["cupy"])
+
+
+def _load_own_nvrtc(packages: str) -> None:
+    """Load the NVRTC that scripts/with-fake-cupy installs if the environment has none.
+
+    NVRTC opens its builtins by name, and cuda-pathfinder preloads those only from site-packages.
+    """
+    for pattern in ("libnvrtc-builtins.so.*", "libnvrtc.so.*"):
+        for library in Path(packages, "nvidia", "cu13", "lib").glob(pattern):
+            ctypes.CDLL(str(library), ctypes.RTLD_GLOBAL)
 
 
 def _execute_real_package(packages: str) -> None:
