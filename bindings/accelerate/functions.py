@@ -18,7 +18,7 @@ from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoad
 from kvstore.bindings.accelerate.state import include_state
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import Training
-from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.local_training import Divergence, LocalTraining
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
@@ -203,8 +203,10 @@ class LocalStepsHandle(FixedSettings):
         self._extension = extension = Extension.of(accelerator)
         patches = extension.patches
         internals.around_update(patches, accelerator, optimizer, self._before_step, self._step)
-        atexit.register(self._warn_if_unfinished)
-        patches.callback(atexit.unregister, self._warn_if_unfinished)
+        if local is not None:
+            warn = partial(_warn_if_unfinished, local.divergence)  # a bound method would keep the model until the exit
+            atexit.register(warn)
+            patches.callback(atexit.unregister, warn)
 
     @property
     def steps(self) -> int:
@@ -334,11 +336,10 @@ class LocalStepsHandle(FixedSettings):
         if self._loader is not None:
             self._loader.after_step(self._optimizer)
 
-    def _warn_if_unfinished(self) -> None:
-        if self._cycle is not None and self._cycle.unfinished:
-            log.warning(
-                "the replicas' models may differ: call finish() on the result of use_local_steps after training"
-            )
+
+def _warn_if_unfinished(divergence: Divergence) -> None:
+    if divergence.is_unfinished:
+        log.warning("the replicas' models may differ: call finish() on the result of use_local_steps after training")
 
 
 def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -> None:

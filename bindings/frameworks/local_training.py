@@ -20,6 +20,7 @@ import logging
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -38,6 +39,7 @@ from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.binding import handle_of
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN, VERSION
 from kvstore.bindings.torch.local_steps.checkpoint.save_and_load import saved_steps
+from kvstore.bindings.torch.local_steps.closing import Closing
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.framework_handle import FrameworkHandle
 from kvstore.bindings.torch.model.parameters import Exclusion
@@ -50,8 +52,9 @@ from kvstore.wording import is_unchanged_command, setting
 
 log = logging.getLogger("kvstore")
 
-_using_job: list[LocalSteps] = []
-"""The job's servers serve one `LocalSteps`. The next run closes it, since a program may save after training."""
+_using_job: list[Closing] = []
+"""The job's servers serve one `LocalSteps`. The next run closes it, since a program may save after training. Until
+then only the script's own objects keep it and its model alive."""
 _FROM_FRAMEWORK = ("optimizer", "ddp")
 """The arguments of `LocalSteps` that are not settings, because each run has its own."""
 
@@ -67,6 +70,13 @@ class _Found(NamedTuple):
     scheduler_positions: list[int]
 
 
+@dataclass
+class Divergence:
+    """Whether the replicas have trained since they last had one model."""
+
+    is_unfinished: bool = False
+
+
 class LocalTraining(LifeCycle):
     """Starts, steps, saves and finishes local steps for a framework.
 
@@ -75,7 +85,7 @@ class LocalTraining(LifeCycle):
         local: the `LocalSteps` of the current or last run.
         loader: that run's result of `share_data`, if any.
         notes: those of the last `finish`, by replica.
-        unfinished: whether the replicas' models may differ.
+        divergence: holds `unfinished` for code that must not keep the model alive.
         has_caught_up: whether this replica joined the rounds in the last step, or was late for one.
     """
 
@@ -98,12 +108,13 @@ class LocalTraining(LifeCycle):
         self._interface = interface
         self.loader: SharedLoader | None = None
         self._randomness: OwnRandomness | None = None
-        self.unfinished = self.has_caught_up = False
+        self.divergence = Divergence()
+        self.has_caught_up = False
         self.notes: dict[int, Any] = {}
         self._follows_round = False
         self._finished_at: int | None = None
-        self._open: list[LocalSteps] = []
-        """Holds `local` until another run closes it."""
+        self._open: list[Closing] = []
+        """Has the entry of `local` until another run closes it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return LocalTraining, (self.settings.values_of(self.given), self._interface)
@@ -112,6 +123,15 @@ class LocalTraining(LifeCycle):
     def handle(self) -> FrameworkHandle:
         """That of `local`."""
         return handle_of(self.local)
+
+    @property
+    def unfinished(self) -> bool:
+        """Whether the replicas' models may differ."""
+        return self.divergence.is_unfinished
+
+    @unfinished.setter
+    def unfinished(self, value: bool) -> None:
+        self.divergence.is_unfinished = value
 
     @property
     def has_store(self) -> bool:
@@ -152,7 +172,7 @@ class LocalTraining(LifeCycle):
                 **self.settings.values_of(names_of(Interface.TORCH)) | defaults,
             )
             training.cleanup.push(stack.pop_all())
-        self._open.append(self.local)
+        self._open.append(self.handle.closing)
         self._training, self.unfinished = training, False
         return True
 
@@ -251,12 +271,12 @@ class LocalTraining(LifeCycle):
     def update_optimizers(self) -> None:
         """Pass on the optimizers that the framework has gained during the run. Call it before their first step."""
         optimizers = _inner_optimizers(self._training)
-        if optimizers is not None and self.local in self._open:
+        if optimizers is not None and self.handle.closing in self._open:
             self.local.add_optimizer(*optimizers)
 
     def add_ddp(self, model: torch.nn.Module) -> None:
         """Pass on the DDP wrapper of a model that the framework has wrapped during the run, if it is this run's."""
-        if unwrapped(model) is unwrapped(self._training.model) and self.local in self._open:
+        if unwrapped(model) is unwrapped(self._training.model) and self.handle.closing in self._open:
             for ddp in ddp_around(model):
                 self.local.add_ddp(ddp)
 
@@ -270,7 +290,7 @@ class LocalTraining(LifeCycle):
 
     def record_loss(self, loss: Any) -> None:
         """Take what the framework has of a batch's loss. In manual optimization that may be anything."""
-        if isinstance(loss, torch.Tensor) and loss.numel() == 1 and self.local in self._open:
+        if isinstance(loss, torch.Tensor) and loss.numel() == 1 and self.handle.closing in self._open:
             self.local.record_loss(loss)
 
     def step(self) -> None:
@@ -342,7 +362,7 @@ class LocalTraining(LifeCycle):
 
     def save_dict(self, collective: bool) -> dict[str, Any] | None:
         """A replica that is a process group of its own saves only its own part, and waits for no other."""
-        if collective and self.local in self._open:
+        if collective and self.handle.closing in self._open:
             if self.local.group_spans_replicas:
                 return self.local.checkpoint_dict(*self._training.replica_state())
             with tempfile.TemporaryDirectory(prefix="framework_checkpoint.") as folder:

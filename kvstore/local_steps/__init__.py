@@ -7,6 +7,7 @@
 | `launch_options` | the settings of `launch --local-steps`, as text |
 | `engine` | what happens in a step, and in `finish`; the public class holds one |
 | `loop_engine` | the engine that PyTorch's worker holds, and its state after each call |
+| `departure` | ends a run of that engine, so that the next one can use the store |
 | `ownership`, `arrays` | configure the store; read and write the user's arrays |
 | `time_split` | how a worker's time divides into training and rounds |
 | `footprint` | the memory and disk space that a machine needs |

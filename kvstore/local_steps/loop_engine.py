@@ -12,38 +12,33 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from time import monotonic
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import msgspec
-import numpy as np
 
-from kvstore.errors import ConfigError, OperationTimeoutError
+from kvstore.errors import ConfigError
 from kvstore.local_steps.auto_scale.hint import DivisionHint
 from kvstore.local_steps.auto_scale.rule import Scaling
 from kvstore.local_steps.checks.piggyback import JobChecks
+from kvstore.local_steps.departure import Departure
 from kvstore.local_steps.engine import Arrays, Engine
 from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import Fact, RoundFacts
+from kvstore.local_steps.rounds.fragment import Fragment
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.piggyback import is_piggyback_key
-from kvstore.shared_types import LAST_STEP_TOPIC, Key
+from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
-from kvstore.wording import remedy
 
 log = logging.getLogger("kvstore")
 
-_NEWS_SECONDS = 3.0
-"""Added to a `round_deadline`, because the scheduler learns the workers' steps from their heartbeats."""
 _BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
-_TRAINED_KEYS: WeakKeyDictionary[KVStore, set[Key]] = WeakKeyDictionary()
-"""The names of all arrays that have ever been trained on each store, which cannot delete a key."""
 
 
 class Status(msgspec.Struct, frozen=True):
@@ -73,7 +68,11 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class LoopEngine(Engine):
-    """Adds shared data, standby, loops that end at different steps, and the checks of a job's health."""
+    """Adds shared data, standby, loops that end at different steps, and the checks of a job's health.
+
+    Attributes:
+        departure: ends the run together with the other workers, also after this engine was freed.
+    """
 
     def __init__(
         self,
@@ -103,9 +102,10 @@ class LoopEngine(Engine):
         self._rounds = 0
         self._workers: tuple[int, ...] = ()
         self._may_be_overlooked = self._catch_up.is_behind
+        self.departure = Departure(kv, self.schedule, self._catch_up)
         self._forget_finish()
         kv.participation.tally = kv.participation.throughput = None  # those of an earlier run
-        _TRAINED_KEYS.setdefault(kv, set()).update(self._partition.templates)
+        self.departure.trained_keys.update(self._partition.templates)
         self._follow_loop()
 
     # The script's loop and its data
@@ -259,7 +259,7 @@ class LoopEngine(Engine):
             self._catch_up.notice_missed_finish(self.steps)
         if not self._catch_up.is_behind:  # before the step, since its round may wait for a worker that wants to finish
             self.kvstore.participation.step = self.schedule.next_step(self.steps)
-        self._finishes, self._has_asked = 0, False
+        self.departure.finishes, self._has_asked = 0, False
         self.kvstore.participation.raised_at = None
         syncs = self.syncs_next
         writes = syncs and self.writes_next
@@ -271,7 +271,7 @@ class LoopEngine(Engine):
 
     def note_exception(self) -> None:
         """Record that an exception has ended the loop before `finish`; see `server/scheduler/busy.py`."""
-        if not self._finishes:
+        if not self.departure.finishes:
             self.kvstore.participation.raised_at = monotonic()
 
     def stand_by(self, idle_step: Callable[[], bool]) -> None:
@@ -295,7 +295,7 @@ class LoopEngine(Engine):
             if self._others_have_finished or self._has_asked:  # the second: `finish` is repeated after Ctrl-C
                 break
             self._has_asked = True
-            target = self._furthest(schedule.steps, f"finish {self._finishes + 1}")
+            target = self.departure.furthest(schedule.steps, f"finish {self.departure.finishes + 1}")
             if target == schedule.steps:
                 break
             if not self._is_early:
@@ -308,35 +308,26 @@ class LoopEngine(Engine):
                 target = schedule.grid.next_start(target - 1)
         self._is_early = False
 
-    def _furthest(self, step: int, call: str) -> int:
-        self.kvstore.participation.step = self.steps  # the last call of `step` may have been refused
-        deadline = None
-        if self._catch_up.round_deadline is not None and self.kvstore.checkpoints.workers_replaceable:
-            deadline = self._catch_up.round_deadline + _NEWS_SECONDS
-        advice = remedy(script="Call finish() on every rank", command="See that worker's output")
-        try:
-            steps = self.kvstore.group_at_round(deadline).all_gather(step, f"{LAST_STEP_TOPIC}{step} ({call})", int)
-        except OperationTimeoutError as error:
-            raise OperationTimeoutError(f"{error}. {advice}", **error.facts) from None
-        return int(max([step, *steps.values()]))
-
     @property
     def _others_have_finished(self) -> bool:
         """Whether this worker has caught up with others that have called `finish`, and has yet to call it."""
-        return self._catch_up.entered_at_finish and not self._finishes
+        return self._catch_up.entered_at_finish and not self.departure.finishes
 
     def _forget_finish(self) -> None:
-        """Call it before the step count is set, or others would count idle steps up to the old one."""
-        self._is_early = False
-        self.kvstore.participation.step = self.kvstore.participation.raised_at = None
-        self._finishes = 0
-        """At this step. It pairs up the calls of a joiner, which may have missed the first, with the others'."""
-        self._has_asked = False
+        self._is_early = self._has_asked = False
+        self.departure.forget_finish()
+
+    def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], is_final: bool = False) -> None:
+        try:
+            super()._start_rounds(fragments, weights, is_final)
+        finally:
+            rounds = [fragment.pending for fragment in fragments if fragment.pending is not None]
+            self.departure.exchanges.update(one.handle for one in rounds if one.handle is not None)
 
     def finish(self, arrays: Arrays) -> Arrays:
         self._before_round(writes=True)
         arrays = super().finish(arrays)
-        self._finishes, self._has_asked = self._finishes + 1, False
+        self.departure.finishes, self._has_asked = self.departure.finishes + 1, False
         self.kvstore.participation.raised_at = None
         self._facts.clear(Fact.STOP)
         ledger = self._ledger
@@ -376,7 +367,7 @@ class LoopEngine(Engine):
         if ends_run and self._synced and not any(fragment.pending for fragment in self._partition):
             self._partition.accept_casts(arrays)
         arrays = super().rebind(arrays)
-        _TRAINED_KEYS[self.kvstore].update(self._partition.templates)
+        self.departure.trained_keys.update(self._partition.templates)
         return arrays
 
     def load_state_dict(self, state: Arrays) -> None:
@@ -386,37 +377,16 @@ class LoopEngine(Engine):
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
         self._forget_finish()
-        self.release_keys()
+        self.departure.release_keys(keep=self._partition.templates)
         arrays = super().restart(arrays, steps)
+        self.departure.schedule = self.schedule
+        self.departure.catch_up = self._catch_up
         self._byte_counts, self._may_be_overlooked = None, self._catch_up.is_behind
         self._follow_loop()
         if self._ledger is not None:
             self._ledger.schedule = self.schedule
             self._ledger.start_division()
         return arrays
-
-    def leave(self) -> None:
-        """Raises ConfigError if the other workers train on, since they would wait for this one's rounds."""
-        schedule, step = self.schedule, self.steps
-        may_be_awaited = self.kvstore.num_workers > 1 and not (self._catch_up.is_behind or self._finishes)
-        while may_be_awaited and (furthest := self._furthest(step, "close")) > step:
-            step = furthest
-            if any(schedule.last_start(fragment, step) > schedule.steps for fragment in range(schedule.fragments)):
-                raise ConfigError(
-                    f"worker {self.kvstore.rank} has given up its training at step {self.steps} to begin another, but "
-                    "the other workers train on, so it has to leave the job. If it ran out of memory, as under "
-                    "auto_find_batch_size, start it again with a smaller batch size"
-                )
-        self._forget_finish()
-
-    def release_keys(self, include_trained: bool = False) -> dict[Key, NDArray]:
-        """Empty the keys of arrays that are no longer trained, and return their new values. All ranks call it."""
-        self._partition.join()
-        names = _TRAINED_KEYS[self.kvstore].difference(() if include_trained else self._partition.templates)
-        empty: dict[Key, NDArray] = {name: np.empty(0, np.float32) for name in sorted(names, key=str)}
-        if empty:
-            self.kvstore.broadcast(list(empty), list(empty.values()))
-        return empty
 
 
 def _count_bytes(store: KVStore) -> dict[str, int]:

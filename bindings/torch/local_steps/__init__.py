@@ -12,6 +12,7 @@ its shard.
 | `steps` | the part of `step` and `finish` that every process runs |
 | `loads` | the one path in which every way to load a state ends |
 | `link` | gives all processes of a replica the outcome of each call of their worker |
+| `closing` | closes a `LocalSteps`, also one that was freed |
 | `store_view` | `local.kvstore` in a replica of several processes |
 | `collectives` | warns of a script's frequent collectives between replicas |
 | `replica/` | which processes form a replica under DDP or FSDP2, and their collectives |

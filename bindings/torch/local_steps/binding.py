@@ -24,6 +24,7 @@ from kvstore.bindings.torch.local_steps.averages import Average
 from kvstore.bindings.torch.local_steps.checkpoint.file_names import PATTERN
 from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel, registered_save
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
+from kvstore.bindings.torch.local_steps.closing import Closing
 from kvstore.bindings.torch.local_steps.data.batches import Batches
 from kvstore.bindings.torch.local_steps.data.shared_loader import (
     DataSettings,
@@ -205,8 +206,10 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
         self._final_model = FinalModel(layout, self._link, self._parameters, self.group_spans_replicas)
+        parts = self._final_model, self._link, self._optimizers, self._steps.inner_scaling, self._steps.schedules
+        closing = Closing(layout, self._link.worker, parts)
         self._handle = FrameworkHandle(
-            layout, self._link, self._steps, self._checkpoints, self._final_model, self.group_spans_replicas
+            layout, self._link, self._steps, self._checkpoints, self._final_model, closing, self.group_spans_replicas
         )
         self._loads = loads = Loads(self._link, self._checkpoints, self._copies, self._round_check, self._steps)
         if layout.store is not None:
@@ -522,15 +525,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
 
         It does not `finish`, and DDP stays narrowed. Afterwards only `steps` and `stats` work.
         """
-        if self._link.is_closed:
-            return
-        self._link.run(Worker.close)
-        self._final_model.close()
-        self._link.close()
-        self._optimizers.close()
-        self._steps.inner_scaling.close()
-        self._steps.schedules.close()
-        self._layout.close()
+        self._handle.closing.close()
 
     def set_weights(self) -> None:
         """Continue from the weights that the model has now; see `kvstore.LocalSteps.set_weights`.

@@ -10,6 +10,7 @@ from kvstore.bindings.torch.checkpoint.optimizer_kind import optimizer_in
 from kvstore.bindings.torch.local_steps.checkpoint.final_model import FinalModel
 from kvstore.bindings.torch.local_steps.checkpoint.periodic_entry import PeriodicEntry
 from kvstore.bindings.torch.local_steps.checkpoint.replica import ReplicaCheckpoints
+from kvstore.bindings.torch.local_steps.closing import Closing
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
 from kvstore.bindings.torch.local_steps.data.start import start_sharing
@@ -31,6 +32,7 @@ class FrameworkHandle:
         job_per_shard: whether each of those exchanges its own shard of the model.
         schedules: keeps the learning-rate schedulers at the job's step.
         final_model: sends the model to the first machine in `finish`.
+        closing: closes the `LocalSteps` later on, without keeping its model alive until then.
     """
 
     def __init__(
@@ -40,12 +42,14 @@ class FrameworkHandle:
         steps: ReplicaSteps,
         checkpoints: ReplicaCheckpoints,
         final_model: FinalModel,
+        closing: Closing,
         group_spans_replicas: bool,
     ) -> None:
         self.replica_group = layout.replica
         self.job_per_shard = layout.job_per_shard
         self.schedules = steps.schedules
         self.final_model = final_model
+        self.closing = closing
         self._link = link
         self._steps = steps
         self._checkpoints = checkpoints

@@ -61,8 +61,6 @@ class WorkerLink:
         """None in a follower under DDP, which only has a copy of the leader's weights."""
         self._layout = layout
         self._parameters = parameters
-        self._sigterm: Watch | None = None
-        """In a follower: its leader may need one more step of the replica to save."""
         self._gathered: GatheredParameters | None = None
         if layout.gathers_shards:
             self._gathered = GatheredParameters(parameters, layout.replica, self.requests)
@@ -127,8 +125,6 @@ class WorkerLink:
             del self.edits  # it would keep the worker and its copy of the model alive
         self.worker = self.process_edits = self._gathered = None
         self.requests.clear()
-        if self._sigterm is not None:
-            self._sigterm.close()
         self.is_closed = True
 
     @contextmanager
@@ -170,8 +166,8 @@ class WorkerLink:
         outcomes = msgspec.convert(self.requests.exchange_outcomes(own), list[_Outcome])
         of_worker = outcomes[self._layout.worker_position]
         self.status, self.has_periodic_checkpoints = of_worker.status, of_worker.has_periodic_checkpoints
-        if self.has_periodic_checkpoints and self._layout.is_follower and self._sigterm is None:
-            self._sigterm = Watch(outlive_leader)
+        if self.has_periodic_checkpoints and self._layout.is_follower and self._layout.sigterm is None:
+            self._layout.sigterm = Watch(outlive_leader)
         if any(outcome.is_ending for outcome in outcomes) and not is_ending():
             signal.raise_signal(signal.SIGTERM)  # a replica cannot train without one of its processes
         if of_worker.written and self._layout.has_followers:

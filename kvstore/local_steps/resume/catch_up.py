@@ -7,6 +7,7 @@ weights and enters at one of those counts, while the others continue (`KVStore.p
 from __future__ import annotations
 
 import logging
+import weakref
 from dataclasses import dataclass
 
 from kvstore.local_steps.resume.step_count import record_round, recorded_step
@@ -40,11 +41,18 @@ class CatchUp:
 
     def __init__(self, kv: KVStore, fragments: Partition, round_deadline: float | None) -> None:
         self._kv = kv
-        self._fragments = fragments
+        self._partition = weakref.ref(fragments)
+        """Weak, because a `Departure` keeps this object for longer than the global weights are needed."""
         self.round_deadline = round_deadline
         self.is_behind = kv.participation.is_behind(())
         self.has_announced = False
         self.entered_at_finish = False
+
+    @property
+    def _fragments(self) -> Partition:
+        partition = self._partition()
+        assert partition is not None, "the engine holds it"
+        return partition
 
     def announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
         """Announce that this worker is at `step`, and is about to push the fragments in `starting`."""

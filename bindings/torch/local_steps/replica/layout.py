@@ -50,6 +50,7 @@ from kvstore.launchers.process_group import (
 )
 from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, separate_job
 from kvstore.local_steps.resume.run_order import has_trained
+from kvstore.runtime.termination import Watch
 from kvstore.store import KVStore
 from kvstore.terminal import inform
 
@@ -108,6 +109,8 @@ class Layout:
         self.store: KVStore | None = None
         self.replica = Replica()
         self.nested = self.gathers_shards = self.job_per_shard = False
+        self.sigterm: Watch | None = None
+        """In a follower, until `close`: its leader may need one more step of the replica to save."""
         self._replica_size = replica_size
         self._replicas: list[list[int]] = []
         """The groups to which a DDP over all processes is narrowed; empty if it is left alone."""
@@ -184,7 +187,9 @@ class Layout:
         return bool(ddps)
 
     def close(self) -> None:
-        """Leave a separate job, which no later binding can use."""
+        """Leave a separate job, which no later binding can use, and stop watching for SIGTERM."""
+        if self.sigterm is not None:
+            self.sigterm.close()
         BESIDE_SEPARATE_JOBS.clear()
         if self.store in _SEPARATE_STORES:
             _SEPARATE_STORES.remove(self.store)

@@ -11,6 +11,7 @@ import msgspec
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.description.job import JobDescription
+from kvstore.bindings.torch.local_steps.checkpoint.completeness import CheckpointCheck
 from kvstore.bindings.torch.local_steps.checkpoint.worker import WorkerCheckpoints
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import ScheduleReports
@@ -20,6 +21,7 @@ from kvstore.bindings.torch.local_steps.worker.untrained_state import UntrainedS
 from kvstore.bindings.torch.model.parameters import Change, Parameters, as_stored, is_sharded, trained_tensors
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.checks.piggyback import JobChecks
+from kvstore.local_steps.departure import Departure
 from kvstore.local_steps.loop_engine import LoopEngine, Status
 from kvstore.local_steps.resume.run_order import CurrentRun
 from kvstore.local_steps.rounds.facts import RoundFacts
@@ -38,6 +40,7 @@ class Worker:
 
     Attributes:
         facts, schedule_reports, checks: the tables that are sent with each round.
+        leave_store: leaves the store to the next binding. All workers call it. It does not keep the model alive.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class Worker:
         self.checkpoints = WorkerCheckpoints(
             self.engine, parameters, self._keys, registered, self.untrained, self.facts, self._written
         )
+        self.leave_store = partial(_leave_store, self._keys, self.engine.departure, self.checkpoints.completeness)
 
     @property
     def trained_names(self) -> list[str]:
@@ -170,15 +174,6 @@ class Worker:
         self.untrained.frozen.modified.record(change.frozen)
         self._written.update(self._parameters.tensors, self._parameters.frozen)
 
-    def close(self) -> None:
-        """Leave the store to the next binding."""
-        self.engine.leave()
-        self.checkpoints.completeness.check_now(self.kvstore.group)
-        if not self.kvstore.replaces:  # a joiner takes no part in broadcasts
-            self.engine.release_keys(include_trained=True)
-        self._keys.release()
-        self.kvstore.checkpoints.steps.release()
-
     def _before_round(self) -> None:
         tensors = self._parameters.tensors
         self.engine.frozen = {name for name, tensor in tensors.items() if not tensor.requires_grad}
@@ -199,6 +194,16 @@ class Worker:
         self.checkpoints.completeness.after_round()
         for text in self.checks.take_warnings():
             log.warning("%s", text)
+
+
+def _leave_store(keys: BindingKeys, departure: Departure, completeness: CheckpointCheck) -> None:
+    store = keys.store
+    departure.leave()
+    completeness.check_now(store.group)
+    if not store.replaces:  # a joiner takes no part in broadcasts
+        departure.release_keys()
+    keys.release()
+    store.checkpoints.steps.release()
 
 
 def _is_split(tensor: Tensor) -> bool:
