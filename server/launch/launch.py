@@ -130,7 +130,8 @@ def launch(options: Mapping[str, Any]) -> int:
         if found:
             _say(f"{directory} has a checkpoint: the next launch with this directory resumes from round {found}")
         else:
-            _say(f"{directory} has no checkpoint yet")
+            start = plan.resume or "the beginning"
+            _say(f"{directory} has no checkpoint yet: the same command starts the job again from {start}")
     return code
 
 

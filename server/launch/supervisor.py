@@ -160,7 +160,7 @@ def _end_remote_workers(gateway: Gateway, supervision: Supervision, resources: R
         supervision.remote.await_relaunch(supervision.exit_code)
         gateway.join_server.linger()
         if any(worker.assignment.code is None for worker in supervision.remote.responding):
-            say(resources.err, "every `gradkv join` keeps waiting: run the same command again to resume the job")
+            say(resources.err, "every `gradkv join` keeps waiting: run the same command again, and they reconnect")
         return
     if has_crashed:
         code, text = 1, "the job's launcher has failed"

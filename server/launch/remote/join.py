@@ -292,12 +292,13 @@ class _Join:
         )
 
     def _outage_advice(self, timeout: float, setting: str) -> str:
+        """Return what to do about a silent first machine. Only that machine knows whether it has a checkpoint."""
         if not self.config.snapshot_dir:
             return ""
         return (
             f"this machine waits up to {timeout:g} s for the first machine ({setting}). If that has restarted, run the "
-            "same `gradkv launch` there: the job resumes from its checkpoint. "
-        ) + (self._takeover_advice() or "This machine has no copy of that checkpoint, so it cannot take over")
+            "same `gradkv launch` there: the job resumes if it has a checkpoint, and otherwise starts again. "
+        ) + (self._takeover_advice() or "This machine has no copy of a checkpoint, so it cannot take over")
 
     def _takeover_advice(self) -> str:
         copy = self.disk.latest_copy() if self.disk else None

@@ -93,6 +93,33 @@ def test_after_a_shutdown_each_join_of_a_fixed_job_resumes_with_its_rank(command
         command.finish(130)
 
 
+def test_after_a_shutdown_in_the_first_round_the_same_command_starts_the_job_again(commands, tmp_path):
+    # The first round ends only once the file `relaunched` exists, so the first launch cannot write a checkpoint.
+    relaunched = tmp_path / "relaunched"
+    program = PROGRAM.replace("time.sleep(0.05)", f"time.sleep(0.05 if os.path.exists({str(relaunched)!r}) else 100)")
+    (tmp_path / "train.py").write_text(program)
+    port = commands.enter_context(reserved_port())
+    launch = launch_command(tmp_path, f"-n 2 --remote-workers 1 --max-workers 3 --host 127.0.0.1:{port}")
+
+    launcher = commands.start(*launch)
+    join = commands.join("", launcher.token, program)
+    join.expect("worker 1 begins at 0")
+    launcher.process.terminate()
+    assert launcher.finish(143).splitlines()[-2:] == [
+        "gradkv: every `gradkv join` keeps waiting: run the same command again, and they reconnect",
+        f"gradkv: {tmp_path / 'saved'} has no checkpoint yet: the same command starts the job again from the beginning",
+    ]
+    join.expect("run the same `gradkv launch` there: the job resumes if it has a checkpoint, and otherwise starts")
+
+    relaunched.touch()
+    launcher = commands.start(*launch)
+    join.expect(r"worker 1 begins at 0 with 0\.0")
+    join.expect("step 2 with 2 workers")
+    (tmp_path / "done").touch()
+    join.finish()
+    assert "the job has succeeded" in launcher.finish()
+
+
 @needs_root
 def test_after_a_loss_of_power_a_join_ends_all_processes_of_its_torchrun_and_resumes(commands, tmp_path):
     pytest.importorskip("torch")

@@ -156,5 +156,5 @@ def test_the_old_first_machine_gets_neither_machines_nor_files_of_the_new_one(st
 
 def test_a_machine_may_decline_the_copy(start, tmp_path):
     job = start(join_options=["--no-local-checkpoints"])
-    job.lose_first("has no copy of that checkpoint")
+    job.lose_first("has no copy of a checkpoint")
     assert not list(tmp_path.glob("*/state/*/*.server-*"))

@@ -84,3 +84,8 @@ def test_a_file_system_without_permissions_gets_no_secret(launch, tmp_path, monk
     secret, said = launch()
     assert secret and "cannot restrict a file to its owner. Set KVSTORE_SECRET" in said
     assert not list((tmp_path / "saved").iterdir())
+
+
+def test_a_stopped_job_without_a_checkpoint_of_its_own_starts_again_from_what_it_resumed(launch):
+    _, messages = launch(f"{RESUMABLE} --resume old", code=143)
+    assert messages.endswith("saved has no checkpoint yet: the same command starts the job again from old\n")
