@@ -38,6 +38,11 @@ _REACHING_OUT = tuple(ENVIRONMENT[name] for name in ("node_host", "interface", "
 THREADS = ("OMP_NUM_THREADS", "NUMBA_NUM_THREADS")
 """How many threads a process computes with: PyTorch, OpenBLAS and MKL heed the first. Without them, each takes a thread
 for every core, and several workers on one machine fight for the cores. Our servers compute with one thread."""
+_SPIN_COUNT = "1000"
+"""Times that an idle thread of GNU OpenMP, which PyTorch uses on Linux, polls for work before it sleeps.
+
+This lasts some tens of microseconds, which bridges the gap between two operations. The default is 300,000. libgomp
+itself chooses 1,000 under `OMP_WAIT_POLICY=ACTIVE`, if one process has more threads than there are cores."""
 
 
 def new_job() -> str:
@@ -223,7 +228,7 @@ class Plan:
         given = {**defaults, **passed_on, **self.env, **extra}
         given.pop(ENVIRONMENT["remote_workers"], None)
         if self.remote_workers:
-            given = self._behind_gateway(process, given)
+            given = _with_short_spins(self._behind_gateway(process, given))
         if self.local_steps:  # the scheduler and the servers word their messages by it
             job |= environment_of(local_steps=self.local_steps)
         return _with_sitecustomize(given | job) if process.role is Role.WORKER else given | job
@@ -294,7 +299,20 @@ def joined_environment(job: Mapping[str, str], inherited: Mapping[str, str]) -> 
     """Return the environment of a remote worker. `job`: the variables from the token."""
     passed_on = {name: value for name, value in inherited.items() if name not in (*SET_BY_LAUNCHER, "KVSTORE_TOKEN")}
     own = environment_of(role=Role.WORKER, gateway=True)
-    return _with_sitecustomize({**MALLOC_ENVIRONMENT, **passed_on, **own, **job})
+    return _with_sitecustomize(_with_short_spins({**MALLOC_ENVIRONMENT, **passed_on, **own, **job}))
+
+
+def _with_short_spins(environment: dict[str, str]) -> dict[str, str]:
+    """Let a process's idle OpenMP threads give up their cores, unless the user has chosen how they wait.
+
+    A `join` may bring another worker to this machine at any time, so `thread_limits` cannot divide the cores in
+    advance. Each worker keeps a thread for every core instead, and the system divides the cores among the threads that
+    have work. With OpenMP's default, idle threads would spin for milliseconds on cores that the other worker needs,
+    which makes both several times slower. The OpenMP of LLVM yields its cores without being asked.
+    """
+    if "OMP_WAIT_POLICY" in environment:  # GOMP_SPINCOUNT would override it
+        return environment
+    return {"GOMP_SPINCOUNT": _SPIN_COUNT, **environment}
 
 
 def _with_sitecustomize(environment: dict[str, str]) -> dict[str, str]:

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from kvstore.config import REQUIRED_FOR_GOSSIP, read_config
 from kvstore.errors import ConfigError
-from kvstore.server.launch.plan import Plan, variables
+from kvstore.server.launch.plan import Plan, joined_environment, variables
 from kvstore.server.launch.processes.output import Process
 from kvstore.server.launch.remote.address import PublicAddress
 from kvstore.server.launch.remote.token import read_token
@@ -75,6 +75,33 @@ def test_workers_share_the_cores_unless_the_user_says_otherwise(monkeypatch: pyt
     for made, inherited in ((plan(), by_user), (plan(env=by_user), {}), (plan(worker_env=by_user), {})):
         assert made.environment(WORKER, 1, inherited)["OMP_NUM_THREADS"] == "5"
         assert made.remark(inherited) == ""
+
+
+@pytest.mark.parametrize(
+    ("by_user", "spin_count"),
+    [
+        ({}, "1000"),
+        ({"OMP_NUM_THREADS": "5"}, "1000"),
+        ({"GOMP_SPINCOUNT": "7"}, "7"),
+        ({"OMP_WAIT_POLICY": "ACTIVE"}, None),
+    ],
+)
+def test_the_workers_of_launch_and_join_give_up_idle_cores_and_keep_all_threads(
+    by_user: dict[str, str], spin_count: str | None
+) -> None:
+    first = Process(Role.WORKER, 0)
+    for seen in (
+        plan(remote_workers=2).environment(first, 1, by_user),
+        plan(remote_workers=2, env=by_user).environment(first, 1, {}),
+        plan(remote_workers=2, worker_env=by_user).environment(first, 1, {}),
+        joined_environment({}, by_user),
+    ):
+        assert seen.get("GOMP_SPINCOUNT") == spin_count
+        assert seen.get("OMP_NUM_THREADS") == by_user.get("OMP_NUM_THREADS")
+
+
+def test_a_job_that_nobody_can_join_leaves_the_waits_of_openmp_alone() -> None:
+    assert "GOMP_SPINCOUNT" not in plan().environment(WORKER, 1, {})
 
 
 def test_variables_go_where_they_were_meant() -> None:
