@@ -156,7 +156,7 @@ def judge_cupy(job: Job, report: CupyReport, visible_gpus: int) -> tuple[Verdict
         return (Verdict.INCOMPLETE, f"CuPy cannot use the GPU: {report.no_gpu}") if visible_gpus else None
     if report.no_compiler:
         text = "CuPy cannot compile kernels, for the reason above. If NVRTC or CUDA's headers are missing"
-        return Verdict.INCOMPLETE, f"{text}: {report.install}"
+        return Verdict.INCOMPLETE, f"{text}, run `{report.install}`"
     for store, keys in report.differing.items():
         if keys:
             text = f"{store!r} gives other results with CuPy than with NumPy, for {', '.join(keys)}. Please report this"

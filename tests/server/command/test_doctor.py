@@ -137,7 +137,7 @@ PASSED_CUPY = CupyReport("14", devices=["a device"], differing={"device": [], "d
         ("", CupyReport(no_gpu="an old driver"), 1, True, "PASSED", "INCOMPLETE", "an old driver"),
         ("", CupyReport(no_gpu="no driver"), 0, True, "PASSED", "PASSED", "before"),
         ("", CupyReport(no_gpu="no driver"), 0, False, "INCOMPLETE", "INCOMPLETE", "before"),
-        ("", CupyReport(no_compiler="why", install="pip x"), 1, True, "PASSED", "INCOMPLETE", "missing: pip x"),
+        ("", CupyReport(no_compiler="why", install="pip x"), 1, True, "PASSED", "INCOMPLETE", "run `pip x`"),
         ("it crashed", CupyReport(), 0, True, "PASSED", "FAILED", "with CuPy, it crashed"),
     ],
 )
