@@ -163,6 +163,7 @@ class DistCheckpoints(Checkpoints):
         if self._watch is not None:
             self._watch.close()
         self._writer.latest = None
+        self._writer.unpin()
 
     def finish_writing(self) -> None:
         """Wait for this worker's files. After closing its store, a program may resume from them or copy them."""

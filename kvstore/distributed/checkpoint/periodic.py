@@ -120,7 +120,8 @@ class PeriodicWriter:
         self._announced: set[int] = set()
         """The moments for which this worker has announced a checkpoint that it has not copied yet."""
         self._pinned: list[Entry] = []
-        """A resumed script needs the state of objects that it has since discarded, so their entries stay alive."""
+        """A resumed script needs the state of objects that it has since discarded, so their entries stay alive.
+        Not those of `LocalSteps`, whose checkpoints end with it."""
         self._copied_bytes = 0
         """How much this worker itself had to write for the last checkpoint."""
         self._writes_own_file = False
@@ -140,7 +141,8 @@ class PeriodicWriter:
     def include(self, entry: Entry) -> None:
         """Note a new entry of the registry."""
         if self.enabled:
-            self._pinned.append(entry)
+            if self.follows_pushes:
+                self._pinned.append(entry)
             self._state_machine.member.holds_model |= entry.replicated
 
     def unpin(self) -> None:

@@ -62,6 +62,10 @@ def check_other_stages_leave_training_unchanged():
     life_cycles.other_stages(with_error_feedback)
 
 
+def check_a_deleted_trainer_is_freed():
+    life_cycles.a_deleted_trainer_is_freed(with_error_feedback)
+
+
 def check_what_cannot_work_is_refused():
     life_cycles.refusals(CompressionCallback)
 

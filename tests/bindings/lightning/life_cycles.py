@@ -29,6 +29,7 @@ from lightning.pytorch.tuner import Tuner
 from kvstore.bindings.lightning import CompressionCallback
 from kvstore.bindings.torch import codec_hook
 from kvstore.errors import CheckpointError, ConfigError, MismatchError, NotSupportedError
+from tests.bindings.frameworks.freeing import assert_freed
 from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
 
@@ -263,3 +264,11 @@ def changed_lightning(make):
     del checkpoints._train_time_interval
     with pytest.raises(NotSupportedError, match=rf"ModelCheckpoint\._train_time_interval, which is {version}"):
         make().setup(trainer, Net(), "fit")
+
+
+def a_deleted_trainer_is_freed(make):
+    def train():
+        run = fit(make(), max_epochs=1)
+        return run.net, run.trainer.optimizers[0]
+
+    assert_freed(train)

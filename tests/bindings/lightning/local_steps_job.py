@@ -197,6 +197,10 @@ def check_what_cannot_work_is_refused():
         fit(make(), max_steps=1, sync_batchnorm=True)
 
 
+def check_a_deleted_trainer_is_freed():
+    life_cycles.a_deleted_trainer_is_freed(make)
+
+
 def check_an_earlier_trainer_still_saves_its_model():
     earlier = fit(make(), max_steps=1)
     assert synchronized(fit(LocalStepsCallback(2), net=Net(32), max_steps=4)) == [2, 4]

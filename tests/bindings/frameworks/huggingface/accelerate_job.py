@@ -26,6 +26,7 @@ from probes import (
 from kvstore.bindings.accelerate import compress_gradients, skip_initial_broadcast, use_local_steps
 from kvstore.compat import discovery
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
+from tests.bindings.frameworks.freeing import assert_freed
 from tests.bindings.frameworks.searches import search_allowed
 from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
@@ -151,6 +152,16 @@ def check_an_accelerator_serves_another_run():
         whole = first.run()
         first.accelerator.free_memory()
         assert torch.equal(Training(method, first.accelerator).run(), whole)
+
+
+def check_deleted_objects_are_freed():
+    def train(method):
+        training = Training(method)
+        training.run()
+        return training.model, training.optimizer
+
+    assert_freed(lambda: train(TOPK))
+    assert_freed(lambda: train("local"))
 
 
 def check_a_model_and_an_optimizer_that_are_prepared_later_are_passed_on():

@@ -37,6 +37,7 @@ from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
 from kvstore.compat import trainer_search
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
+from tests.bindings.frameworks.freeing import assert_freed
 from tests.bindings.frameworks.searches import search_allowed
 from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
@@ -231,6 +232,16 @@ def check_attaching_again_or_to_the_next_trainer_changes_nothing():
         first.train()
         assert torch.equal(trained(callback, max_steps=5), weights(first.model))
         assert "_inner_training_loop" not in vars(first)
+
+
+def check_a_deleted_trainer_is_freed():
+    def train(make_callback):
+        trainer = trainer_for(make_callback(), model=Small(), max_steps=5)
+        trainer.train()
+        return trainer.model, trainer.optimizer
+
+    assert_freed(partial(train, partial(CompressionCallback, TOPK)))
+    assert_freed(partial(train, local_steps))
 
 
 def check_a_trial_saves_in_its_own_directory():
