@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -44,7 +45,7 @@ class _DdpStandIn:
         self._name = type(uncompiled(model)).__name__
         self._average = compressor.after_backward
         self._is_accumulating = False
-        self._has_new_gradients = False
+        self._has_new_gradients = has_new_gradients = threading.Event()
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
@@ -58,9 +59,11 @@ class _DdpStandIn:
 
         patches.enter_context(model.register_forward_pre_hook(before_forward))
         patches.enter_context(model.register_forward_hook(after_forward))
+
+        # The garbage collector does not see into these hooks. One that referred to this object would keep the model.
         for parameter in model.parameters():
             if parameter.requires_grad:
-                patches.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))
+                patches.enter_context(parameter.register_post_accumulate_grad_hook(lambda _: has_new_gradients.set()))
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -81,15 +84,12 @@ class _DdpStandIn:
             if tensor.grad_fn is not None:
                 tensor.register_hook(self._begin_backward)
 
-    def _note_gradient(self, _: Tensor) -> None:
-        self._has_new_gradients = True
-
     def _begin_backward(self, _: Tensor) -> None:
         at_end_of_pass(self._end_backward)
 
     def _end_backward(self) -> None:
-        if self._has_new_gradients:  # not after `autograd.grad`, and once for several outputs
-            self._has_new_gradients = False
+        if self._has_new_gradients.is_set():  # not after `autograd.grad`, and once for several outputs
+            self._has_new_gradients.clear()
             self._average()
 
 

@@ -2,9 +2,11 @@
 
 import dataclasses
 import gc
+import importlib
 import weakref
 from functools import partial
 from importlib.util import find_spec
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,8 +19,9 @@ from torch.utils.data import DataLoader  # noqa: E402
 
 from kvstore.bindings.frameworks.life_cycle import Training  # noqa: E402
 from kvstore.bindings.frameworks.local_training import LocalTraining  # noqa: E402
+from kvstore.bindings.frameworks.patches import Patches  # noqa: E402
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Module, Trainer  # noqa: E402
-from tests.bindings.frameworks.freeing import Net, Watched  # noqa: E402
+from tests.bindings.frameworks.freeing import Net, Watched, assert_freed  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 SAMPLES = [torch.ones(4)] * 5
@@ -141,6 +144,8 @@ def script_of(package, name, function, **options):
 def test_one_collection_frees_the_model_and_the_optimizer(package, script, periodic, make_job, tmp_path, monkeypatch):
     monkeypatch.setenv(ENVIRONMENT["root_uri"], "127.0.0.1")  # otherwise Lightning trains alone
     settings = {"checkpoint_dir": str(tmp_path / "saved"), "checkpoint_every": 1} if periodic else {}
+    importlib.import_module(package)
+    gc.freeze()  # collecting takes long among the objects of a freshly imported package
     job = make_job(2 if package == "torch" else 1, **settings)
 
     def worker(store):
@@ -155,6 +160,24 @@ def test_one_collection_frees_the_model_and_the_optimizer(package, script, perio
         job.parallel(lambda store: store.close())
         gc.collect()
     assert [watched.alive() for watched, _ in results] == [[]] * len(results)
+
+
+@pytest.mark.skipif(not find_spec("accelerate"), reason="accelerate is not installed")
+def test_the_hooks_that_stand_in_for_ddp_do_not_keep_the_model():
+    """Under `gradkv launch`, they compress the gradients of a machine that has one process."""
+    from accelerate import Accelerator
+
+    from kvstore.bindings.accelerate.compression import stand_in_for_ddp
+
+    def script():
+        net = Net()
+        adam = torch.optim.AdamW(net.parameters())
+        compressor = SimpleNamespace(needs_after_backward=True, before_forward=net.train, after_backward=net.train)
+        stand_in_for_ddp(Patches(), Accelerator(cpu=True), net, compressor)
+        train(net, adam)
+        return net, adam
+
+    assert_freed(script)
 
 
 def begin_run(cycle, steps, start):
