@@ -198,9 +198,10 @@ class BaseStore(ABC):
 
     def _check_open(self) -> None:
         if self._process not in (None, os.getpid()):
-            text = (
-                f"belongs to process {self._process}, from which this one was forked: create a new store in the child"
+            raise ClosedError(
+                f"this {self.type!r} store belongs to process {self._process}, from which this one was forked. Use it "
+                "only in that process: send the child's arrays there through a multiprocessing queue or pipe, or use "
+                "threads in place of child processes"
             )
-            raise ClosedError(f"this {self.type!r} store {text}")
         if self._closed:
             raise ClosedError(f"this {self.type!r} store is closed")

@@ -371,9 +371,7 @@ class ZmqTransport:
         if self._closed:
             raise ClosedError("this connection is closed")
         if self._forks != _forks:
-            raise ClosedError(
-                "this connection belongs to the parent of this forked process: create a new store in the child"
-            )
+            raise ClosedError("this connection belongs to the parent of this forked process: use it only in the parent")
 
 
 def _real_endpoint(socket: zmq.Socket[bytes]) -> str:

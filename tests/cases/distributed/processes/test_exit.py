@@ -121,6 +121,7 @@ def use_local_store(answers: Any) -> None:
 
 def fork_often() -> Any:
     import multiprocessing
+    from concurrent.futures import ThreadPoolExecutor
 
     kv = kvstore.create("dist_sync")
     ones = np.ones(1000, np.float32)
@@ -153,6 +154,14 @@ def fork_often() -> Any:
     codes.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
     exact = exact and bool((kv.pushpull("w", ones) == kv.num_workers).all())
 
+    # What the error advises: the child hands its array to the parent, or a thread takes the child's place.
+    child = fork.Process(target=lambda: answers.put(ones * 3))
+    child.start()
+    exact = exact and bool((kv.pushpull("w", answers.get()) == 3 * kv.num_workers).all())
+    child.join(30.0)
+    with ThreadPoolExecutor(1) as pool:
+        exact = exact and bool((pool.submit(kv.pushpull, "w", ones * 4).result() == 4 * kv.num_workers).all())
+
     spawn = multiprocessing.get_context("spawn")
     queue = spawn.SimpleQueue()
     other = spawn.Process(target=use_local_store, args=(queue,))
@@ -172,5 +181,6 @@ def test_forked_children_leave_the_store_alone(run_job: Any) -> None:
         assert exact and codes == [0] and count == 83
         for error in inherited[:3]:
             assert error[0] == "ClosedError" and "forked" in error[1]
+            assert "multiprocessing queue" in error[1] and "threads" in error[1] and "new store" not in error[1]
         assert inherited[3] is None, "a child may close what it inherited: nothing happens"
         assert local == [5.0] * 3
