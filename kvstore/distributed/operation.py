@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from kvstore.distributed.receiver import Receiver
 from kvstore.errors import KVStoreError
+from kvstore.network.bandwidth import Departure
 from kvstore.network.messages import ChunkEntry, Message, PushEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.runtime.handle import Handle
@@ -140,6 +141,7 @@ class Push(msgspec.Struct, eq=False, gc=False):
     """What waits for its acknowledgement; set when it is submitted."""
     size: int = 0
     """That of the frame."""
+    departure: Departure = _UNSUBMITTED
 
     def __post_init__(self) -> None:
         self.size = frame_bytes(self.frame)
@@ -162,6 +164,7 @@ class Pull(msgspec.Struct, eq=False, gc=False):
     """What is sent with the entry: the row numbers of a `RowQuery`."""
     operation: Operation = _UNSUBMITTED
     """What waits for the value; set when it is submitted."""
+    departure: Departure = _UNSUBMITTED
 
     @property
     def size(self) -> int:

@@ -66,6 +66,7 @@ class Reporter:
             wait_seconds=sum(counts.wait_seconds for counts in counters),
             encode_seconds=sum(counts.encode_seconds for counts in counters),
             push_seconds=session.push_seconds if session else 0.0,
+            link_seconds=session.link_seconds if session else 0.0,
             raw_bytes=sum(counts.raw_bytes for counts in counters), sent=dict(sent),
             raw_pulled_bytes=sum(key.raw_pulled_bytes for key in keys),
             pulled_bytes=sum(counts.pulled_bytes for counts in counters),

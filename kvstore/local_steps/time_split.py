@@ -154,3 +154,5 @@ class Flight(NamedTuple):
     seconds: float = 0.0
     idle_seconds: float = 0.0
     push_seconds: float = 0.0
+    link_seconds: float = 0.0
+    """What its bytes take at the link's best recent rate. Unlike the other times, a busy CPU hardly lengthens it."""

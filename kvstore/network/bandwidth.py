@@ -51,6 +51,13 @@ class LinkEstimate:
         """Return the bandwidth-delay product: the bytes in flight that keep the link busy."""
         return int(self.bandwidth * max(self.round_trip, least_delay)) if self.bandwidth else 0
 
+    def seconds_for(self, size: int) -> float:
+        """Return the time that `size` bytes take at the `bandwidth`, or 0 while that is unknown.
+
+        It tells a slow link, which delays all data, from a busy CPU, which lets some pass promptly.
+        """
+        return size / self.bandwidth if self.bandwidth else 0.0
+
     def observe_round_trip(self, seconds: float) -> None:
         self.round_trip = min(self.round_trip, seconds)
 

@@ -48,7 +48,8 @@ class Report(Entry, frozen=True):
     `server_link_suffices`: a faster link at the servers would gain its local steps little. `samples`, `tally`,
     `has_finished`, `first_step` and `straggler_seconds`: see `Participation`. `is_remote`: its store is synchronous,
     and reaches a server over a network. `failed_checkpoints`: how many of the latest have failed, and the last cause.
-    `throughput`, `overhead_seconds` and `shortfall`: see `Participation` too.
+    `throughput`, `overhead_seconds` and `shortfall`: see `Participation` too. `link_seconds`: what the pushes take at
+    the link's best recent rate.
     """
 
     seconds: float = 0.0
@@ -80,6 +81,7 @@ class Report(Entry, frozen=True):
     throughput: Throughput | None = None
     overhead_seconds: float = 0.0
     shortfall: str = ""
+    link_seconds: float = 0.0
 
     @property
     def sent_bytes(self) -> int:

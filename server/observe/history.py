@@ -235,7 +235,8 @@ class History:
         shares = {rank: share for rank, share in self.spent().items() if rank not in balanced}
         remarks = {}
         for rank, lost in holding_back(shares).items():
-            cause = "slow link" if has_slow_link(rank, shares, lost) else "straggler"
+            first, last = self._samples[0].reports[rank], self._samples[-1].reports[rank]
+            cause = "slow link" if has_slow_link(rank, shares, lost, first, last) else "straggler"
             remarks[rank] = f"{cause}; the others wait {100 * lost:.0f} % of their time for it"
         newest, patience = max(self.moved.values(), default=self.now), self._patience
         for worker in self.workers:

@@ -72,9 +72,14 @@ def holding_back(shares: Mapping[int, Spent]) -> dict[int, float]:
     return slow if len(slow) <= max(len(shares) // 4, 1) else {}
 
 
-def has_slow_link(rank: int, shares: Mapping[int, Spent], lost: float) -> bool:
-    """Whether a worker's transfers explain most of the share of their time that the others have `lost` by it."""
-    return shares[rank].wire - min(share.wire for share in shares.values()) > lost / 2
+def has_slow_link(rank: int, shares: Mapping[int, Spent], lost: float, first: Report, last: Report) -> bool:
+    """Whether a worker's link explains most of the share of their time that the others have `lost` by it.
+
+    A busy CPU makes transfers slow too. So between the worker's two reports, its pushes must also have needed most of
+    their time at the link's best rate.
+    """
+    is_link_bound = last.link_seconds - first.link_seconds >= (last.push_seconds - first.push_seconds) / 2
+    return is_link_bound and shares[rank].wire - min(share.wire for share in shares.values()) > lost / 2
 
 
 def shares_text(processes: Sequence[ProcessStatus]) -> str:

@@ -265,6 +265,11 @@ class Lane:
         """Whether a push is on its way."""
         return bool(self._pushes.flights)
 
+    @property
+    def pulling(self) -> bool:
+        """Whether a pull waits for its value."""
+        return bool(self._pulls.flights)
+
     def repeat(self, now: float) -> list[Action]:
         """Send what is unanswered again: its connection is lost. Servers ignore pushes that they already have."""
         return [

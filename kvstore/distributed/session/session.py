@@ -59,6 +59,7 @@ from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, p
 from kvstore.distributed.receiver import PullAgainError
 from kvstore.distributed.session.lane import Lane
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
+from kvstore.network.bandwidth import LinkEstimate
 from kvstore.network.messages import (
     Ack,
     Again,
@@ -90,6 +91,7 @@ LARGE_TRANSFER = 500_000
 """In bytes. If an operation times out with less in flight, the link's bandwidth is no likely cause."""
 
 _OPERATION, _SIZE = attrgetter("operation"), attrgetter("size")
+_PULLING = attrgetter("pulling")
 
 
 class Session:
@@ -113,6 +115,11 @@ class Session:
         """Whether lanes still hold parts of operations that have ended."""
         self.push_seconds = 0.0
         """For how long at least one push was on its way to a server."""
+        self.link_seconds = 0.0
+        """The time that those pushes take at the link's best recent rate."""
+        self._uplink = LinkEstimate()
+        self._downlink = LinkEstimate()
+        """The rates of pushes, and of the encoded results of pushpulls, over all lanes: these share one link."""
         self._pumped_at = 0.0
         self.exchanges = Exchanges()
         self._exchanged_at = -math.inf
@@ -138,6 +145,8 @@ class Session:
         actions: list[Action] = []
         if not operation.done:
             self._operations.add(operation)
+        push_departure = self._uplink.depart(now, idle=not self._pushing)
+        pull_departure = self._downlink.depart(now, idle=not any(map(_PULLING, self._lanes.values())))
         for part in parts:
             part.operation = operation
             lane = self._lanes[part_address(part)]
@@ -148,10 +157,12 @@ class Session:
             self._unsent[lane] = None
             if isinstance(part, Push):
                 self._awaited.clear()
+                part.departure = push_departure
                 lane.queue_push(part)
             elif operation.done:
                 continue
             elif isinstance(part, Pull):
+                part.departure = pull_departure
                 lane.queue_pull(part)
             else:
                 actions.append(lane.send_request(part, now))
@@ -294,6 +305,8 @@ class Session:
                 operation.note_value(frame_bytes(frame), now)
                 self._versions[chunk] = value.version
                 fills.append((pull, value, frame))
+        if fills and (first := fills[0][0]).operation.pushed_bytes:
+            self._downlink.deliver(first.departure, sum(map(frame_bytes, frames)), now)
         try:
             errors = [self._fill(*fills[0])] if len(fills) == 1 else self._fill_all(fills)
         except Exception:  # of a user's codec; the other workers still need this worker's later pushes
@@ -343,6 +356,8 @@ class Session:
             self._progressed(operation, now)
             operation.acknowledged_at = now
             operation.pushed_bytes += (size := sum(map(_SIZE, pushes)))
+            self._uplink.deliver(pushes[0].departure, size, now)
+            self.link_seconds += self._uplink.seconds_for(size)
             operation.on_acknowledged(size)
             if self._timer is not None:
                 for push in pushes:
@@ -351,6 +366,11 @@ class Session:
             self._part_done(operation, now, len(pushes))
 
     def _part_done(self, operation: Operation, now: float, count: int = 1) -> None:
+        if operation.parts <= count and operation.pushed_bytes and operation.pulled_bytes:
+            # The rate of pulls includes the wait for other workers, which is no time of the link.
+            pull_seconds = self._downlink.seconds_for(operation.pulled_bytes) - operation.handle.idle_seconds
+            operation.handle._link_seconds = max(self._uplink.seconds_for(operation.pushed_bytes), pull_seconds)
+
         operation.part_done(count)
         if not operation.done:
             return

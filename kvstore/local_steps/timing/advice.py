@@ -49,6 +49,7 @@ class Advisor:
         self._has_reported_few_rounds = False
         self._has_reported_standby = False
         self._reported_links: set[int] = set()
+        self._reported_cpus: set[int] = set()
         self._shortfall = Shortfall()
         self._has_reported_shortfall = False
         self._reported_limits: set[tuple[int, int]] = set()
@@ -169,30 +170,40 @@ class Advisor:
         if not auto.costs:
             return True
         if self._reported_links & auto.costs.keys() or harmful_links(auto.rule, auto.costs):
-            return True  # a worker's own link is the limit
+            return True  # a worker's own link or CPU is the limit
         load = Load.of(list(auto.costs.values()))
         load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
         length = min(auto.agreement.after, auto.rule.length_for(load))
         return length <= HARMLESS_LENGTH or auto.rule.is_cpu_bound(load)
 
     def slow_link(self, rank: int, speaker: int) -> str | None:
-        """Return, once for each worker, that its link harms the job. That worker says so, and the `speaker`."""
+        """Return, once, that a worker's link or CPU harms the job. That worker says so, and the `speaker`."""
         auto = self._schedule.auto
         if not self._schedule.length_adapts or not auto.costs:
             return None
         if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
             return None
         slow = harmful_links(auto.rule, auto.costs)
-        if slow is None or slow.length_without >= auto.agreement.after or self._reported_links.issuperset(slow.ranks):
+        if slow is None or slow.length_without >= auto.agreement.after:
             return None
-        self._reported_links.update(slow.ranks)
-        if rank != speaker and rank not in slow.ranks:
+
+        # A worker that was named for its CPU may still be named for its link, but not the other way round.
+        is_link = not self._reported_links.issuperset(slow.link_bound)
+        ranks = slow.link_bound if is_link else sorted(set(slow.ranks) - self._reported_links - self._reported_cpus)
+        (self._reported_links if is_link else self._reported_cpus).update(ranks)
+        if not ranks or rank not in (speaker, *ranks):
             return None
-        machine = "this machine" if rank in slow.ranks else "that machine"
+
+        machine = "this machine" if rank in ranks else "that machine"
+        harm = f"makes all rounds {auto.agreement.after} steps long in place of about {slow.length_without}"
+        if is_link:
+            return (
+                f"the job is better off without worker {listed_ranks(ranks)}: a slow link there {harm}, which costs "
+                f"more than its steps add. Take {machine} out of the job, or give it a faster link"
+            )
         return (
-            f"the job is better off without worker {listed_ranks(slow.ranks)}: a slow link there makes all rounds "
-            f"{auto.agreement.after} steps long in place of about {slow.length_without}, which costs more than its "
-            f"steps add. Take {machine} out of the job, or give it a faster link"
+            f"worker {listed_ranks(ranks)} {harm}: its exchanges take much longer than its link needs at its best, so "
+            f"its CPU is probably overloaded. Stop other programs on {machine}, or lower OMP_NUM_THREADS there"
         )
 
     def too_few_rounds(self, steps: int, workers: int) -> str | None:

@@ -104,6 +104,8 @@ class Costs(NamedTuple):
     """The part of `flight` until the servers had its push."""
     fragment_share: float = 0.0
     """The share of the model that the largest fragment of a split would have, or 0 if that is unknown."""
+    has_faster_link: float = 0.0
+    """1 if its link, at its best recent rate, explains little of its transfer. Only the advice reads it."""
 
     def in_steps_of(self, parts: float) -> Costs:
         """Return these costs in steps that are so many times shorter."""

@@ -38,6 +38,8 @@ from kvstore.values.progress import SCHEDULE
 MARGIN = 1.5
 """Rounds vary with packet loss, and waiting for one costs more than a few steps of staleness."""
 _RECENT_ROUNDS = 3
+_MIN_LINK_SHARE = 0.5
+"""A link is to blame for a transfer's time if, even at its best recent rate, it needs most of that time."""
 _USUAL_BETA1 = 900
 """In thousandths, for a script that does not show its optimizer."""
 
@@ -56,16 +58,18 @@ class _Row(NamedTuple):
     costs: Costs = Costs()
 
     def cells(self) -> list[int]:
-        costs = (math.ceil(cost * FIXED_POINT) for cost in self.costs)
-        return [*self.agreement, self.accumulation, self.has_new_parts, self.rate, self.beta1, *costs]
+        # Two flags share a cell, since the table's width is part of its key in checkpoints.
+        *costs, has_faster_link = (math.ceil(cost * FIXED_POINT) for cost in self.costs)
+        flags = self.has_new_parts + 2 * bool(has_faster_link)
+        return [*self.agreement, self.accumulation, flags, self.rate, self.beta1, *costs]
 
     @classmethod
     def of(cls, cells: list[int]) -> _Row:
-        accumulation, has_new_parts, rate, beta1, *costs = cells[len(Agreement._fields) :]
+        accumulation, flags, rate, beta1, *cost_cells = cells[len(Agreement._fields) :]
         agreement = Agreement._make(cells[: len(Agreement._fields)])
-        return cls(
-            agreement, accumulation, has_new_parts, rate, beta1, Costs._make(cost / FIXED_POINT for cost in costs)
-        )
+        has_faster_link, has_new_parts = divmod(flags, 2)
+        costs = Costs._make([*(cost / FIXED_POINT for cost in cost_cells), has_faster_link])
+        return cls(agreement, accumulation, has_new_parts, rate, beta1, costs)
 
 
 class _Saved(msgspec.Struct):
@@ -268,6 +272,7 @@ class AutoLength(Piggyback):
                 flight_seconds=flight.seconds,
                 background=pace * background,
                 upload=pace * flight.push_seconds,
+                has_faster_link=flight.link_seconds < _MIN_LINK_SHARE * transfer,
             )
             self._recent.append(costs)
         if len(self._recent) < 2:  # the first round is slower: it opens connections and loads kernels

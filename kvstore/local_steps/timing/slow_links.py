@@ -1,4 +1,4 @@
-"""Finds workers whose links lengthen all rounds by more than their steps make up for. Pure."""
+"""Finds workers whose slow exchanges cost the job more than their steps add, and whether their links are why. Pure."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ FAR_SLOWER = 2.5
 
 
 class SlowLinks(NamedTuple):
+    """Workers with slow exchanges, and the length of a round without them."""
+
     ranks: list[int]
     length_without: int
+    link_bound: list[int]
+    """The `ranks` whose links are to blame. The links of the others have been much faster than their exchanges."""
 
 
 def harmful_links(rule: LengthRule, costs: Mapping[int, Costs]) -> SlowLinks | None:
@@ -39,5 +43,7 @@ def harmful_links(rule: LengthRule, costs: Mapping[int, Costs]) -> SlowLinks | N
             length = rule.length_for(load._replace(flight=kept_time))
             worth = worth_of(sum(speeds[rank] for rank in kept), length / shortest)
             if worth > best_worth:
-                best_worth, best = worth, SlowLinks(sorted(slow), length)
+                link_bound = [rank for rank in sorted(slow) if not costs[rank].has_faster_link]
+                best_worth = worth
+                best = SlowLinks(sorted(slow), length, link_bound)
     return best

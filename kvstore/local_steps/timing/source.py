@@ -21,16 +21,18 @@ class Stopwatch:
 
     def __init__(self, scale: float = 1.0, model: Callable[[], Flight] | None = None) -> None:
         self._scale, self._model = scale, model
-        self._started: float | None = None
+        self._started = 0.0
+        self._handle: Handle | None = None
         self._flight: Flight | None = None
 
     def start(self, handle: Handle) -> None:
         self._started = time.monotonic()
-        handle.add_done_callback(lambda _: self._stop(handle.idle_seconds, handle.push_seconds))
+        self._handle = handle
+        handle.add_done_callback(lambda _: self._stop(handle.idle_seconds))
 
-    def _stop(self, idle_seconds: float = 0.0, push_seconds: float = 0.0) -> None:
-        if self._started is not None:  # a round from a checkpoint was never started
-            seconds = time.monotonic() - self._started, idle_seconds, push_seconds
+    def _stop(self, idle_seconds: float = 0.0) -> None:
+        if (handle := self._handle) is not None:  # a round from a checkpoint was never started
+            seconds = time.monotonic() - self._started, idle_seconds, handle.push_seconds, handle._link_seconds
             self._flight = Flight(*(self._scale * one for one in seconds))
 
     def flight(self) -> Flight:
@@ -85,7 +87,8 @@ class ModelledTimes(MeasuredTimes, Piggyback):
         def arrive() -> Flight:
             idle_seconds = max(self._last_upload - uploaded, 0.0)
             self._now = max(self._now, uploaded + idle_seconds + one_way)
-            return Flight(max(2 * one_way + idle_seconds, 1 / _TICKS), idle_seconds, one_way)  # 0 means unmeasured
+            seconds = max(2 * one_way + idle_seconds, 1 / _TICKS)  # 0 means unmeasured
+            return Flight(seconds, idle_seconds, push_seconds=one_way, link_seconds=2 * one_way)
 
         return Stopwatch(model=arrive)
 

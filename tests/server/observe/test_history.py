@@ -30,12 +30,13 @@ def test_the_fastest_worker_is_no_straggler_to_balanced_ones():
     assert job.remarks() == []
 
 
-def test_a_worker_whose_uploads_are_slow_is_no_straggler():
+@pytest.mark.parametrize(("link_share", "cause"), [(0.35, "slow link"), (0.05, "straggler")])
+def test_slow_uploads_are_a_slow_link_unless_that_has_been_much_faster(link_share, cause):
     job = History()
     for second in range(61):
-        slow = report(second, second, 0.5 * second, push_seconds=0.4 * second)
+        slow = report(second, second, 0.5 * second, push_seconds=0.4 * second, link_seconds=link_share * second)
         job.add(status(worker(0, report(second, second, 0.5 * second)), worker(1, slow)), second)
-    assert job.remarks() == [Remark(1, "slow link; the others wait 40 % of their time for it")]
+    assert job.remarks() == [Remark(1, f"{cause}; the others wait 40 % of their time for it")]
 
 
 def test_each_joiner_is_announced_once_when_it_begins_to_train():

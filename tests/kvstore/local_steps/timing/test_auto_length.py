@@ -20,6 +20,7 @@ class Machine:
     """Times are seconds. `hidden` is a part of the download that looks like waiting.
 
     `background` slows the first step of each exchange, and `variation` is the standard deviation of a step's time.
+    `busy` is how long other programs on the CPU delay each upload.
     """
 
     step: float = 1.0
@@ -29,6 +30,7 @@ class Machine:
     hidden: float = 0.0
     background: float = 0.0
     variation: float = 0.0
+    busy: float = 0.0
     now: float = 0.0
     schedule: Schedule = field(init=False)
 
@@ -68,7 +70,7 @@ class Job:
         ((_, length),) = {(machine.schedule.steps, machine.schedule.length) for machine in self.machines}
         table = sum(machine.schedule.auto.before_round() for machine in self.machines)
         noise = 1 + self.random.uniform(-self.jitter, self.jitter)
-        complete = max(machine.now + machine.overhead + noise * machine.up for machine in self.machines)
+        complete = max(machine.now + machine.overhead + machine.busy + noise * machine.up for machine in self.machines)
         for machine, is_blocking in zip(self.machines, blocks, strict=True):
             schedule = machine.schedule
             machine.now += machine.overhead
@@ -81,7 +83,8 @@ class Job:
             machine.now = max(arrival, machine.now)
             schedule.auto.table[:] = table
             schedule.auto.after_round()
-            schedule.note_round(Flight(seconds, seconds - noise * (machine.up + machine.down), noise * machine.up))
+            link = noise * (machine.up + machine.down)
+            schedule.note_round(Flight(seconds, seconds - link - machine.busy, noise * machine.up + machine.busy, link))
             schedule.time.unblock(machine.now)
         return length
 
@@ -150,6 +153,46 @@ def test_a_worker_whose_link_harms_the_job_is_named(direction):
     said, suffices = advice_on_links([Machine(), Machine(up=0.5), Machine(**{direction: 8}), Machine(up=0.5)])
     assert said.keys() == {0, 2} and suffices
     assert "better off without worker 2" in said[0] and "in place of about 3" in said[0] and "this machine" in said[2]
+
+
+def follow_advice(job, remedies):
+    """Return the first worker's advice in 30 rounds, and the length 30 rounds after the `remedies` that it names."""
+    advisor, said = Advisor(job.machines[0].schedule, AUTO), []
+    for _ in range(30):
+        job.round()
+        said += filter(None, [advisor.slow_link(0, speaker=0)])
+
+    assert job.round() >= 24
+    for words, remedy in remedies.items():
+        if any(words in text for text in said):
+            remedy()
+    return said, job.run(30)[-1]
+
+
+@pytest.mark.parametrize(
+    ("costs", "named"),
+    [
+        ([{"busy": 8}, {}], ["worker 1 makes all rounds"]),
+        ([{"up": 8}, {}], ["without worker 1: a slow link"]),
+        ([{"up": 8, "busy": 0.5}, {}], ["without worker 1: a slow link"]),
+        ([{"busy": 8}, {"up": 8}], ["without worker 2: a slow link", "worker 1 makes all rounds"]),
+    ],
+    ids=["busy CPU", "slow link", "slow link and some load", "one of each"],
+)
+def test_the_advice_tells_a_busy_cpu_from_a_slow_link_and_following_it_shortens_the_rounds(costs, named):
+    job = Job(Machine(), *(Machine(**one) for one in costs), Machine(), Machine())
+
+    def set_on_all(name, value):
+        for machine in job.machines:
+            setattr(machine, name, value)
+
+    remedies = {
+        "Stop other programs": lambda: set_on_all("busy", 0.0),
+        "give it a faster link": lambda: set_on_all("up", 0.05),
+    }
+    said, length = follow_advice(job, remedies)
+    assert len(said) == len(named) and all(words in text for words, text in zip(named, said, strict=True))
+    assert length == 3
 
 
 @pytest.mark.parametrize(
