@@ -169,18 +169,19 @@ def doctor(timeout: float) -> int:
 @click.command()
 @click.argument("checkpoint_dir", type=click.Path(file_okay=False, path_type=Path))
 @click.argument("output_dir", type=click.Path(file_okay=False, path_type=Path))
-def export(checkpoint_dir: Path, output_dir: Path) -> int:
+@click.option("--strict", is_flag=True, help="Exit with 1 unless the files are the model that the script saves.")
+def export(checkpoint_dir: Path, output_dir: Path, strict: bool = False) -> int:
     """Get a finished job's model from its checkpoints.
 
-    Writes the files that saving the model gave at the end of a job with local steps. It needs no PyTorch. The exit code
-    is 1 if they are not the script's model.
+    Writes the files that saving the model gave at the end of a job with local steps. If the job did not get that far,
+    it writes the weights of the last round and the configuration, with a warning. It needs no PyTorch.
 
     \b
     gradkv export saved adapter
     """
     from kvstore.server.export import export as run
 
-    click.echo(run(checkpoint_dir, output_dir))
+    click.echo(run(checkpoint_dir, output_dir, strict))
     return 0
 
 

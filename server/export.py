@@ -11,23 +11,27 @@ from pathlib import Path
 import numpy as np
 
 from kvstore.checkpoint.drafts import PLACEHOLDER
-from kvstore.checkpoint.final import FOLDER, TRAINED, File, Manifest, block_path, latest_final, read_manifest
+from kvstore.checkpoint.final import FOLDER, PACK_BYTES, TRAINED, Block, File, Manifest, Slice, latest_model, pack_path
 from kvstore.checkpoint.finished import has_finished
 from kvstore.checkpoint.format import replaced, safetensors_layout
-from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, latest_round, parts_in, short_name
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, complete, latest_round, parts_in, run_of, short_name
 from kvstore.compat import final_weights
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.values.dtypes import NDArray
 from kvstore.values.state import VALUE
 
 _FOLDERS = (FOLDER, final_weights.FOLDER)
+_NOT_SENT = "the script did not get as far as sending its final files"
 
 
-def export(directory: Path, output: Path) -> str:
-    """Write the model, and return a message about it.
+def export(directory: Path, output: Path, strict: bool = False) -> str:
+    """Write the best model that the job has stored, and return a message that says which one it is.
+
+    Args:
+        strict: raise unless the result is known to be the model that the script saves. It is written all the same.
 
     Raises:
-        CheckpointError: there is no model. Or it is not the script's, and `output` has as much as the job has kept.
+        CheckpointError: there is no model. Or its files are damaged, and `output` has only the trained tensors.
         ConfigError: one of the paths is wrong.
     """
     if output.exists() and any(path.name != PLACEHOLDER for path in output.iterdir()):
@@ -36,73 +40,112 @@ def export(directory: Path, output: Path) -> str:
         directory = directory.parent
     if not directory.is_dir():
         raise ConfigError(f"{directory} does not exist: pass the job's --checkpoint-dir, on its first machine")
-    final = _final_in(directory)
+
+    final, manifest = _model_in(directory)
     checkpoint = final.read()
-    if final.folder.name != FOLDER and final_weights.DESCRIPTION not in checkpoint.registered:
+    is_version_1 = final.folder.name != FOLDER
+    if is_version_1 and final_weights.DESCRIPTION not in checkpoint.registered:
         raise CheckpointError(f"{final} is a periodic one: the job has no final weights", path=str(directory))
     values = {str(key): np.asarray(arrays[VALUE]) for key, arrays in checkpoint.arrays.items()}
 
     output.mkdir(parents=True, exist_ok=True)
-    if final.folder.name == FOLDER:
-        manifest = _write_files(final, values, output)
-    else:
+    if is_version_1:
         manifest = _write_version_1(bytes(checkpoint.registered[final_weights.DESCRIPTION]), values, output)
-    if (latest := latest_round(directory)) > final.round:
-        manifest.problem = f"the job has since trained on to round {latest} without finishing"
+    else:
+        manifest = _write_files(final.folder, manifest, values, output)
 
-    text = f"wrote to {output} what the job saved when it finished, after round {final.round}: {manifest.source}"
-    if (output / TRAINED).exists():
-        text += (
-            ". Build the model as your script does, and call "
-            f"model.load_state_dict(safetensors.torch.load_file({str(output / TRAINED)!r}), strict=False)"
-        )
-    elif manifest.files and not any(re.search("tokenizer|processor", file.path) for file in manifest.files):
-        text += ". It has no tokenizer or processor, which a script can add with register_export"
-    if manifest.problem:
-        raise CheckpointError(
-            f"this export is NOT the model that your script saves, because {manifest.problem}. Take the script's own "
-            f"copy, or keep {directory} and run the job's `launch` command again, which resumes it. The export {text}",
-            path=str(directory),
-        )
+    text = _describe_files(manifest, final.round, output)
+    problem = manifest.problem or (_NOT_SENT if manifest.is_floor else "")
+    if (latest := latest_round(directory)) > final.round:
+        problem = f"the job has since trained on to round {latest} without finishing"
+    if not problem:
+        return text
+
+    text += (
+        f". WARNING: this export is NOT the model that your script saves, because {problem}. To get that one, take the "
+        f"script's own copy, or remove the cause, keep {directory} and run the job's `launch` command again"
+    )
+    if strict or not (manifest.files or is_version_1):
+        raise CheckpointError(text, path=str(directory))
     return text
 
 
 def describe_final(directory: Path, job: str) -> str:
     """Say where this job's model is, for its closing line. Return '' if the directory has none of this job."""
-    final = latest_final(directory / FOLDER)
-    if final is None or final.job != short_name(job):
+    found = latest_model(directory / FOLDER)
+    if found is None or run_of(found[0]) != short_name(job):
         return ""
-    if problem := read_manifest(final).problem:
-        return f"Keep your script's own copy of the model: `gradkv export` cannot give it, because {problem}"
-    return f"The first machine has the model: `gradkv export {shlex.quote(str(directory))} NEW_DIR` writes its files"
+
+    _, manifest = found
+    command = f"`gradkv export {shlex.quote(str(directory))} NEW_DIR`"
+    if not manifest.files:
+        return f"Keep your script's own copy of the model: `gradkv export` cannot give it, because {manifest.problem}"
+    if manifest.is_floor or manifest.problem:
+        stored = "the weights of the last round" if manifest.is_floor else "the model at the end of training"
+        return (
+            f"The first machine has {stored}, which {command} writes. Keep any copy that your script has saved, "
+            f"because {manifest.problem or _NOT_SENT}"
+        )
+    return f"The first machine has the model: {command} writes its files"
 
 
-def _write_files(final: PeriodicCheckpoint, values: Mapping[str, NDArray], output: Path) -> Manifest:
-    manifest = read_manifest(final)
+def _describe_files(manifest: Manifest, round: int, output: Path) -> str:
+    if manifest.is_floor:
+        text = f"wrote to {output} the weights of the last round, {round}, without a tokenizer or a best model"
+        text += f": {manifest.source}"
+    else:
+        text = f"wrote to {output} what the job saved when it finished, after round {round}: {manifest.source}"
+
+    lacks_tokenizer = not any(re.search("tokenizer|processor", file.path) for file in manifest.files)
+    if (output / TRAINED).exists():
+        text += (
+            ". Build the model as your script does, and call "
+            f"model.load_state_dict(safetensors.torch.load_file({str(output / TRAINED)!r}), strict=False)"
+        )
+    elif manifest.files and lacks_tokenizer and not manifest.is_floor:
+        text += ". It has no tokenizer or processor, which a script can add with register_export"
+    return text
+
+
+def _write_files(folder: Path, manifest: Manifest, values: Mapping[str, NDArray], output: Path) -> Manifest:
+    """Write the manifest's files, or else the trained tensors. Return a manifest of what was written."""
     try:
         for file in manifest.files:
-            _assemble(file, final, values, output / file.path)
+            _assemble(file, folder, manifest.inline, values, output / file.path)
     except CheckpointError as error:
-        manifest = Manifest(2, problem=str(error))
+        manifest = Manifest(3, problem=str(error))
     if not manifest.files:
         _write_tensors(output / TRAINED, values)
         manifest.source = "only the trained tensors of the last round, without buffers"
     return manifest
 
 
-def _assemble(file: File, final: PeriodicCheckpoint, values: Mapping[str, NDArray], path: Path) -> None:
+def _assemble(file: File, folder: Path, inline: bytes, values: Mapping[str, NDArray], path: Path) -> None:
     digest = hashlib.sha256()
     path.parent.mkdir(parents=True, exist_ok=True)
     with replaced(path) as target:
         for piece in file.pieces:
-            if isinstance(piece, str):
-                data = np.fromfile(block_path(final, piece), np.uint8)
-            else:
-                data = values.get(str(piece.key), np.empty(0)).reshape(-1).view(np.uint8)[piece.start : piece.stop]
+            data = _read_piece(piece, folder, inline, values)
             digest.update(data.data)
             target.write(data.data)
         if digest.hexdigest() != file.digest:
-            raise CheckpointError(f"the pieces of {file.path} in {final.folder} are damaged")
+            raise CheckpointError(f"the pieces of {file.path} in {folder} are damaged")
+
+
+def _read_piece(piece: Slice | Block | str, folder: Path, inline: bytes, values: Mapping[str, NDArray]) -> NDArray:
+    if isinstance(piece, str):
+        return np.fromfile(folder / f"block-{piece}", np.uint8)
+
+    whole: NDArray
+    if isinstance(piece, Slice):
+        whole = values.get(str(piece.key), np.empty(0)).reshape(-1).view(np.uint8)
+    elif piece.pack:
+        with pack_path(folder, piece.pack).open("rb") as pack:
+            pack.seek(piece.start)
+            return np.frombuffer(pack.read(min(piece.stop - piece.start, PACK_BYTES)), np.uint8)
+    else:
+        whole = np.frombuffer(inline, np.uint8)
+    return whole[piece.start : piece.stop]
 
 
 def _write_version_1(data: bytes, values: Mapping[str, NDArray], output: Path) -> Manifest:
@@ -127,10 +170,10 @@ def _write_tensors(path: Path, tensors: Mapping[str, NDArray]) -> None:
             file.write(array.reshape(-1).view(np.uint8).data)
 
 
-def _final_in(directory: Path) -> PeriodicCheckpoint:
+def _model_in(directory: Path) -> tuple[PeriodicCheckpoint, Manifest]:
     for name in _FOLDERS:
-        if final := latest_final(directory / name):
-            return final
+        if found := latest_model(directory / name):
+            return found
     periodic = complete(parts_in(directory))
     if takeovers := sorted(directory.glob("takeover-*")):
         advice = f"Another machine has taken this job over: pass {' or '.join(map(str, takeovers))}"

@@ -460,7 +460,7 @@ def test_private_members_and_patches_of_frameworks_are_in_their_internals() -> N
         meets_frameworks = module.folder == "bindings" or "torch" in (ROOT / module.path).read_text().lower()
         if meets_frameworks and (uses := uses_of_internals(module)):
             found[module.path] = uses
-    del found["bindings/frameworks/patches.py"]  # it implements patching
+    del found["bindings/torch/patches.py"]  # it implements patching
     del found["bindings/huggingface/known_trainers.py"]  # it lists methods that subclasses may override
     assert found == {}
 

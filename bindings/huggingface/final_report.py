@@ -8,7 +8,8 @@ from typing import Any
 import msgspec
 
 from kvstore.bindings.frameworks.local_training import LocalTraining
-from kvstore.bindings.huggingface.internals import TrainerRun, save_without_upload, track_loss_sum
+from kvstore.bindings.huggingface.final_files import save_with_library
+from kvstore.bindings.huggingface.internals import TrainerRun, track_loss_sum
 from kvstore.bindings.huggingface.state import own_counters
 
 BEST_MODEL = "best-model"
@@ -86,7 +87,7 @@ class FinalReport:
             return
         state.best_metric, state.best_global_step = best
         state.best_model_checkpoint = str(self._run.output_dir / BEST_MODEL)
-        save_without_upload(self._trainer, state.best_model_checkpoint)
+        save_with_library(self._cycle.handle.final_model, self._trainer, state.best_model_checkpoint)
 
     def _conclude(self) -> None:
         """Call it while the Trainer has the merged model. A second call changes nothing."""

@@ -19,6 +19,9 @@ KNOWN_TRAINERS = (
     "trl.trainer.kto_trainer.KTOTrainer",
 )
 
+SAVE_METHODS = ("save_model", "_save")
+"""The methods that a subclass overrides to save its model in another way."""
+
 OUTSIDE_TRAINING_STEP = frozenset(
     {
         "__init__",
@@ -41,8 +44,7 @@ OUTSIDE_TRAINING_STEP = frozenset(
         "prediction_step",
         "log",
         "_maybe_log_save_evaluate",
-        "save_model",
-        "_save",
+        *SAVE_METHODS,
         "_save_checkpoint",
         "_load_from_checkpoint",
         "create_model_card",

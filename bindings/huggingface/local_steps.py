@@ -23,7 +23,7 @@ from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.huggingface.argument_checks import check_common_steps, warn_of_evaluation, warn_of_shared_gpus
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
-from kvstore.bindings.huggingface.final_files import use_trainer
+from kvstore.bindings.huggingface.final_files import follow_trainer
 from kvstore.bindings.huggingface.final_report import FinalReport
 from kvstore.bindings.huggingface.internals import (
     TrainerRun,
@@ -43,7 +43,7 @@ from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.model.parameters import named_tensors
-from kvstore.errors import ConfigError, PeerLostError
+from kvstore.errors import ClosedError, ConfigError, OperationTimeoutError, PeerLeftError, PeerLostError
 from kvstore.group.description import LAST_STEP
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.settings import FixedSettings, Interface, Interval, settings_among
@@ -211,7 +211,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._cycle.handle.add_hyperparameters({f"args.{name}": getattr(args, name, None) for name in _OF_OPTIMIZER})
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
         if run is not None:
-            self._cycle.handle.final_model.is_deferred = True  # until the Trainer has loaded its best model
+            follow_trainer(self._cycle.handle.final_model, run.trainer)
             self._flow = StepFlow(run, self._cycle, self._data, self)
             if local.num_replicas > 1 and not local.group_spans_replicas:
                 self._report = FinalReport(run, self._cycle)
@@ -323,21 +323,33 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Make sure that all processes have one model, and leave the Trainer as it was."""
+        is_merged = self._run is not None and self._cycle.handle.final_model.is_finished
+        try:
+            self._agree_on_final_model(args)
+        except (ClosedError, OperationTimeoutError, PeerLeftError, PeerLostError) as error:
+            if not is_merged:
+                raise
+            # The last round is over, so the script can still save a trained model.
+            log.warning("the job has ended after its last round, so this machine keeps its own final model: %s", error)
+        TRAINING_UNFINISHED.clear()
+        self._close()
+
+    def _agree_on_final_model(self, args: Any) -> None:
+        """Give all processes the first one's model, which may be its best checkpoint, and export that."""
         # The export has to be the last collective: if the link fails during it, a later one would raise.
         ends_with_finish = self._run is not None and self._admits_joiners()
-        if self._run is not None and ends_with_finish:
-            use_trainer(self._cycle.handle.final_model, self._run.trainer)
+        if ends_with_finish:
+            self._cycle.handle.final_model.is_deferred = False
         if self._started:
             (self._report or self._cycle).finish(self._is_stop_asked())
+
         if self._run is not None and not ends_with_finish:
             if self._needs_best_model_broadcast(args):
                 self._cycle.local.restart(self._cycle.local.steps)
-            use_trainer(self._cycle.handle.final_model, self._run.trainer)
+            self._cycle.handle.final_model.is_deferred = False
             self._cycle.handle.final_model.send()
         if self._report is not None:
             self._report.adopt_best()
-        TRAINING_UNFINISHED.clear()
-        self._close()
 
     def _admits_joiners(self) -> bool:
         """Return whether workers may join the job. They take no part in broadcasts."""
@@ -359,7 +371,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         args, step = run.trainer.args, run.trainer.state.global_step
         may_save = (args.save_strategy != "no" or run.trainer.control.should_save) and not args.save_only_model
         if may_save and self._before_finish != step:
-            self._stage(run)
+            try:
+                self._stage(run)
+            except Exception:
+                self._finish()  # a full disk on this machine must not cost the job its last round
+                raise
             self._before_finish = step
         self._finish()
 

@@ -24,6 +24,8 @@
 | a parameter group's `_all_reduce_hook`, `_is_hsdp`, and settings | read | FSDP2 has only setters |
 | its `_reduce_scatter_param_indices` | read, if it exists | the hook is not told the flat tensor's order |
 | its `mesh_info`, with a class of `_fully_shard._fsdp_common` | replaced | HSDP's all-reduce can only be postponed |
+| a save method that the script has overridden | wrapped | no hook says which files it has written |
+| `_hf_peft_config_loaded` of a model of transformers | read | `peft_config` stays after an adapter is merged |
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from kvstore.bindings.torch.patches import Patches
 from kvstore.torch_internals import warn_of_missing
 from torch import Tensor, nn
 
@@ -327,3 +330,16 @@ class ParameterGroup:
         if self._group.post_forward_mesh_info == self._group.mesh_info:
             self._group.post_forward_mesh_info = mesh_info
         self._group.mesh_info = mesh_info
+
+
+# Saving models
+
+
+def around_save(patches: Patches, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Turn calls of a model's or a trainer's save method into `wrapper(method, *args, **kwargs)`."""
+    patches.wrap(owner, name, wrapper)
+
+
+def has_added_adapter(model: nn.Module) -> bool:
+    """Return whether a model of transformers has got an adapter from its own `add_adapter` or `load_adapter`."""
+    return bool(getattr(model, "_hf_peft_config_loaded", False))

@@ -1,23 +1,31 @@
 """The format of the final model, which a job writes to DIR/gradkv-final, and `gradkv export` reads.
 
-A worker lets the model's own library save it, and describes each of the files as a sequence of pieces. The servers
-hold the trained tensors already, so only the other pieces are sent. The export then needs no knowledge of the library.
+A worker describes each file of the model as a sequence of pieces. The servers hold the trained tensors already, so
+only the other pieces are sent. The export then needs no knowledge of the model's library.
+
+A job stores its model twice. The *floor* has the weights of the last round and the configuration, and is stored as soon
+as that round is merged. The *final files* are those that the library or the script saves. They replace the floor only
+once all of them have arrived.
 
 | file | content |
 |---|---|
-| round-7.JOB.server-0-of-2 | the trained tensors, in the layout of `periodic`. No job resumes from them |
-| block-SHA256 | a piece that the servers lacked |
-| round-7.JOB.manifest | a `Manifest`, as compressed JSON. It is written last |
+| round-7.ID.server-0-of-2 | the trained tensors, in the layout of `periodic`. No job resumes from them |
+| pack-NAME | pieces that the servers lacked, one after another |
+| round-7.ID.manifest-3 | a `Manifest`, as compressed JSON. The one with the highest number counts |
 
-That is version 2. `kvstore.compat.final_weights` reads version 1.
+ID is a hash of the job and of the trained tensors, so a best model does not overwrite the floor's tensors.
+
+That is version 3. Version 2 has a file block-SHA256 for each piece, and one manifest without a number.
+`kvstore.compat.final_weights` reads version 1.
 """
 
 from __future__ import annotations
 
+import re
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from hashlib import sha256
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -30,9 +38,13 @@ from kvstore.shared_types import Key
 
 FOLDER = "gradkv-final"
 TRAINED = "trained.safetensors"
-"""The file for a model that no library saves."""
+"""The file for tensors that are loaded into a model which the user builds."""
+PACK_BYTES = 2**28
+"""The largest pack. The first server holds one in memory, and a bucket gets four files for each GB."""
+
 Digest = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 _RelativePath = Annotated[str, msgspec.Meta(pattern=r"^(?!(.*/)?\.\.(/|\Z))[^/\0\n][^\0\n]*\Z")]
+_MANIFEST = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.manifest(?:-([0-9]{1,18}))?")
 
 
 class Slice(msgspec.Struct, array_like=True):
@@ -43,91 +55,150 @@ class Slice(msgspec.Struct, array_like=True):
     stop: int
 
 
+@dataclass(frozen=True)
+class Block:
+    """A range of the bytes of a pack. The pack without a name is `Manifest.inline`."""
+
+    pack: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,32}\Z")]
+    start: Annotated[int, msgspec.Meta(ge=0)]
+    stop: int
+
+
 class File(msgspec.Struct):
-    """A file of the model. A piece that is a digest names a block."""
+    """A file of the model. In version 2, a piece that is a digest names a file block-SHA256."""
 
     path: _RelativePath
     digest: Digest
-    pieces: list[Slice | Digest]
+    pieces: list[Slice | Block | Digest]
 
 
 class Manifest(msgspec.Struct):
     """Lists the files of the model.
 
     Attributes:
-        source: tells the user what has saved them.
-        problem: why they are not the model that the script has; empty if they are.
+        source: tells the user what has saved the files.
+        problem: why they are not the model that the script has; empty if nothing is known to have gone wrong.
+        is_floor: whether they are the floor, and not the final files.
+        inline: small pieces, such as the configuration. So most floors consist of this file and the trained tensors.
     """
 
-    version: Literal[2]
+    version: Literal[2, 3]
     files: list[File] = []
     source: str = ""
     problem: str = ""
+    is_floor: bool = False
+    inline: bytes = b""
 
-    def blocks(self) -> set[str]:
-        return {piece for file in self.files for piece in file.pieces if isinstance(piece, str)}
+    def packs(self) -> set[str]:
+        """Return the names of the packs that the files use."""
+        return {piece.pack for file in self.files for piece in file.pieces if isinstance(piece, Block) and piece.pack}
 
     def encode(self) -> bytes:
         return zlib.compress(msgspec.json.encode(self))
 
-
-def latest_final(folder: Path) -> PeriodicCheckpoint | None:
-    """Return the trained tensors in the folder of a final model, if all their parts are there."""
-    return max(complete(parts_in(folder)), default=None) if folder.is_dir() else None
-
-
-def block_path(final: PeriodicCheckpoint, digest: str) -> Path:
-    return final.folder / f"block-{digest}"
-
-
-def read_manifest(final: PeriodicCheckpoint) -> Manifest:
-    """Return the manifest. One that is missing or damaged has no files, and says so in its `problem`."""
-    path = _manifest_path(final)
-    try:
-        return msgspec.json.decode(zlib.decompress(path.read_bytes()), type=Manifest)
-    except FileNotFoundError:
-        return Manifest(2, problem="no worker has finished sending the model's files")
-    except (OSError, zlib.error, msgspec.DecodeError) as error:
-        return Manifest(2, problem=f"{path} cannot be read: {error}")
+    @classmethod
+    def decode(cls, data: bytes) -> Manifest:
+        """Raises CheckpointError."""
+        try:
+            return msgspec.json.decode(zlib.decompress(data), type=cls)
+        except (zlib.error, msgspec.DecodeError) as error:
+            raise CheckpointError(f"the list of the model's files cannot be read: {error}") from error
 
 
-def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[HeldChunk]) -> None:
-    """Write one server's part. The last one removes the parts of any earlier `finish`. Raises CheckpointError."""
+def latest_model(folder: Path) -> tuple[PeriodicCheckpoint, Manifest] | None:
+    """Return the trained tensors and the manifest of the last model that is stored whole; None if there is none.
+
+    If the tensors have no readable manifest, the result has one without files, which says so in its `problem`.
+    """
+    whole = {(one.round, one.job): one for one in complete(parts_in(folder))} if folder.is_dir() else {}
+    problem = "no worker has finished sending the model's files"
+
+    for _, name, path in _manifests(folder):
+        if name in whole:
+            try:
+                return whole[name], Manifest.decode(path.read_bytes())
+            except (OSError, CheckpointError) as error:
+                problem = f"{path} cannot be read: {error}"
+
+    return (max(whole.values()), Manifest(3, problem=problem)) if whole else None
+
+
+def pack_path(folder: Path, name: str) -> Path:
+    return folder / f"pack-{name}"
+
+
+def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[HeldChunk], job: str) -> None:
+    """Write one server's part of the trained tensors, unless it has stored the same ones. Raises CheckpointError."""
     with _writing(final.folder):
-        for path in final.folder.glob("*.manifest"):  # first, so that no failure lets an older model pass for this one
-            path.unlink(missing_ok=True)
-        final.part(part).unlink(missing_ok=True)  # a mounted bucket replaces no file
-        write_checkpoint(final.part(part), part_of(final.job, chunks, {}, {}, ()))
-        found = parts_in(final.folder)
-        if len(found.pop(final, ())) == final.parts:
-            for path in (earlier.part(number) for earlier, numbers in found.items() for number in numbers):
-                path.unlink(missing_ok=True)
+        if not final.part(part).exists():
+            write_checkpoint(final.part(part), part_of(job, chunks, {}, {}, ()))
+        _remove_replaced(final)
 
 
-def write_block(final: PeriodicCheckpoint, data: bytes) -> None:
-    _write_file(block_path(final, sha256(data).hexdigest()), data)
+def write_pack(folder: Path, name: str, blocks: Iterable[bytes]) -> None:
+    """Write blocks into one file. Raises CheckpointError."""
+    with _writing(folder), replaced(pack_path(folder, name)) as file:
+        file.writelines(blocks)
 
 
-def write_manifest(final: PeriodicCheckpoint, data: bytes) -> None:
-    """Complete the final model, and remove the blocks that it does not use. Raises CheckpointError."""
-    if not final.part(0).exists():  # a later model has replaced this one
-        return
-    _write_file(_manifest_path(final), data)
-    used = {block_path(final, digest) for digest in read_manifest(final).blocks()}
+def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
+    """Make these files the job's model, and remove the model that they replace. Raises CheckpointError."""
     with _writing(final.folder):
-        for path in set(final.folder.glob("block-*")) - used:
-            path.unlink()
+        earlier = _manifests(final.folder)
+        if manifest.is_floor:
+            # Training has gone on since those were written. If the disk is full, none may pass for this model.
+            for _, name, path in earlier:
+                if name != (final.round, final.job):
+                    path.unlink(missing_ok=True)
+
+        # Each manifest gets a new name, because a mounted bucket cannot replace a file in one step.
+        number = earlier[0][0] + 1 if earlier else 1
+        with replaced(final.folder / f"round-{final.round}.{final.job}.manifest-{number}") as file:
+            file.write(manifest.encode())
+        _remove_replaced(final)
 
 
-def _manifest_path(final: PeriodicCheckpoint) -> Path:
-    return final.folder / f"round-{final.round}.{final.job}.manifest"
+def write_problem(folder: Path, problem: str) -> None:
+    """Record why the stored model is not the script's, and remove what a failed upload has left.
+
+    Raises CheckpointError.
+    """
+    with _writing(folder):
+        found = latest_model(folder)
+        if found is None or not found[1].files:
+            return
+        final, manifest = found
+        manifest.problem = problem
+        _remove_unused(final, manifest)  # first, since that upload may have filled the disk
+        write_manifest(final, manifest)
 
 
-def _write_file(path: Path, data: bytes) -> None:
-    with _writing(path.parent):
+def _manifests(folder: Path) -> list[tuple[int, tuple[int, str], Path]]:
+    """Return the number, the round and ID, and the path of each manifest, the latest first."""
+    names = ((_MANIFEST.fullmatch(path.name), path) for path in folder.glob("round-*.manifest*"))
+    found = [(int(name[3] or 0), (int(name[1]), name[2]), path) for name, path in names if name]
+    return sorted(found, reverse=True)
+
+
+def _remove_replaced(final: PeriodicCheckpoint) -> None:
+    """Remove earlier models if `final` is whole now. Any server may be the last one to write a file of it."""
+    found = latest_model(final.folder)
+    if found is not None and found[0] == final and found[1].files:
+        _remove_unused(*found)
+
+
+def _remove_unused(final: PeriodicCheckpoint, manifest: Manifest) -> None:
+    unused = [path for _, _, path in _manifests(final.folder)[1:]]
+    unused += [other.part(part) for other, parts in parts_in(final.folder).items() if other != final for part in parts]
+
+    # The files that follow a floor may reuse an earlier model's packs, such as those of frozen layers.
+    if manifest.problem or not manifest.is_floor:
+        used = {pack_path(final.folder, name) for name in manifest.packs()}
+        unused += set(final.folder.glob("pack-*")) - used
+        unused += final.folder.glob("block-*") if manifest.version > 2 else ()
+
+    for path in unused:
         path.unlink(missing_ok=True)
-        with replaced(path) as file:
-            file.write(data)
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,9 +35,19 @@ class Placement:
 
     def stored_in_memory(self) -> int | None:
         """Return the bytes of earlier checkpoints if the folder's files take memory, and otherwise None."""
-        if self.folder is None or mount_of(self.folder).type not in ("tmpfs", "ramfs"):
+        if self.folder is None or not _is_in_memory(self.folder):
             return None
         return _checkpoint_bytes(self.folder)
+
+    def exports_through_memory(self) -> bool:
+        """Return whether the job saves its final model under TMPDIR, and the files there take memory."""
+        with suppress(OSError):  # there is no usable TMPDIR
+            return self.folder is not None and _is_in_memory(Path(tempfile.gettempdir()))
+        return False
+
+
+def _is_in_memory(folder: Path) -> bool:
+    return mount_of(folder).type in ("tmpfs", "ramfs")
 
 
 def _checkpoint_bytes(folder: Path) -> int:

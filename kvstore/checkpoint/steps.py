@@ -6,10 +6,9 @@ Its methods are the events of `kvstore.checkpoint.pending`, and ways to correct 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from pathlib import Path
-from typing import TypeAlias
+from contextlib import AbstractContextManager
+from typing import Any, TypeAlias
 
-from kvstore.checkpoint.final import Manifest
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
@@ -62,12 +61,10 @@ class StepCheckpoints:
     def note_finished(self, finished: bool) -> None:
         """Say whether the training would be complete if the program ended now."""
 
-    def write_final(self, folder: Path, manifest: Manifest, has_changed: Callable[[], bool]) -> None:
-        """After the last round, give the servers the files in `folder` for `gradkv export`.
+    def global_weights(self) -> Mapping[Key, NDArray]:
+        """Return the servers' values; see `GlobalWeights`."""
+        return {}
 
-        The files are added to `manifest`, unless that has a problem. If `has_changed()` when this worker leaves the
-        job, they are marked as outdated. Raises KVStoreError and OSError.
-        """
-
-    def forget_final(self) -> None:
-        """Note that another worker calls `write_final`."""
+    def final_upload(self) -> AbstractContextManager[Any]:
+        """Lock the store, and give the `FinalUpload` that sends the model for `gradkv export`. It needs `enabled`."""
+        raise NotImplementedError

@@ -70,8 +70,15 @@ class Engine:
         settings: Settings,
         run: CurrentRun | None = None,
         label: Callable[[str], AbstractContextManager[object]] = nullcontext,
+        export_bytes: int = 0,
     ) -> None:
-        """`run`: the training run, if the caller has begun it. `label` names the stages of a round for a profiler."""
+        """Join the job's rounds with these arrays.
+
+        Args:
+            run: the training run, if the caller has begun it.
+            label: names the stages of a round for a profiler.
+            export_bytes: the size of the files that the binding saves under TMPDIR for `gradkv export`.
+        """
         check_store(kv)
         keys = list(flatten(arrays))
         settings.check_codec()
@@ -79,7 +86,7 @@ class Engine:
         self.kvstore = kv
         self.settings = settings
         self._compare_settings(keys)
-        self._warn_unless_it_fits(flatten(arrays))
+        self._warn_unless_it_fits(flatten(arrays), export_bytes)
 
         self.frozen: Container[Key] = ()
         self.catch_ups = 0
@@ -100,14 +107,15 @@ class Engine:
         timings = msgspec.to_builtins(self.kvstore.timings) or "measured"
         self.kvstore.group.check_settings("LocalSteps", self.settings.compared(keys) | {"timings": timings})
 
-    def _warn_unless_it_fits(self, named: Mapping[Key, Any]) -> None:
+    def _warn_unless_it_fits(self, named: Mapping[Key, Any], export_bytes: int) -> None:
         """It only warns: the optimizer's state may be smaller than assumed, and the machine may have swap."""
         settings, placement = self.settings, self.kvstore.checkpoints.placement()
         templates = [describe(array, key) for key, array in named.items()]
         parameters = sum(math.prod(one.shape) for one in templates)
         itemsize = sum(math.prod(one.shape) * one.dtype.itemsize for one in templates) / max(parameters, 1)
         has_fragments = settings.may_split or (settings.fragments or 1) > 1
-        needs = Footprint(parameters, itemsize, placement, settings.delay != 0, has_fragments)
+        export_copy = export_bytes if placement.exports_through_memory() else 0
+        needs = Footprint(parameters, itemsize, placement, settings.delay != 0, has_fragments, export_copy)
         of_memory = needs.memory_warning(free_memory(), placement.stored_in_memory())
         for text in filter(None, [of_memory, needs.disk_warning(placement.room_on_disk())]):
             log.warning("%s", text)

@@ -28,6 +28,8 @@ class Footprint:
     placement: Placement
     has_delay: bool = True
     has_fragments: bool = False
+    export_copy: int = 0
+    """The memory that the model's files take while a worker uploads them for `gradkv export`, if TMPDIR is a tmpfs."""
 
     @property
     def worker_memory(self) -> float:
@@ -42,7 +44,8 @@ class Footprint:
 
     @property
     def memory(self) -> float:
-        return self.placement.workers * self.worker_memory + self.placement.servers * self.server_memory
+        place = self.placement
+        return place.workers * self.worker_memory + place.servers * self.server_memory + self.export_copy
 
     @property
     def disk(self) -> float:
@@ -64,6 +67,7 @@ class Footprint:
         place = self.placement
         remedies = {
             f"point {self._folder_option} to a disk, since the checkpoints in {place.folder} take memory": files,
+            "point TMPDIR to a disk, since the model is saved there for `gradkv export`": self.export_copy,
             "raise the container's limit" if free.is_container_limit else "choose a machine with more memory": True,
             "launch the job on another machine and join from this one": place.servers and not place.has_joined,
             f"set {setting('delay', 0)}": self.has_delay,

@@ -83,9 +83,10 @@ class LoopEngine(Engine):
         label: Callable[[str], AbstractContextManager[object]],
         facts: RoundFacts,
         checks: JobChecks,
+        export_bytes: int = 0,
     ) -> None:
         """The binding fills its own columns of `facts` and `checks`, and has to `attach` them."""
-        super().__init__(kv, arrays, settings, run, label)
+        super().__init__(kv, arrays, settings, run, label, export_bytes)
         self._facts, self._checks = facts, checks
         self._ledger: LedgerPiggyback | None = None
         self._division_hint: DivisionHint | None = None

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.checkpoint import late_uploads
 from kvstore.config import ENVIRONMENT, REQUIRED_FOR_GOSSIP, environment_of, read_config
+from kvstore.errors import CheckpointError
 from kvstore.launchers.link import SchedulerLink
 from kvstore.launchers.machine import this_machine
 from kvstore.network.addresses import scheduler_endpoint
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
     from kvstore.server.launch.ssh.workers import SshWorkers
+
+_ONLY_ON_WORKERS = "The model is only where your command has saved it, on the machines that trained"
 
 
 def supervise(
@@ -106,8 +109,11 @@ def supervise(
                 supervision = Supervision(plan, supervision.policy.restarts_left, remote)
                 EventLoop(supervision, resources).run(endpoint)
             has_crashed, outcome = False, supervision.describe_success()
-            if outcome and (place := _place_of_model(plan)):
-                outcome += f". {place}"
+            place = _place_of_model(plan)
+            if outcome and (place or plan.local_steps):
+                outcome += f". {place or _ONLY_ON_WORKERS}"
+            elif place:  # the job has failed after its last round
+                say(messages, place)
         finally:
             if gateway is not None:
                 remote.halt(outcome=outcome)
@@ -122,10 +128,9 @@ def _place_of_model(plan: Plan) -> str:
     if plan.checkpoint_dir and plan.keeps_checkpoints:
         from kvstore.server.export import describe_final  # needs NumPy
 
-        with suppress(OSError):
-            if place := describe_final(Path(plan.checkpoint_dir), plan.job):
-                return place
-    return "The model is only where your command has saved it, on the machines that trained" if plan.local_steps else ""
+        with suppress(OSError, CheckpointError):
+            return describe_final(Path(plan.checkpoint_dir), plan.job)
+    return ""
 
 
 def _with_checkpoint(plan: Plan, err: Sink) -> Plan:

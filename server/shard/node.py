@@ -40,7 +40,7 @@ from kvstore.server.grace import GracePeriod, cause
 from kvstore.server.imports import import_modules
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory, tune_malloc
 from kvstore.server.shard.aggregate import NewArray
-from kvstore.server.shard.checkpoint.final import final_writer
+from kvstore.server.shard.checkpoint.final import FinalWriter
 from kvstore.server.shard.checkpoint.periodic import PartWriter, at_once
 from kvstore.server.shard.mailbox import Mailbox
 from kvstore.server.shard.shard import Shard
@@ -78,6 +78,7 @@ class ServerStateMachine(MemberStateMachine):
         """The last few, for workers that start slowly: their addresses are unknown until they declare a key."""
         self._compile = compile_kernels
         self._checkpoints = PartWriter(write, jobs_resumed(config.resume), upload_rate(config))
+        self._final = FinalWriter(self.shard, config.num_servers)
         self._write = write
         self._in_flight: list[tuple[str, SetCompression | TakeSnapshot | WriteSnapshot | WriteFinal, Future[None]]] = []
         """Requests that are answered when what another thread does for them is done."""
@@ -130,9 +131,9 @@ class ServerStateMachine(MemberStateMachine):
             case TakeSnapshot():
                 work = self._take_checkpoint(message)
             case WriteFinal():
-                folder, job = self._checkpoint_dir() / final.FOLDER, short_name(self.member.job)
-                target = PeriodicCheckpoint(folder, message.round, job, self._config.num_servers)
-                work = self._write(final_writer(message, b"".join(frames), self.shard, target, self.member.rank or 0))
+                folder = self._checkpoint_dir() / final.FOLDER
+                job, rank = self.member.job, self.member.rank or 0
+                work = self._write(self._final.receive(message, b"".join(frames), folder, job, rank))
             case WriteSnapshot():
                 work = self._checkpoints.write(message.round)
             case _:

@@ -205,7 +205,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._link.observe(self._optimizers, settings.detect_edits)
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
-        self._final_model = FinalModel(layout, self._link, self._parameters, self.group_spans_replicas)
+        self._final_model = FinalModel(layout, self._link, self._parameters, self._steps, self.group_spans_replicas)
         parts = self._final_model, self._link, self._optimizers, self._steps.inner_scaling, self._steps.schedules
         closing = Closing(layout, self._link.worker, parts)
         self._handle = FrameworkHandle(
@@ -375,7 +375,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         In a job with checkpoints, `finish` calls it in all processes of one process group, each with an empty folder.
         The first process's files count. Raises ParameterError if `save` is not callable.
         """
-        self._final_model.save = registered_save(save)
+        self._final_model.registered = registered_save(save)
 
     def share_data(
         self,

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import hashlib
-import json
+import secrets
+import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
-from functools import partial
-from itertools import pairwise
-from pathlib import Path
-from typing import Literal
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
-from kvstore.checkpoint.final import File, Manifest, Slice
+from kvstore.checkpoint.final import PACK_BYTES, Block, File, Manifest, Slice
+from kvstore.checkpoint.final_files import Files, Span, read_span
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.checkpoint.periodic import WRITE_TIMEOUT
 from kvstore.distributed.group import PIECE_BYTES
 from kvstore.distributed.operation import Request
 from kvstore.distributed.settings import to_all_servers
-from kvstore.errors import KVStoreError
 from kvstore.network.messages import WriteFinal
 from kvstore.runtime.state_machine import server_address
 from kvstore.shared_types import Key
@@ -29,89 +26,139 @@ from kvstore.values.dtypes import NDArray
 _MOST_SLICES = 1024
 """Libraries save a fused tensor in equal parts, such as two for each expert."""
 _HEAD_BYTES = 64
+_MAX_INLINE_BYTES = 2**18
+"""Enough for the configuration, and for the safetensors header of about 2,000 tensors."""
 
 
 class FinalUpload:
-    """Uploads final models from one worker. It does not repeat the blocks of its last upload."""
+    """Uploads final models from one worker. It does not repeat blocks that the servers have kept from its uploads.
 
-    def __init__(self, calls: Calls, rank: int, num_servers: int) -> None:
+    The caller serializes the calls. They raise KVStoreError.
+    """
+
+    def __init__(self, calls: Calls, rank: int, num_servers: int, current_round: Callable[[], int]) -> None:
         self._calls = calls
         self._rank = rank
         self._num_servers = num_servers
-        self._round = 0
-        self._sent: set[str] = set()
+        self._current_round = current_round
+        self._stored: dict[bytes, Block] = {}
+        """The blocks in the servers' packs, by their SHA-256."""
 
     def forget(self) -> None:
         """Note that another worker replaces this one's last upload."""
-        self._sent, self._calls.before_leaving = set(), None
+        self._stored = {}
+        self._calls.before_leaving = None
 
-    def send(
-        self,
-        round: int,
-        values: Mapping[Key, NDArray],
-        folder: Path,
-        manifest: Manifest,
-        has_changed: Callable[[], bool],
-    ) -> None:
-        """Send the files in `folder`, except for the `values` that the servers hold. Raises KVStoreError, OSError."""
-        sent, self._round = self._sent, round
-        self.forget()
-        message = WriteFinal(sequence=0, rank=self._rank, round=round, content="values", keys=list(values))
-        self._calls.run("writing the final weights", to_all_servers(self._num_servers, message), WRITE_TIMEOUT)
-        blocks: dict[str, NDArray] = {}
-        if not manifest.problem:
-            manifest.files, blocks = split_files(folder, values)
-        lacking = [block for digest, block in blocks.items() if digest not in sent]
-        with self._calls.showing("sending the model's files", sum(map(len, lacking))):
-            requests = (self._request("block", block.tobytes()) for block in lacking)
-            self._calls.run_in_waves("sending the model's files", requests)
-        self._send_manifest(manifest)
-        self._sent = set(blocks)
-        self._calls.before_leaving = partial(self._report_change, manifest, has_changed)
+    def send(self, values: Mapping[Key, NDArray], files: Files, manifest: Manifest) -> None:
+        """Add `files` to `manifest`, and make them the job's model. Raises OSError if one cannot be read.
 
-    def _report_change(self, manifest: Manifest, has_changed: Callable[[], bool]) -> None:
-        if manifest.problem or not has_changed():
-            return
-        manifest.problem = (
-            "the script has changed the weights after the end of training, without calling local.finish() again"
-        )
-        with suppress(KVStoreError):  # the script has succeeded all the same
-            self._send_manifest(manifest)
+        `values` are the servers' current values. Tensors that equal one of them are not sent.
+        """
+        stored = self._stored
+        self.forget()  # after a failure, the servers remove the packs that they do not need
 
-    def _send_manifest(self, manifest: Manifest) -> None:
-        self._calls.run("completing the final model", [self._request("manifest", manifest.encode())])
+        packer = _Packer(values, stored)
+        manifest.files = [packer.add_file(path, spans) for path, spans in files.items()]
+        manifest.inline = bytes(packer.inline)
+        self._send_packs(packer.packs)
 
-    def _request(self, content: Literal["block", "manifest"], data: bytes) -> Request:
-        message = WriteFinal(sequence=0, rank=self._rank, round=self._round, content=content)
-        return Request(server_address(0), message, [data], size=len(data))
+        checksum = 0
+        for value in values.values():
+            checksum = zlib.crc32(value.reshape(-1).view(np.uint8).data, checksum)
+        model = {"round": self._current_round(), "name": f"{checksum:08x}"}
+        of_values = to_all_servers(self._num_servers, self._message("values", keys=list(values), **model))
+        of_manifest = self._request("manifest", manifest.encode(), **model)
+
+        if manifest.is_floor:
+            # In one batch, so that the servers complete the floor even if this worker is lost while they write.
+            self._calls.run("writing the final weights", [of_manifest, *of_values], WRITE_TIMEOUT)
+            self._stored = stored
+        else:
+            self._calls.run("writing the final weights", of_values, WRITE_TIMEOUT)
+            self._calls.run("completing the final model", [of_manifest], WRITE_TIMEOUT)
+            kept = manifest.packs()
+            self._stored = {digest: block for digest, block in stored.items() if block.pack in kept}
+
+    def report_problem(self, problem: str) -> None:
+        """Have `gradkv export` say why the stored model is not the script's."""
+        self._stored = {}
+        request = self._request("problem", problem.encode(errors="replace"))
+        self._calls.run("completing the final model", [request], WRITE_TIMEOUT)
+
+    def before_leaving(self, callback: Callable[[FinalUpload], None]) -> None:
+        """Call `callback` if this worker leaves the job in good order, and no later upload has begun."""
+        self._calls.before_leaving = lambda: callback(self)
+
+    def _send_packs(self, packs: Mapping[str, list[Span]]) -> None:
+        what = "sending the model's files"
+        with self._calls.showing(what, sum(len(block) for blocks in packs.values() for block in blocks)):
+            for name, blocks in packs.items():
+                requests = (
+                    self._request("block", read_span(block).tobytes(), name=name, number=number)
+                    for number, block in enumerate(blocks)
+                )
+                self._calls.run_in_waves(what, requests)
+                self._calls.run(what, [self._request("pack", b"", name=name, number=len(blocks))], WRITE_TIMEOUT)
+
+    def _message(self, content: Any, **fields: Any) -> WriteFinal:
+        return WriteFinal(sequence=0, rank=self._rank, content=content, **fields)
+
+    def _request(self, content: str, data: bytes, **fields: Any) -> Request:
+        return Request(server_address(0), self._message(content, **fields), [data], size=len(data))
 
 
-def split_files(folder: Path, values: Mapping[Key, NDArray]) -> tuple[list[File], dict[str, NDArray]]:
-    """Describe the files in a folder by slices of `values` and by blocks. Return them, and the blocks by digest."""
-    files, blocks, index = [], {}, _SliceIndex(values)
-    for path in sorted(filter(Path.is_file, folder.rglob("*"))):
-        data = np.memmap(path, mode="r") if path.stat().st_size else np.empty(0, np.uint8)
-        pieces: list[Slice | str] = []
-        for span in _tensors_in(data) if path.suffix == ".safetensors" else [data]:
-            if found := index.find(span):
+class _Packer:
+    """Describes files by slices of the servers' values and by blocks, and assigns the new blocks to packs.
+
+    Attributes:
+        packs: the blocks that have to be sent, by the name of their pack.
+        inline: the first small blocks, which go into the manifest.
+    """
+
+    def __init__(self, values: Mapping[Key, NDArray], stored: dict[bytes, Block]) -> None:
+        """`stored`: the blocks that the servers have, by their SHA-256. The new ones are added to it."""
+        self.packs: dict[str, list[Span]] = defaultdict(list)
+        self.inline = bytearray()
+        self._index = _SliceIndex(values)
+        self._stored = stored
+        self._last = Block("", 0, PACK_BYTES)  # as if a pack were full
+
+    def add_file(self, path: str, spans: Sequence[Span]) -> File:
+        digest = hashlib.sha256()
+        pieces: list[Slice | Block | str] = []
+        for span in spans:
+            data = read_span(span)
+            digest.update(data.data)
+            if found := self._index.find(data):
                 pieces.append(found)
                 continue
-            for start in range(0, len(span), PIECE_BYTES):
-                block = span[start : start + PIECE_BYTES]
-                digest = hashlib.sha256(block.data).hexdigest()
-                blocks[digest] = block
-                pieces.append(digest)
-        files.append(File(path.relative_to(folder).as_posix(), hashlib.sha256(data.data).hexdigest(), pieces))
-    return files, blocks
 
+            for start in range(0, len(data), PIECE_BYTES):
+                part = slice(start, start + PIECE_BYTES)
+                block = self._add_block(span[part], data[part])
+                # Joining neighbors keeps the manifest small, whatever the model's size.
+                last = pieces[-1] if pieces else None
+                if isinstance(last, Block) and (last.pack, last.stop) == (block.pack, block.start):
+                    pieces[-1] = Block(block.pack, last.start, block.stop)
+                else:
+                    pieces.append(block)
+        return File(path, digest.hexdigest(), pieces)
 
-def _tensors_in(data: NDArray) -> Iterator[NDArray]:
-    """Cut a safetensors file into its header and its tensors."""
-    start = 8 + int.from_bytes(data[:8].tobytes(), "little")
-    header = json.loads(data[8:start].tobytes())
-    header.pop("__metadata__", None)
-    bounds = {0, len(data), *(start + tensor["data_offsets"][0] for tensor in header.values())}
-    return (data[begin:end] for begin, end in pairwise(sorted(bounds)))
+    def _add_block(self, span: Span, data: NDArray) -> Block:
+        digest = hashlib.sha256(data.data).digest()
+        if digest in self._stored:
+            return self._stored[digest]
+
+        if len(self.inline) + len(data) <= _MAX_INLINE_BYTES:
+            self.inline += data.data
+            return Block("", len(self.inline) - len(data), len(self.inline))
+
+        if self._last.stop + len(data) > PACK_BYTES:
+            self._last = Block(secrets.token_hex(16), 0, 0)
+        self._last = Block(self._last.pack, self._last.stop, self._last.stop + len(data))
+        self.packs[self._last.pack].append(span)
+        self._stored[digest] = self._last
+        return self._last
 
 
 class _SliceIndex:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
-from pathlib import Path
 
-from kvstore.checkpoint.final import Manifest
 from kvstore.checkpoint.pending import Event, State
 from kvstore.checkpoint.steps import GlobalWeights, StepCheckpoints
 from kvstore.distributed.checkpoint.copies import Copy
@@ -42,7 +40,7 @@ class DistStepCheckpoints(StepCheckpoints):
         self._pending = writer.pending
         self._last_round = -1
         """The store's round at the last call of `announce`."""
-        self._final = FinalUpload(worker.calls, worker.rank, num_servers)
+        self._final = FinalUpload(worker.calls, worker.rank, num_servers, self._round)
         self._has_warned = False
         self._at_exit: AtExit | None = None
         self._global_weights: GlobalWeights = dict
@@ -129,13 +127,13 @@ class DistStepCheckpoints(StepCheckpoints):
             self._at_exit.cancel()
         self._at_exit = AtExit(partial(_conclude_unless_failed, self._writer.own_files)) if finished else None
 
-    def write_final(self, folder: Path, manifest: Manifest, has_changed: Callable[[], bool]) -> None:
-        values = self._global_weights()
-        with self._locked():
-            self._final.send(self._round(), values, folder, manifest, has_changed)
+    def global_weights(self) -> Mapping[Key, NDArray]:
+        return self._global_weights()
 
-    def forget_final(self) -> None:
-        self._final.forget()
+    @contextlib.contextmanager
+    def final_upload(self) -> Iterator[FinalUpload]:
+        with self._locked():
+            yield self._final
 
     def _advance(self, event: Event) -> None:
         self._pending.advance(event)

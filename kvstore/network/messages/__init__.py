@@ -66,7 +66,7 @@ __all__ = [
     "Values", "Waiting", "WriteFinal", "WriteSnapshot", "WriteState",
 ]  # fmt: skip
 
-PROTOCOL_VERSION = 21
+PROTOCOL_VERSION = 22
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress

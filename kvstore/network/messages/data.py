@@ -314,10 +314,21 @@ class WriteSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="write_snapsho
 
 
 class WriteFinal(WorkerRequest, frozen=True, kw_only=True, tag="write_final"):
-    """Write a file of the final model: the current values of these keys, or else the frame. Answered by Ack."""
+    """Store a part of the final model; see `kvstore.checkpoint.final`. Answered by Ack.
 
-    round: Count
-    content: Literal["values", "block", "manifest"]
+    | content | what the server does | name |
+    |---|---|---|
+    | values | writes the current values of `keys` | a checksum of those values |
+    | block | keeps the frame as block `number` of a pack | the pack's |
+    | pack | writes that pack, which has `number` blocks | the pack's |
+    | manifest | writes the frame as the manifest | the checksum of the values that it uses |
+    | problem | adds the frame's text to the latest manifest | none |
+    """
+
+    content: Literal["values", "block", "pack", "manifest", "problem"]
+    round: Count = 0
+    name: Annotated[str, Meta(pattern=r"^[0-9a-f]{0,32}\Z")] = ""
+    number: Count = 0
     keys: list[Key] = []
 
 

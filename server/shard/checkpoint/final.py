@@ -4,24 +4,60 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
-from kvstore.checkpoint.final import write_block, write_manifest, write_values
-from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint
+from kvstore.checkpoint import final
+from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, short_name
+from kvstore.errors import CheckpointError
 from kvstore.network.messages import WriteFinal
 from kvstore.server.shard.shard import Shard
 from kvstore.values.state import VALUE
 
 
-def final_writer(
-    message: WriteFinal, data: bytes, shard: Shard, final: PeriodicCheckpoint, server: int
-) -> Callable[[], None]:
-    """Return a function that writes what the message asks for. It may run in another thread."""
-    if message.content != "values":
-        return partial(write_block if message.content == "block" else write_manifest, final, data)
-    chunks = [
-        HeldChunk(key, shard.stored[key].shape, chunk.start, 0, {VALUE: chunk.value})
-        for key in message.keys
-        if key in shard.stored
-        for chunk in shard.stored[key].chunks.values()
-    ]
-    return partial(write_values, final, server, chunks)
+class FinalWriter:
+    """Turns a worker's `WriteFinal` requests into writes, and collects the blocks of a pack until it is complete."""
+
+    def __init__(self, shard: Shard, num_servers: int) -> None:
+        self._shard = shard
+        self._num_servers = num_servers
+        self._pack = ""
+        self._blocks: dict[int, bytes] = {}
+
+    def receive(self, message: WriteFinal, data: bytes, folder: Path, job: str, server: int) -> Callable[[], None]:
+        """Return a function that does what the message asks for. It may run in another thread.
+
+        Raises:
+            CheckpointError: a pack lacks blocks, or a manifest is malformed.
+        """
+        target = PeriodicCheckpoint(folder, message.round, short_name(job + message.name), self._num_servers)
+        match message.content:
+            case "values":
+                return partial(final.write_values, target, server, self._chunks(message), short_name(job))
+            case "manifest":
+                return partial(final.write_manifest, target, final.Manifest.decode(data))
+            case "problem":
+                self._blocks = {}
+                return partial(final.write_problem, folder, data.decode(errors="replace"))
+            case "block":
+                if message.name != self._pack:  # any blocks that are left belong to a worker that was lost
+                    self._pack = message.name
+                    self._blocks = {}
+                self._blocks[message.number] = data
+                return lambda: None
+            case "pack":
+                return partial(final.write_pack, folder, message.name, self._take_blocks(message))
+
+    def _chunks(self, message: WriteFinal) -> list[HeldChunk]:
+        stored = self._shard.stored
+        return [
+            HeldChunk(key, stored[key].shape, chunk.start, 0, {VALUE: chunk.value})
+            for key in message.keys
+            if key in stored
+            for chunk in stored[key].chunks.values()
+        ]
+
+    def _take_blocks(self, message: WriteFinal) -> list[bytes]:
+        if message.name != self._pack or len(self._blocks) != message.number:
+            raise CheckpointError("another worker has begun to send the model meanwhile")
+        blocks, self._blocks = self._blocks, {}
+        return [blocks[number] for number in sorted(blocks)]

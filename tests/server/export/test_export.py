@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from kvstore.checkpoint.final import latest_final, read_manifest
+from kvstore.checkpoint.final import latest_model, write_manifest
 from tests.exported import export
 
 HERE = Path(__file__).parent
@@ -19,17 +19,20 @@ def saved(tmp_path):
     return shutil.copytree(HERE / "final_weights_2", tmp_path / "saved")
 
 
-@pytest.mark.parametrize("folder", ["1", "1/final", "2", "2/final", "2/gradkv-final"])
+@pytest.mark.parametrize("folder", ["1", "1/final", "2", "2/final", "2/gradkv-final", "3", "3_floor"])
 def test_each_version_of_the_format(tmp_path, folder):
     output = export(HERE / f"final_weights_{folder}", tmp_path)
     assert load_file(tmp_path / "adapter_model.safetensors")["lora_A.weight"].tolist() == WEIGHT
     assert (tmp_path / "adapter_config.json").read_text() == '{"r": 2}'
     assert ("no best model" in output) == folder.startswith("1")
+    assert ("the weights of the last round" in output) == ("WARNING" in output) == folder.endswith("floor")
     assert "is not empty" in export(HERE / f"final_weights_{folder}", tmp_path, code=2)
 
 
-def test_version_1_without_its_buffers_fails(tmp_path):
-    assert "because it lacks 'norm.running_mean'" in export(HERE / "final_weights_1_incomplete", tmp_path, code=1)
+@pytest.mark.parametrize("strict", [False, True])
+def test_version_1_without_its_buffers_says_so(tmp_path, strict):
+    output = export(HERE / "final_weights_1_incomplete", tmp_path, code=int(strict), strict=strict)
+    assert "because it lacks 'norm.running_mean'" in output
     assert [path.name for path in tmp_path.iterdir()] == ["trained.safetensors"]
 
 
@@ -40,7 +43,7 @@ def test_version_1_without_its_buffers_fails(tmp_path):
         ("block-*", b"other", "are damaged"),
         ("*.manifest", None, "no worker has finished sending"),
         ("*.manifest", b"other", "cannot be read"),
-        ("*.manifest", zlib.compress(b'{"version": 3}'), "version"),
+        ("*.manifest", zlib.compress(b'{"version": 4}'), "version"),
     ],
 )
 def test_a_damaged_folder_gives_only_the_trained_tensors(saved, pattern, content, cause):
@@ -52,16 +55,44 @@ def test_a_damaged_folder_gives_only_the_trained_tensors(saved, pattern, content
 
 @pytest.mark.parametrize("name", ["../outside", "inner/../../outside", "{saved}/outside"])
 def test_no_file_is_written_outside_of_the_output(saved, name):
-    manifest = read_manifest(latest_final(saved / "gradkv-final"))
+    _, manifest = latest_model(saved / "gradkv-final")
     manifest.files[0].path = name.format(saved=saved)
     next(saved.glob("*/*.manifest")).write_bytes(manifest.encode())
     assert "cannot be read" in export(saved, code=1)
     assert not (saved / "outside").exists()
 
 
-def test_a_model_that_training_has_outdated_is_written_with_an_error(saved):
+@pytest.mark.parametrize("content", [None, b"other"])
+def test_a_damaged_pack_gives_only_the_trained_tensors(tmp_path, content):
+    saved = shutil.copytree(HERE / "final_weights_3", tmp_path / "saved")
+    [pack] = saved.glob("*/pack-*")
+    pack.unlink() if content is None else pack.write_bytes(content)
+    assert "only the trained tensors" in export(saved, code=1)
+
+
+def test_a_manifest_that_was_cut_short_leaves_the_floor(tmp_path):
+    """On a bucket, a file has its name from the start."""
+    saved = shutil.copytree(HERE / "final_weights_3_floor", tmp_path / "saved")
+    [floor] = saved.glob("*/*.manifest-1")
+    floor.with_suffix(".manifest-2").write_bytes(floor.read_bytes()[:20])
+    assert "the weights of the last round" in export(saved)
+
+
+def test_a_job_replaces_the_folder_of_an_earlier_release(saved):
+    new = HERE / "final_weights_3/gradkv-final"
+    final, manifest = latest_model(new)
+    for path in [final.part(0), *new.glob("pack-*")]:
+        shutil.copy(path, saved / "gradkv-final")
+    write_manifest(final._replace(folder=saved / "gradkv-final"), manifest)
+    assert {path.name[:5] for path in (saved / "gradkv-final").iterdir()} == {"pack-", "round"}
+    assert len(list((saved / "gradkv-final").iterdir())) == 3
+    export(saved, strict=True)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_model_that_training_has_outdated_is_written_with_a_warning(saved, strict):
     (saved / "round-7.0123abcd.server-0-of-1").touch()
-    assert "trained on to round 7" in export(saved, code=1)
+    assert "trained on to round 7" in export(saved, code=int(strict), strict=strict)
     assert (saved / "model/adapter_model.safetensors").exists()
 
 

@@ -7,7 +7,9 @@
 | `per_process` | state that differs between the processes of a replica |
 | `save_and_load`, `file_names` | `save_checkpoint` and `load_checkpoint`; the names and versions of their files |
 | `periodic_entry` | lets a framework add state of its own to periodic checkpoints |
-| `final_model`, `model_files` | one replica sends the model for `gradkv export`; the default ways to save it |
+| `final_model` | one replica sends the model for `gradkv export` |
+| `floor`, `model_files` | the model's files in memory, right after the last round; the default ways to save it |
+| `overrides` | tells a script's own save methods from a library's, and records their files |
 | `completeness` | warns if some replicas have not saved their part |
 | `late_changes` | completes a periodic checkpoint with what the script does after `step` |
 """

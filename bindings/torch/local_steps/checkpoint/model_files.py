@@ -9,7 +9,8 @@ from typing import Any
 
 import safetensors.torch
 
-from kvstore.bindings.torch.internals import local_part
+from kvstore.bindings.torch.internals import has_added_adapter, local_part
+from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden, library_method
 from kvstore.bindings.torch.local_steps.replica.shards import all_gather
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.checkpoint.final import TRAINED
@@ -22,7 +23,7 @@ def pretrained_model(parameters: Parameters) -> Any:
     if modeling is None or parameters.module is None:
         return None
     for module in parameters.module.modules():
-        is_pretrained = isinstance(module, modeling.PreTrainedModel) or _is_peft_model(module)
+        is_pretrained = isinstance(module, modeling.PreTrainedModel) or is_peft_model(module)
         if is_pretrained and parameters.names.keys() <= set(map(id, module.parameters())):
             return module
     return None
@@ -30,40 +31,65 @@ def pretrained_model(parameters: Parameters) -> Any:
 
 def save_pretrained(model: Any, folder: str, is_first: bool) -> None:
     """Have the library write the model's files in the first process. All processes that hold shards must call it."""
+    save = library_method(model, "save_pretrained")
+    if save is None:
+        raise TypeError(f"the script has replaced {type(model).__name__}.save_pretrained, and only it may call that")
+
+    # The library would call the script's `state_dict`.
+    get_state = library_method(model, "state_dict") or model.state_dict
     if not any(map(is_sharded, model.parameters())):
         if is_first:
-            model.save_pretrained(folder)
+            save(folder, **({"state_dict": get_state()} if is_overridden(model, "state_dict") else {}))
         return
-    state = model.state_dict(keep_vars=True)
-    if _is_peft_model(model):
+
+    state = get_state(keep_vars=True)
+    if is_peft_model(model):
         # The base model may not fit in memory, so PEFT gathers the frozen tensors that it needs. Every process writes
         # its own folder, so that a full disk does not keep the first one alone out of those collectives.
         trained = {name: tensor for name, tensor in state.items() if getattr(tensor, "requires_grad", False)}
-        model.save_pretrained(folder, state_dict=state | _on_host(trained, keeps=True))
+        save(folder, state_dict=state | on_host(trained, keeps=True))
     else:
-        model.save_pretrained(folder, state_dict=_on_host(state, is_first), is_main_process=is_first)
+        save(folder, state_dict=on_host(state, is_first), is_main_process=is_first)
 
 
 def save_trained(parameters: Parameters, modified: Collection[str], folder: str, is_first: bool) -> None:
-    """Write the state dict without the frozen parameters that a script recreates. `modified` names the other ones."""
-    frozen = (tensor for name, tensor in parameters.frozen.items() if name not in modified)
-    left_out = {id(tensor) for tensor in frozen if isinstance(tensor, nn.Parameter)}
-    state = parameters.tensors if parameters.module is None else parameters.module.state_dict(keep_vars=True)
-    tensors = {}
-    for name, tensor in state.items():
-        if isinstance(tensor, Tensor) and id(tensor) not in left_out:
-            tensors[name] = tensor
-            left_out.add(id(tensor))  # its other names are tied to this one
-    tensors = _on_host(tensors, is_first)
+    """Write `trained_state` in the first process. All processes that hold shards must call it."""
+    tensors = on_host(trained_state(parameters, modified), is_first)
     if is_first:
         safetensors.torch.save_file(tensors, Path(folder, TRAINED), {"format": "pt"})
 
 
-def _is_peft_model(module: nn.Module) -> bool:
+def trained_state(parameters: Parameters, modified: Collection[str]) -> dict[str, Tensor]:
+    """Return the state dict without the frozen parameters that a script recreates. `modified` names the other ones."""
+    frozen = (tensor for name, tensor in parameters.frozen.items() if name not in modified)
+    left_out = {id(tensor) for tensor in frozen if isinstance(tensor, nn.Parameter)}
+    state = parameters.tensors if parameters.module is None else parameters.module.state_dict(keep_vars=True)
+    return {name: tensor for name, tensor in without_ties(state).items() if id(tensor) not in left_out}
+
+
+def without_ties(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return each tensor of a state dict under its first name. Loading ties the other names to that one."""
+    first_names = {id(value): name for name, value in reversed(list(state.items())) if isinstance(value, Tensor)}
+    return {name: value for name, value in state.items() if first_names.get(id(value)) == name}
+
+
+def saved_bytes(parameters: Parameters) -> int:
+    """Estimate the size of the model's files: all parameters of a whole model of transformers, or the trained ones."""
+    model = pretrained_model(parameters)
+    tensors = parameters.tensors.values() if model is None or has_adapters(model) else model.parameters()
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+
+
+def has_adapters(model: Any) -> bool:
+    """Return whether `save_pretrained` writes only adapters: those of PEFT, or of `add_adapter` in transformers."""
+    return is_peft_model(model) or has_added_adapter(model)
+
+
+def is_peft_model(module: nn.Module) -> bool:
     return "peft" in sys.modules and isinstance(module, sys.modules["peft"].PeftModel)
 
 
-def _on_host(tensors: Mapping[str, Tensor], keeps: bool) -> dict[str, Tensor]:
+def on_host(tensors: Mapping[str, Tensor], keeps: bool) -> dict[str, Tensor]:
     """Gather whole tensors one by one, and keep them tied. A process that `keeps` nothing only sends its shards."""
     copies = {}
     for key, tensor in {id(tensor): tensor for tensor in tensors.values()}.items():

@@ -12,6 +12,7 @@ from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.local_steps.checkpoint.completeness import CheckpointCheck
+from kvstore.bindings.torch.local_steps.checkpoint.model_files import saved_bytes
 from kvstore.bindings.torch.local_steps.checkpoint.worker import WorkerCheckpoints
 from kvstore.bindings.torch.local_steps.optim.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.optim.schedule_reports import ScheduleReports
@@ -64,7 +65,9 @@ class Worker:
         self.schedule_reports = ScheduleReports(store)
         self.checks = JobChecks(store.rank, store.num_workers)
         try:
-            self.engine = LoopEngine(store, self._tensors(), settings, run, record_function, self.facts, self.checks)
+            self.engine = LoopEngine(
+                store, self._tensors(), settings, run, record_function, self.facts, self.checks, saved_bytes(parameters)
+            )
             registered = RegisteredState(self._keys, parameters, replicated=False)
             self.untrained = UntrainedState(store, parameters, registered, description, self.facts, settings)
         except BaseException as error:  # a refused setting must not keep the next `LocalSteps` from the store

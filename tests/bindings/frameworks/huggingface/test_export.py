@@ -1,5 +1,9 @@
 """`gradkv export` gives the files that transformers and PEFT save."""
 
+import shutil
+import tempfile
+import threading
+
 import pytest
 import torch
 
@@ -39,13 +43,23 @@ def logits(model, case):
 
 @pytest.mark.parametrize("kind", CASES)
 @pytest.mark.costly
-def test_the_export_has_the_files_and_outputs_of_save_pretrained(make_job, tmp_path, kind):
-    case = train(make_job, tmp_path, kind)
+def test_the_export_has_the_files_and_outputs_of_save_pretrained(make_job, tmp_path, monkeypatch, kind):
+    """The floor, which the first machine has while the library saves, loads too and gives the same outputs."""
+    temporary_directory = tempfile.TemporaryDirectory
+
+    def export_floor(prefix, **options):
+        shutil.rmtree(tmp_path / "floor", ignore_errors=True)
+        assert "the weights of the last round" in export(tmp_path, tmp_path / "floor")
+        return temporary_directory(prefix=prefix, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(tempfile, "TemporaryDirectory", export_floor)
+        case = train(make_job, tmp_path, kind)
     case.model.save_pretrained(tmp_path / "own")
-    assert "no tokenizer" in export(tmp_path)
+    assert "no tokenizer" in export(tmp_path, strict=True)
     assert files_in(tmp_path / "model") == files_in(tmp_path / "own")
-    exported, own = (logits(case.load(tmp_path / name), case) for name in ("model", "own"))
-    assert torch.equal(exported, own)
+    exported, own, floor = (logits(case.load(tmp_path / name), case) for name in ("model", "own", "floor"))
+    assert torch.equal(exported, own) and torch.equal(floor, own)
     assert not torch.equal(exported, logits(CASES[kind](tmp_path / "base").model, case))
 
 
@@ -96,13 +110,21 @@ def test_a_trainer_exports_its_best_model_and_tokenizer(make_job, tmp_path, kind
 
 
 @pytest.mark.parametrize("settings", [{"min_workers": 1}, {}])
+@pytest.mark.parametrize(
+    "step", ["peft.get_peft_model_state_dict", "kvstore.bindings.huggingface.final_files.save_without_upload"]
+)
 @pytest.mark.costly
-def test_train_returns_if_the_job_is_lost_during_the_export(make_job, tmp_path, caplog, settings):
+def test_train_returns_if_the_job_is_lost_during_the_export(make_job, tmp_path, monkeypatch, caplog, settings, step):
     job = make_job(2, checkpoint_dir=str(tmp_path), **settings)
     trainers = trainers_of(job, tmp_path, "LoRA", max_steps=2, save_strategy="no")
-    for trainer, store in zip(trainers, job.stores, strict=True):
-        trainer.processing_class.save_pretrained = lambda folder, store=store: store.close()
-    assert job.parallel(lambda store: trainers[store.rank].train().global_step) == [2, 2]
+    own = threading.local()
+    monkeypatch.setattr(step, lambda *args: own.store.close() or {})
+
+    def work(store):
+        own.store = store
+        return trainers[store.rank].train().global_step
+
+    assert job.parallel(work) == [2, 2]
     assert "the model was not sent" in caplog.text
 
 

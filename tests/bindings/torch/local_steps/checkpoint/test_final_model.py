@@ -1,15 +1,20 @@
 """`finish` sends the model to the first machine, and no failure of that reaches the script."""
 
+import re
+import tempfile
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
 
 from kvstore.bindings.torch import LocalSteps
+from kvstore.checkpoint.mounts import Mount
 from kvstore.errors import ParameterError
-from tests.exported import export, files_in, uploaded_bytes
+from kvstore.runtime.resources import FreeMemory
+from tests.exported import export, files_in, packs_in, uploaded_bytes
 from tests.launched import ROOT, Commands
 
 pytestmark = pytest.mark.slow
@@ -64,20 +69,51 @@ def test_one_worker_sends_the_registered_files_once(job, tmp_path):
     assert [folder.exists() for folder in folders] == [False]
 
 
-def test_a_later_model_replaces_the_blocks_that_have_changed(make_job, tmp_path):
-    def writing(*texts):
-        return lambda folder: [Path(folder, text).write_text(text) for text in texts]
+def writing(**contents):
+    return lambda folder: [Path(folder, name).write_bytes(data) for name, data in contents.items()]
 
-    _, local = trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0], writing("same", "old"))
-    [block] = [path for path in tmp_path.glob("*/block-*") if path.read_text() == "same"]
-    (tmp_path / "link").hardlink_to(block)
-    local.register_export(writing("same", "newer"))
-    local.finish()
-    export(tmp_path)
-    assert files_in(tmp_path / "model") == {"same": b"same", "newer": b"newer"}
-    assert uploaded_bytes(tmp_path) == 9 and block.samefile(tmp_path / "link")
+
+def random_bytes(size, seed):
+    return np.random.default_rng(seed).bytes(size)
+
+
+def test_a_later_model_replaces_the_blocks_that_have_changed(make_job, tmp_path):
+    same, old, newer = (random_bytes(400_000, seed) for seed in range(3))
+    _, local = trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0], writing(same=same))
+    [pack] = packs_in(tmp_path)
+    (tmp_path / "link").hardlink_to(pack)
+
+    for other in (old, newer):
+        local.step()  # so that a floor comes in between
+        local.register_export(writing(same=same, other=other))
+        local.finish()
+
+    export(tmp_path, strict=True)
+    assert files_in(tmp_path / "model") == {"same": same, "other": newer}
+    assert uploaded_bytes(tmp_path) == 800_000 and pack.samefile(tmp_path / "link")
     with pytest.raises(ParameterError, match="a function that writes the model"):
         local.register_export("out")
+
+
+def test_a_large_model_is_stored_in_few_files(make_job, tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.distributed.checkpoint.final_upload.PACK_BYTES", 8 * 2**20)
+    large = random_bytes(20 * 2**20 + 5, seed=0)
+    trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0], writing(large=large))
+    export(tmp_path, strict=True)
+    assert files_in(tmp_path / "model") == {"large": large}
+    assert sorted(path.stat().st_size for path in packs_in(tmp_path)) == [4 * 2**20, 8 * 2**20, 8 * 2**20]
+    assert len(list((tmp_path / "gradkv-final").iterdir())) == 5
+
+
+@pytest.mark.parametrize(("kind", "warns"), [("tmpfs", True), ("ext4", False)])
+def test_the_memory_estimate_counts_a_copy_under_tmpdir(make_job, tmp_path, monkeypatch, caplog, kind, warns):
+    """A million parameters need 44 MB for the job, and 4 MB for the copy."""
+    temporary = Path(tempfile.gettempdir())
+    monkeypatch.setattr("kvstore.local_steps.engine.free_memory", lambda: FreeMemory(46e6, True))
+    monkeypatch.setattr("kvstore.checkpoint.placement.mount_of", lambda path: Mount(kind * (path == temporary)))
+    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    LocalSteps(nn.Linear(1000, 1000, bias=False), 4, store, delay=1)
+    assert re.findall(r"up to (\d+) MB .* point TMPDIR to a disk", caplog.text) == ["48"] * warns
 
 
 def full_disk(folder):
@@ -93,11 +129,22 @@ def test_the_next_worker_sends_if_the_first_cannot(job, tmp_path, is_lost):
 
 
 @pytest.mark.parametrize(("save", "cause"), [(full_disk, "the disk is full"), (len, "no file was written")])
-def test_without_a_saved_model_the_export_fails_but_keeps_the_trained_tensors(job, tmp_path, caplog, save, cause):
+def test_without_a_saved_model_the_export_has_the_last_round(job, tmp_path, caplog, save, cause):
     _, (model, _) = job.parallel(lambda store: trained(store, save))
-    output = export(tmp_path, code=1)
-    assert "NOT the model that your script saves" in output and cause in output and cause in caplog.text
-    assert torch.equal(load_file(tmp_path / "model/trained.safetensors")["2.weight"], model[2].weight)
+    output = export(tmp_path)
+    assert "the weights of the last round" in output and "NOT the model that your script saves" in output
+    assert cause in output and cause in caplog.text
+    assert_exported(tmp_path, model)
+    assert cause in export(tmp_path, tmp_path / "strict", code=1, strict=True)
+
+
+def test_an_earlier_model_does_not_pass_for_one_that_the_first_machine_could_not_write(make_job, tmp_path, monkeypatch):
+    _, local = trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0])
+    with monkeypatch.context() as patch:
+        patch.setattr("kvstore.checkpoint.format.new_draft", full_disk)
+        local.step()
+        local.finish()
+    assert "NOT the model that your script saves" in export(tmp_path, code=1)
 
 
 def test_a_first_machine_that_cannot_write_does_not_stop_the_script(job, tmp_path, caplog):
@@ -118,7 +165,8 @@ def test_weights_that_change_after_finish_are_reported(make_job, tmp_path, chang
     change(model)
     local.close()
     store.close()
-    assert ("has changed the weights" in export(tmp_path, code=code)) == bool(code)
+    assert ("has changed the weights" in export(tmp_path)) == bool(code)
+    export(tmp_path, tmp_path / "strict", code=code, strict=True)
 
 
 def test_another_finish_sends_the_changed_weights(job, tmp_path):
@@ -137,7 +185,7 @@ def test_another_finish_sends_the_changed_weights(job, tmp_path):
     ("call", "ending"),
     [
         ("len", "The first machine has the model: `gradkv export saved NEW_DIR` writes its files"),
-        ("load_other_weights", "`gradkv export` cannot give it, because the script has changed the weights"),
+        ("load_other_weights", "Keep any copy that your script has saved, because the script has changed the weights"),
     ],
 )
 def test_the_closing_line_says_where_the_model_is(tmp_path, preloaded, monkeypatch, call, ending):

@@ -1,0 +1,135 @@
+"""Describes the floor of `gradkv export`: a model's weights and configuration, as files that exist only in memory.
+
+It needs no disk and calls no save method, so that little can fail between the last round and a stored result.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import json
+import sys
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.local_steps.checkpoint.model_files import (
+    has_adapters,
+    is_peft_model,
+    on_host,
+    pretrained_model,
+    trained_state,
+    without_ties,
+)
+from kvstore.bindings.torch.local_steps.checkpoint.overrides import library_method
+from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
+from kvstore.checkpoint.final import TRAINED
+from kvstore.checkpoint.final_files import Files, Span, span_of
+from kvstore.checkpoint.format import safetensors_layout
+from kvstore.shared_types import Key
+from kvstore.values.arrays import describe
+from kvstore.values.dtypes import NDArray
+from torch import Tensor
+
+Contents: TypeAlias = dict[str, str | dict[str, Tensor]]
+"""The text or the tensors of each file, by its relative path."""
+
+
+def floor_contents(parameters: Parameters, with_frozen: bool, modified: Collection[str] = ()) -> Contents:
+    """Return the files from which the model loads. All processes that hold shards must call it.
+
+    Args:
+        with_frozen: False leaves out frozen parameters, which may take long to send. A whole model that has some then
+            gets `trained.safetensors` in place of `model.safetensors`, so that nobody loads it with random layers.
+        modified: the frozen parameters that training has changed.
+    """
+    model = pretrained_model(parameters)
+    if model is None:
+        return {TRAINED: trained_state(parameters, modified)}
+
+    state = (library_method(model, "state_dict") or model.state_dict)(keep_vars=True)
+    if has_adapters(model):
+        return _adapter_contents(model, state, with_frozen)
+
+    contents = _configuration(model)
+    is_complete = with_frozen or all(id(tensor) in parameters.names for tensor in model.parameters())
+    if is_complete:
+        return contents | {"model.safetensors": without_ties(state)}
+    return contents | {TRAINED: trained_state(parameters, modified)}
+
+
+def gather_untrained(contents: Contents, parameters: Parameters, is_sender: bool) -> None:
+    """Replace the shards of tensors that the servers lack by whole ones. All processes that hold shards call it."""
+    for tensors in contents.values():
+        if not isinstance(tensors, str):
+            shards = {name: one for name, one in tensors.items() if is_sharded(one) and id(one) not in parameters.names}
+            tensors |= on_host(shards, is_sender)
+
+
+def as_files(contents: Contents, parameters: Parameters, values: Mapping[Key, NDArray]) -> Files:
+    """Return the spans of the files. Trained tensors are taken from the servers' `values`, and nothing is copied."""
+    files: dict[str, list[Span]] = {}
+    for path, content in contents.items():
+        if isinstance(content, str):
+            files[path] = [span_of(content.encode())]
+            continue
+
+        arrays = {name: values.get(parameters.names.get(id(tensor), ""), tensor) for name, tensor in content.items()}
+        header, ordered = safetensors_layout({name: _form(one, name) for name, one in arrays.items()}, {"format": "pt"})
+        files[path] = [span_of(header), *(_bytes_of(arrays[name]) for name, _ in ordered)]
+    return files
+
+
+def _configuration(model: Any) -> Contents:
+    """Return the files of a whole model of transformers besides its weights."""
+    config = copy.deepcopy(model.config)
+    config.architectures = [type(model).__name__.removeprefix("FSDP")]
+    config.dtype = model.dtype
+    contents: Contents = {"config.json": config.to_json_string()}
+    if model.can_generate():
+        contents["generation_config.json"] = model.generation_config.to_json_string()
+
+    # The configuration of a model with remote code names the files that define its classes.
+    classes = (*type(model).__mro__, type(config))
+    for kind in (one for one in classes if one.__module__.startswith("transformers_modules.")):
+        source = inspect.getfile(kind)
+        imported = sys.modules["transformers.dynamic_module_utils"].get_relative_import_files(source)
+        for path in map(Path, [source, *imported]):
+            contents[path.name] = path.read_text(encoding="utf-8")
+    return contents
+
+
+def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool) -> Contents:
+    """Return the files of each adapter, where `save_pretrained` would put them."""
+    is_peft = is_peft_model(model)
+    contents: Contents = {}
+    for name in model.peft_config if is_peft else model.active_adapters()[:1]:
+        folder = f"{name}/" if is_peft and name != "default" else ""
+
+        config = model.peft_config[name].to_dict() | {"inference_mode": True}
+        if is_peft and config["task_type"] is None:  # `AutoPeftModel` then needs the base model's class
+            base = type(model.get_base_model())
+            config["auto_mapping"] = {"base_model_class": base.__name__, "parent_library": base.__module__}
+        contents[f"{folder}adapter_config.json"] = json.dumps(config, indent=2, sort_keys=True, default=list)
+
+        # With "auto", PEFT asks the Hub whether the embeddings were resized.
+        embeddings = "auto" if with_frozen else False
+        tensors = sys.modules["peft"].get_peft_model_state_dict(model, dict(state), name, False, embeddings)
+        prefix = "" if is_peft else "base_model.model."
+        contents[f"{folder}adapter_model.safetensors"] = {prefix + key: tensor for key, tensor in tensors.items()}
+    return contents
+
+
+def _form(array: NDArray | Tensor, name: str) -> NDArray:
+    """Return an array of the same shape and dtype, without allocating its elements."""
+    template = describe(array, name)
+    return np.broadcast_to(np.empty((), template.dtype), template.shape)
+
+
+def _bytes_of(array: NDArray | Tensor) -> Span:
+    if isinstance(array, np.ndarray):
+        return array.reshape(-1).view(np.uint8)
+    return array.detach().contiguous().reshape(-1).view(torch.uint8)

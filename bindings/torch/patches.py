@@ -1,0 +1,44 @@
+"""`Patches`: changes to a library's objects that can be undone, for where the library has no public hook."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable
+from types import MethodType
+from typing import Any
+
+
+class Patches(contextlib.ExitStack):
+    """Changes to single objects, never to their classes. `close` undoes them."""
+
+    def set(self, owner: Any, name: str, value: Any) -> None:
+        """Set an attribute."""
+        if name in vars(owner):
+            self.callback(setattr, owner, name, vars(owner)[name])
+        else:
+            self.callback(vars(owner).pop, name, None)
+        setattr(owner, name, value)
+
+    def set_class(self, owner: Any, kind: type) -> None:
+        self.callback(setattr, owner, "__class__", type(owner))
+        owner.__class__ = kind
+
+    def override(self, owner: Any, **members: Any) -> None:
+        """Give `owner` a subclass with these properties or methods. Its copies and pickles have the plain class."""
+        plain = type(owner)
+        members["__module__"], members["__qualname__"] = plain.__module__, plain.__qualname__
+        members["__reduce_ex__"] = lambda this, _: (object.__new__, (plain,), this.__getstate__())
+        self.set_class(owner, type(plain.__name__, (plain,), members))
+
+    def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Turn calls of a method into `wrapper(method, *args, **kwargs)`. Copies of `owner` keep the plain method."""
+        original = getattr(owner, name)
+
+        @functools.wraps(original)
+        def method(this: Any, *args: Any, **kwargs: Any) -> Any:
+            if this is not owner:
+                return getattr(type(this), name)(this, *args, **kwargs)
+            return wrapper(original, *args, **kwargs)
+
+        self.set(owner, name, MethodType(method, owner))  # learning-rate schedulers need a bound `step`
