@@ -14,6 +14,7 @@ from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import LAST_STEP_TOPIC, Key
 from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
 from kvstore.wording import remedy
 
 _NEWS_SECONDS = 3.0
@@ -80,12 +81,14 @@ class Departure:
                 )
         self.forget_finish()
 
-    def release_keys(self, keep: Iterable[Key] = ()) -> None:
-        """Empty the keys of all arrays that were ever trained, except those in `keep`. All workers call it."""
+    def release_keys(self, keep: Iterable[Key] = ()) -> dict[Key, NDArray]:
+        """Empty the keys that were ever trained, except those in `keep`. Return their new values. All ranks call it."""
         for exchange in list(self.exchanges):
             with suppress(KVStoreError):  # the result is no longer needed
                 exchange.wait()
 
         names = sorted(self.trained_keys.difference(keep), key=str)
-        if names:
-            self._kv.broadcast(names, [np.empty(0, np.float32) for _ in names])
+        empty: dict[Key, NDArray] = {name: np.empty(0, np.float32) for name in names}
+        if empty:
+            self._kv.broadcast(list(empty), list(empty.values()))
+        return empty

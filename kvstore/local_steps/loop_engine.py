@@ -378,7 +378,7 @@ class LoopEngine(Engine):
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
         self._forget_finish()
-        self.departure.release_keys(keep=self._partition.templates)
+        self.release_keys()
         arrays = super().restart(arrays, steps)
         self.departure.schedule = self.schedule
         self.departure.catch_up = self._catch_up
@@ -388,6 +388,11 @@ class LoopEngine(Engine):
             self._ledger.schedule = self.schedule
             self._ledger.start_division()
         return arrays
+
+    def release_keys(self) -> dict[Key, NDArray]:
+        """Empty the keys of arrays that are no longer trained, and return their new values. All ranks call it."""
+        self._partition.join()
+        return self.departure.release_keys(keep=self._partition.templates)
 
 
 def _count_bytes(store: KVStore) -> dict[str, int]:
