@@ -206,8 +206,9 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
         self._final_model = FinalModel(layout, self._link, self._parameters, self._steps, self.group_spans_replicas)
-        parts = self._final_model, self._link, self._optimizers, self._steps.inner_scaling, self._steps.schedules
-        closing = Closing(layout, self._link.worker, parts)
+        of_export = self._final_model.weights, self._final_model
+        of_optimizers = self._optimizers, self._steps.inner_scaling, self._steps.schedules
+        closing = Closing(layout, self._link.worker, [*of_export, self._link, *of_optimizers])
         self._handle = FrameworkHandle(
             layout, self._link, self._steps, self._checkpoints, self._final_model, closing, self.group_spans_replicas
         )

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import ClosedError, ConfigError
+from tests.exported import export
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -233,6 +234,25 @@ def test_a_second_run_follows_wherever_the_first_was_freed(make_job, keepers, fi
         assert cycle.local.steps == 4
         with pytest.raises(ClosedError):
             cycle.step()
+
+
+@pytest.mark.parametrize("edits", [False, True])
+def test_the_export_notes_an_edit_of_a_model_that_has_outlived_its_run(make_job, tmp_path, edits):
+    job = make_job(checkpoint_dir=str(tmp_path))
+    cycle = frameworks_of(job)[0]()
+    net = begin_run(cycle, steps=2, start=0)
+    cycle.finish()
+    run, watched = weakref.ref(cycle.local), Watched(net)
+    del cycle
+    gc.collect()
+    assert run() is None
+
+    if edits:
+        net.weight.data += 1
+    del net
+    assert watched.alive() == []
+    job.stores[0].close()
+    assert ("has changed the weights after the end of training" in export(tmp_path)) == edits
 
 
 def test_a_worker_whose_run_was_freed_still_cannot_begin_another_while_the_others_train(make_job):

@@ -73,6 +73,7 @@ class FinalModel:
     Attributes:
         is_deferred: the framework has yet to choose its final weights, so this replica sends only the floor.
         tokenizer_files: returns the files that are added to those of the script's own `model.save_pretrained`.
+        weights: those of the last upload. They outlive this object, and have to be closed separately.
     """
 
     def __init__(
@@ -99,8 +100,7 @@ class FinalModel:
         self._is_recording = False
         self._patches = Patches()
         self._watched: set[tuple[int, str]] = set()
-        self._weights = _WatchedWeights()
-        weakref.finalize(self, self._weights.release).atexit = False
+        self.weights = _WatchedWeights()
 
     @property
     def is_enabled(self) -> bool:
@@ -174,7 +174,6 @@ class FinalModel:
         return "its state dict, without the frozen parameters that training has not changed"
 
     def close(self) -> None:
-        self._weights.release()
         self._patches.close()
         self.registered = self.framework_save = self._last_sent = None
         self.tokenizer_files = dict
@@ -249,7 +248,7 @@ class FinalModel:
             return False
 
         current = worker.kvstore.round, self.registered or self.framework_save
-        if self._weights.have_changed():
+        if self.weights.have_changed():
             self._script_files = {}
         elif current == self._last_sent:
             return False
@@ -258,7 +257,9 @@ class FinalModel:
         return True
 
     def _watch_weights(self) -> None:
-        self._weights.watch(self._parameters.tensors | shared_buffers(self._parameters))
+        module = self._parameters.module
+        tensors = self._parameters.tensors | shared_buffers(self._parameters)
+        self.weights.watch(tensors, owner=self if module is None else module)
 
     def _send_final_files(self, sender: Worker | None) -> bool:
         """Save the model under TMPDIR, unless the script has saved it. Return whether `sender` has uploaded it."""
@@ -287,7 +288,7 @@ class FinalModel:
         values = steps.global_weights()
         with steps.final_upload() as upload:
             upload.send(values, files, Manifest(3, source=source))
-            upload.before_leaving(partial(_report_change, self._weights))
+            upload.before_leaving(partial(_report_change, self.weights))
 
     def _adopt_script_files(self, files: Files) -> None:
         """Make the files of a watched method the final ones. The other workers take no part in this upload."""
@@ -347,9 +348,17 @@ class _WatchedWeights:
     """Tells whether the script has changed the weights since they were sent. A cast or a move is no change."""
 
     def __init__(self) -> None:
-        self.watch({})
+        self._tensors: dict[str, Tensor] = {}
+        self._have_changed = False
+        self._finalizer: weakref.finalize[[], object] | None = None
 
-    def watch(self, tensors: Mapping[str, Tensor]) -> None:
+    def watch(self, tensors: Mapping[str, Tensor], owner: object) -> None:
+        """Hold the tensors for as long as their `owner` lives: a script may delete its Trainer, and keep its model."""
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        self._finalizer = weakref.finalize(owner, self.close)
+        self._finalizer.atexit = False
+
         self._tensors = {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
         self._dtypes = {name: tensor.dtype for name, tensor in self._tensors.items()}
         self._initial = self._fingerprints()
@@ -363,7 +372,7 @@ class _WatchedWeights:
                 return True
         return self._have_changed
 
-    def release(self) -> None:
+    def close(self) -> None:
         """Compare for the last time, so that the model can be freed."""
         self._have_changed, self._tensors = self.have_changed(), {}
 
