@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import atexit
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
 
-import torch
-
-from kvstore.bindings.huggingface import publishing
+from kvstore.bindings.huggingface import entry_points, internals, publishing
 from kvstore.bindings.huggingface.base import CommunicationCallback
-from kvstore.bindings.huggingface.internals import TrainerRun, before_any_training, callbacks_of
+from kvstore.bindings.huggingface.internals import TrainerRun, callbacks_of
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 from kvstore.config import ENVIRONMENT, checked_level
 from kvstore.errors import ConfigError
@@ -27,7 +26,9 @@ _seen: WeakSet[Any] = WeakSet()
 
 
 def install() -> None:
-    before_any_training(_before_training)
+    entry_points.install()  # the later wrappers run first, so its own find the callback attached
+    internals.before_any_training(_before_training)
+    internals.around_any_search(_before_search)
     note_failure_at_exit()
     publishing.install()
 
@@ -38,15 +39,13 @@ def job_settings() -> dict[str, Any]:
 
 def _before_training(trainer: Any, checkpoint: Any) -> Any:
     attach(trainer)
-    return checkpoint_of_this_machine(trainer.args.output_dir, checkpoint)
+    return checkpoint
 
 
-def checkpoint_of_this_machine(output_dir: str, checkpoint: Any) -> Any:
-    """All machines run one command, but only the first needs the checkpoint that it names. True names the last one."""
-    if not checkpoint or not publishing.own_worker():
-        return checkpoint
-    is_here = any(Path(output_dir).glob("checkpoint-*")) if checkpoint is True else Path(checkpoint).exists()
-    return checkpoint if is_here else None
+def _before_search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[str, Any]) -> Any:
+    if backend != "ray":  # Ray Tune trains copies of the Trainer, in other processes
+        attach(trainer)
+    return run(**options)
 
 
 def attach(trainer: Any) -> None:
@@ -89,7 +88,7 @@ def _choose_output_dir(trainer: Any, may_lock: bool) -> Path | None:
     """Move to a subdirectory, and return it, if another worker would overwrite and delete this one's checkpoints."""
     shared = Path(trainer.args.output_dir)
     is_taken = trainer.is_world_process_zero() and not _is_free(shared, may_lock)
-    if not trainer.accelerator.gather(torch.tensor([int(is_taken)], device=trainer.args.device)).any():
+    if not internals.holds_in_any_process(trainer, is_taken):
         return None
     own = shared / publishing.own_subdirectory()
     own.mkdir(exist_ok=True)

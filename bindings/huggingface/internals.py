@@ -3,7 +3,11 @@
 | member | use | why no public hook serves |
 |---|---|---|
 | `_inner_training_loop` | wrapped | no event says which checkpoint or trial a run starts from |
-| `train` | wrapped on the class, by `launch --local-steps` | transformers has no entry point for callbacks |
+| `train` | wrapped on the class, with local steps | no event precedes it, and no entry point adds callbacks |
+| `_load_from_checkpoint` | compared with the base class's | an override may read other files |
+| `run` of the search backends | wrapped on the classes, with local steps | no event precedes a search |
+| `train`, `_report_to_hp_search`, a trial's `should_prune` | wrapped in a search | pruning leaves the loop at once |
+| `objective`, `control.should_training_stop` | set in a search | each worker has its own |
 | `_len_across_ranks` of Axolotl's sampler | raised, if it exists | it depends on the machine's number of GPUs |
 | `_run_epoch` | looked for | a loop without it reads `max_steps` again in each epoch |
 | `_run_epoch`, `_load_rng_state` | wrapped | no hook sets the position in the data, or sees an exception |
@@ -47,6 +51,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 
 from kvstore.bindings.accelerate.internals import save_first_replica, uses_fsdp2
 from kvstore.bindings.frameworks.patches import Patches, changed, require, require_version, view_of
@@ -65,6 +70,66 @@ def before_any_training(callback: Callable[[Any, Any], Any]) -> None:
         return original(self, callback(self, resume_from_checkpoint), *args, **kwargs)
 
     trainer_class.train = train
+
+
+def around_any_search(wrapper: Callable[[Callable[..., Any], str, Any, dict[str, Any]], Any]) -> None:
+    """Turn every hyperparameter search of this process into `wrapper(run, backend, trainer, options)`.
+
+    `backend` is a name such as 'optuna', and `run(**options)` searches.
+    """
+
+    def run(self: Any, original: Callable[..., Any], trainer: Any, *args: Any, **options: Any) -> Any:
+        return wrapper(functools.partial(original, self, trainer, *args), self.name, trainer, options)
+
+    for backend in sys.modules["transformers.hyperparameter_search"].ALL_HYPERPARAMETER_SEARCH_BACKENDS.values():
+        backend.run = functools.partialmethod(run, backend.run)
+
+
+def around_trial(patches: Patches, trainer: Any, wrapper: Callable[..., Any]) -> None:
+    """Turn the training of each trial of a search into `wrapper(train, *args, trial=trial, **kwargs)`."""
+    patches.wrap(trainer, "train", wrapper)
+
+
+def around_pruning(patches: Patches, trial: Any, wrapper: Callable[[Callable[[], bool]], bool]) -> None:
+    """Have `wrapper(should_prune)` say whether to prune a trial of Optuna."""
+    patches.wrap(trial, "should_prune", wrapper)
+
+
+def after_report_to_search(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:
+    """Call `callback` in all processes after each evaluation within a trial, once the pruner has seen it."""
+
+    def report(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        method(*args, **kwargs)
+        callback()
+
+    require("transformers", trainer, "_report_to_hp_search")
+    patches.wrap(trainer, "_report_to_hp_search", report)
+
+
+def set_objective(trainer: Any, objective: Any) -> None:
+    """Set the result of the current trial."""
+    trainer.objective = objective
+
+
+def stop_training(trainer: Any) -> None:
+    trainer.control.should_training_stop = True
+
+
+def gather_numbers(trainer: Any, own: int) -> list[int]:
+    """Return the number that each of the Trainer's processes has passed."""
+    numbers: list[int] = trainer.accelerator.gather(torch.tensor([own], device=trainer.args.device)).tolist()
+    return numbers
+
+
+def holds_in_any_process(trainer: Any, condition: bool) -> bool:
+    """A collective of the Trainer's processes."""
+    return any(gather_numbers(trainer, int(condition)))
+
+
+def loads_standard_weights(trainer: Any) -> bool:
+    """Return whether the Trainer reads a checkpoint's weights as transformers does, from files of the usual names."""
+    standard = getattr(sys.modules["transformers.trainer"].Trainer, "_load_from_checkpoint", None)
+    return standard is not None and getattr(trainer._load_from_checkpoint, "__func__", None) is standard
 
 
 def keep_all_trainers_from_hub(instead_of_repository: Callable[[Any], None]) -> None:

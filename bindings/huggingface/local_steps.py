@@ -20,6 +20,7 @@ from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
+from kvstore.bindings.huggingface import entry_points
 from kvstore.bindings.huggingface.argument_checks import check_common_steps, warn_of_evaluation, warn_of_shared_gpus
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
@@ -89,6 +90,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         **settings: Any,
     ) -> None:
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.TRAINER))
+        entry_points.install()
         self._share_data, self._divides = self._cycle.settings.share_data, self._cycle.settings.divide_accumulation
         self._gather_within_replica = self._cycle.settings.gather_within_replica
         self._data: SharedData | None = None

@@ -7,7 +7,7 @@ import pytest
 
 transformers = pytest.importorskip("transformers", reason="pip install '.[huggingface]' in a clone")
 
-from kvstore.bindings.huggingface import LocalStepsCallback, automatic, publishing  # noqa: E402
+from kvstore.bindings.huggingface import LocalStepsCallback, publishing  # noqa: E402
 from kvstore.checkpoint.finished import mark_finished  # noqa: E402
 from kvstore.checkpoint.periodic import latest_whole, resume_text  # noqa: E402
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError  # noqa: E402
@@ -158,14 +158,6 @@ def test_each_worker_has_its_own_run_in_a_tracker(tmp_path, monkeypatch, launche
     publishing.prepare(trainer)
     publishing.prepare(trainer)
     assert (trainer.args.run_name, publishing.os.environ["WANDB_RUN_ID"]) == ("trial-worker-2", "a1-worker-2")
-
-
-def test_only_the_first_machine_needs_the_checkpoint_that_the_command_names(tmp_path, monkeypatch):
-    (present := tmp_path / "full/checkpoint-3").mkdir(parents=True)
-    cases = [(tmp_path, str(tmp_path / "absent")), (tmp_path, True), (present.parent, True), (tmp_path, str(present))]
-    assert [automatic.checkpoint_of_this_machine(*case) for case in cases] == [given for _, given in cases]
-    monkeypatch.setenv("DMLC_WORKER_ID", "1")
-    assert [automatic.checkpoint_of_this_machine(*case) for case in cases] == [None, None, True, str(present)]
 
 
 def test_a_finished_job_refuses_another_rate_although_the_trainer_has_loaded_the_old_one(make_job, tmp_path):

@@ -1,0 +1,88 @@
+"""Extends `Trainer.train` and `hyperparameter_search`, which decide things for the whole job before their first event.
+
+The classes are patched, since a callback need not know its Trainer by then, and subclasses give `train` other
+signatures. Trainers without local steps are left alone.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+from collections.abc import Callable
+from typing import Any
+
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.huggingface import internals, search
+from kvstore.bindings.huggingface.base import CommunicationCallback
+from kvstore.bindings.huggingface.publishing import own_worker
+from kvstore.bindings.huggingface.resume import checkpoint_to_resume
+from kvstore.bindings.torch.communication.launched import worker_name
+from kvstore.bindings.torch.communication.store import open_store
+from kvstore.config import ENVIRONMENT
+from kvstore.local_steps.resume.run_order import has_trained
+from kvstore.store import KVStore
+from kvstore.wording import is_unchanged_command
+
+
+@functools.cache
+def install() -> None:
+    """Patch transformers, once in each process."""
+    importlib.import_module("transformers.trainer")
+    internals.before_any_training(_choose_checkpoint)
+    internals.around_any_search(_search)
+
+
+def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
+    """Return the checkpoint that `train` resumes from. All of the Trainer's processes call it."""
+    cycle = _local_training(trainer)
+    if cycle is None:
+        return requested
+
+    def job_has_state() -> bool:
+        store = _join(trainer, cycle)
+        has_state = store is not None and not has_trained(store) and (store.replaces or store.checkpoints.resuming)
+        return internals.holds_in_any_process(trainer, has_state)
+
+    if _is_one_worker(trainer):
+        return requested and checkpoint_to_resume(trainer, requested, job_has_state)
+    # A process group that spans the machines needs one choice, which is left to the script if the user has one.
+    if requested and os.environ.get(ENVIRONMENT["local_steps"]):
+        return checkpoint_to_resume(trainer, requested, job_has_state=lambda: False)
+    return requested
+
+
+def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[str, Any]) -> Any:
+    """Run a backend's search with these keyword arguments. Raises ConfigError if the workers cannot search together."""
+    cycle = _local_training(trainer)
+    with Patches() as patches:
+        if backend == "ray" and (cycle is not None or is_unchanged_command()):
+            search.refuse_ray_tune()
+        elif cycle is not None:
+            # In one process group of all machines, only process zero has a study, as without gradkv.
+            store = _join(trainer, cycle) if _is_one_worker(trainer) else None
+            if backend == "optuna":
+                search.OptunaSearch(patches, trainer, store, options)
+            else:
+                search.check_trials_of_sweep(patches, trainer, store)
+        return run(**options)
+
+
+def _local_training(trainer: Any) -> LocalTraining | None:
+    """Return the life cycle of the Trainer's `LocalStepsCallback`, unless it has none or will train alone."""
+    cycles = (callback._cycle for callback in internals.callbacks_of(trainer, CommunicationCallback))
+    return next((cycle for cycle in cycles if isinstance(cycle, LocalTraining) and cycle.has_store), None)
+
+
+def _is_one_worker(trainer: Any) -> bool:
+    """Return whether the Trainer's processes together are one worker of the job. All of them call it."""
+    if trainer.args.world_size == 1:
+        return True
+    workers = internals.gather_numbers(trainer, own_worker() if worker_name() else -1)
+    return min(workers) == max(workers) >= 0
+
+
+def _join(trainer: Any, cycle: LocalTraining) -> KVStore | None:
+    """Join the job ahead of the training run, which then uses the same store. Only process zero gets it."""
+    return open_store(cycle.settings.kvstore) if trainer.args.process_index == 0 else None

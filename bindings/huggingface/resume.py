@@ -1,0 +1,119 @@
+"""Chooses the checkpoint that a worker's Trainer loads, given the one that the script asks for.
+
+The Trainer writes and deletes its checkpoints file by file, so a machine that is lost may leave an incomplete one. It
+also loads a checkpoint before it joins the job, although the job may not use it. All machines run one command, and each
+must be able to run it again, whatever is on its disk. Nothing is deleted or renamed here.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import zipfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from kvstore.bindings.huggingface.internals import loads_standard_weights
+from kvstore.bindings.huggingface.publishing import own_worker
+from kvstore.bindings.torch.local_steps.checkpoint.file_names import OUTER, PATTERN, file_of, replicas_in
+from kvstore.checkpoint.versions import versions
+
+log = logging.getLogger("kvstore")
+
+_STATE = "trainer_state.json"
+"""The Trainer writes this file last."""
+_WEIGHTS = (
+    *("model.safetensors", "pytorch_model.bin", "model.safetensors.index.json", "pytorch_model.bin.index.json"),
+    *("adapter_model.safetensors", "adapter_model.bin", "*/adapter_model.safetensors", "*/adapter_model.bin"),
+    "pytorch_model_fsdp*",
+)
+"""The Trainer needs a file that matches one of these patterns."""
+_OPTIONAL = ("config.json", "optimizer.pt", "optimizer.bin", "scheduler.pt", "scaler.pt", "rng_state*.pth")
+"""The Trainer resumes without these files, but not with a truncated one."""
+_PICKLE_START = b"\x80"
+"""The first byte of PyTorch's format from before zip files."""
+
+
+def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[], bool]) -> Any:
+    """Return what to pass as `resume_from_checkpoint` in place of `requested`, which is a path, or True for the latest.
+
+    `job_has_state` says whether this worker can continue without any checkpoint of its own. It joins the job, so it is
+    called only if the answer matters.
+    """
+    saved = _checkpoints_in(Path(trainer.args.output_dir))
+    directory = next(iter(saved), None) if requested is True else Path(requested)
+
+    if directory is None or not directory.exists():
+        # Only the first machine needs the checkpoint. If it has none, the Trainer's own error is the right one.
+        if own_worker():
+            return None
+        if not job_has_state():
+            return requested
+        log.warning("this machine lacks %s, so it takes the job's state", directory or "a checkpoint of the Trainer")
+        return None
+
+    flaw = _find_flaw(trainer, directory)
+    if flaw is None:
+        return requested
+
+    # A script that asks for the latest checkpoint means the latest usable one. Any other is the user's own choice.
+    is_latest = bool(saved) and directory.samefile(saved[0])
+    for earlier in saved[1:] if is_latest else ():
+        if _find_flaw(trainer, earlier) is None:
+            log.warning("%s is incomplete (%s), so the Trainer loads %s", directory, flaw, earlier)
+            return str(earlier)
+
+    if own_worker() or job_has_state():
+        outcome = "this machine takes the job's state"
+    elif is_latest and not _is_intact(directory / _STATE):  # the machine was lost within its first save
+        outcome = "training starts from step 0: neither this machine nor the job has an earlier checkpoint"
+    else:
+        log.warning("%s is incomplete (%s), and the job has no checkpoint: name another one", directory, flaw)
+        return requested
+    log.warning("%s is incomplete (%s), so %s", directory, flaw, outcome)
+    return None
+
+
+def _checkpoints_in(output_dir: Path) -> list[Path]:
+    """Return the directories among which `get_last_checkpoint` chooses, the latest first."""
+    steps = {path: path.name.removeprefix("checkpoint-") for path in output_dir.glob("checkpoint-*/")}
+    return sorted((path for path in steps if steps[path].isdecimal()), key=lambda path: -int(steps[path]))
+
+
+def _find_flaw(trainer: Any, directory: Path) -> str | None:
+    """Return why the checkpoint cannot be loaded, or None. Files that nobody reads on resuming do not count."""
+    weights = [file for pattern in _WEIGHTS for file in directory.glob(pattern)]
+    others = [file for pattern in _OPTIONAL for file in directory.glob(pattern)]
+    for file in (directory / _STATE, *weights, *others):
+        if not _is_intact(file):
+            return f"{file.name} is missing or truncated"
+    if not weights and loads_standard_weights(trainer):
+        return "it has no weights"
+
+    # Without any file of local steps, a checkpoint resumes like one that was written without gradkv.
+    replica = min(replicas_in(directory, position=0), default=0)
+    if replica == 0 and any(directory.glob(PATTERN)):
+        for file in (file_of(directory, 0, position=0), file_of(directory, OUTER, position=0)):
+            if not versions(file):
+                return f"{file.name} is missing"
+    return None
+
+
+def _is_intact(file: Path) -> bool:
+    """Return whether a file exists and has its end. That of an index also needs its shards. No tensor is read."""
+    from safetensors import SafetensorError, safe_open  # transformers depends on it
+
+    try:
+        if file.suffix == ".json":
+            shards = set(json.loads(file.read_bytes()).get("weight_map", {}).values())
+            return all(_is_intact(file.parent / shard) for shard in shards)
+        if file.suffix == ".safetensors":
+            with safe_open(file, framework="pt"):
+                return True
+        if file.is_dir():  # the shards of FSDP2, whose index is written last
+            return (file / ".metadata").exists()
+        with file.open("rb") as content:
+            return content.read(1) == _PICKLE_START or zipfile.is_zipfile(content)
+    except (FileNotFoundError, NotADirectoryError, ValueError, SafetensorError):
+        return False

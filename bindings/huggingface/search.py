@@ -1,0 +1,184 @@
+"""`Trainer.hyperparameter_search` in a job of local steps, where each trial is one training run of all workers.
+
+Each worker's Trainer runs a search of its own. With Optuna, one rule keeps these searches equal: **all workers take the
+first worker's answer**, for each parameter that is drawn, for pruning, for the objective and for the timeout. So every
+worker has a whole study, with the same best trial.
+
+Ray Tune and W&B choose their trials outside of the Trainer's process, so nothing can make those equal.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+
+from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.huggingface import internals
+from kvstore.config import read_config
+from kvstore.errors import ConfigError
+from kvstore.local_steps.resume.run_order import has_trained
+from kvstore.store import KVStore
+
+_OTHER_WAYS = 'Use backend="optuna", or launch each trial as a job of its own'
+
+
+def refuse_ray_tune() -> None:
+    """Raise ConfigError if the job begins with several workers. This process must not join, since it does not train."""
+    config = read_config(os.environ, ())
+    if (config.initial_workers or config.num_workers or 1) > 1:
+        raise ConfigError(f"with Ray Tune, each worker of the job would choose its own trials. {_OTHER_WAYS}")
+
+
+def check_trials_of_sweep(patches: Patches, trainer: Any, store: KVStore | None) -> None:
+    """Have each trial of W&B raise ConfigError before it trains, unless all workers have it, as in a grid."""
+
+    def train(method: Callable[..., Any], *args: Any, trial: Mapping[str, Any], **kwargs: Any) -> Any:
+        own = {name: value for name, value in trial.items() if not name.startswith("_")}
+        trials = {} if store is None else store.group.all_gather(own, "the next trial")
+        if any(other != trials[min(trials)] for other in trials.values()):
+            raise ConfigError(f"W&B has given the workers different trials, by rank {trials}. {_OTHER_WAYS}")
+        return method(*args, trial=trial, **kwargs)
+
+    internals.around_trial(patches, trainer, train)
+
+
+class OptunaSearch:
+    """One process's part in a search with Optuna. All processes of the Trainer create it.
+
+    Only a Trainer's process zero has a study. Its other processes get the drawn parameters from the Trainer.
+    """
+
+    def __init__(self, patches: Patches, trainer: Any, store: KVStore | None, options: dict[str, Any]) -> None:
+        """Patch the Trainer, and edit `options`, which are the keyword arguments of the search for Optuna.
+
+        `store` is None unless this process has a study, and other workers may have theirs.
+
+        Raises:
+            ConfigError: this worker cannot have the same trials as the job.
+        """
+        self._trainer = trainer
+        self._store = store
+        self._optuna = sys.modules["optuna"]
+        self._deadline = math.inf
+        self._is_pruned = False
+        internals.around_trial(patches, trainer, self._run_trial)
+        internals.after_report_to_search(patches, trainer, self._stop_if_pruned)
+        if store is None:
+            return
+
+        _check_search(store, options)
+        sampler = options.get("sampler") or self._optuna.samplers.TPESampler()
+        options["sampler"] = _SharedSampler(sampler, self._first_workers)
+        # Optuna would read each machine's own clock, and one might begin a trial without the others.
+        if (timeout := options.pop("timeout", None)) is not None:
+            self._deadline = time.monotonic() + timeout
+
+    def _first_workers(self, value: Any, topic: str) -> Any:
+        """Return the first worker's value. All workers call it, and never while one of them trains."""
+        if self._store is None:
+            return value
+        texts = self._store.group.all_gather(json.dumps(value), topic, str)  # unlike msgspec, json keeps NaN
+        return json.loads(texts[texts.root])
+
+    def _run_trial(self, train: Callable[..., Any], *args: Any, trial: Any, **kwargs: Any) -> Any:
+        """Train, and end the trial as the first worker does. Raises `optuna.TrialPruned`."""
+        trainer = self._trainer
+        self._is_pruned = False
+        with Patches() as patches:
+            internals.around_pruning(patches, trial, self._defer_pruning)
+            output = train(*args, trial=trial, **kwargs)
+
+        # The Trainer would evaluate next. Each machine gets another result, at least by rounding.
+        if trainer.objective is None:
+            internals.set_objective(trainer, trainer.compute_objective(trainer.evaluate()))
+        if not hasattr(trial, "study"):
+            return output
+
+        own = [np.asarray(trainer.objective, float).tolist(), self._is_pruned, time.monotonic() >= self._deadline]
+        objective, is_pruned, is_overdue = self._first_workers(own, "the result of the trial")
+        internals.set_objective(trainer, objective)
+        if is_overdue:
+            trial.study.stop()
+        if is_pruned:
+            raise self._optuna.TrialPruned
+        return output
+
+    def _defer_pruning(self, should_prune: Callable[[], bool]) -> bool:
+        """Note the pruner's verdict, and keep the Trainer from leaving its loop while the other workers train on.
+
+        Workers evaluate at different times, and one that waited for the others here could hold up their rounds.
+        """
+        is_first = self._store is None or self._store.rank == 0
+        self._is_pruned |= bool(should_prune()) and is_first
+        return False
+
+    def _stop_if_pruned(self) -> None:
+        """End a pruned trial as early stopping ends a run. The other workers follow after their next round."""
+        if internals.holds_in_any_process(self._trainer, self._is_pruned):
+            internals.stop_training(self._trainer)
+
+
+def _check_search(store: KVStore, options: Mapping[str, Any]) -> None:
+    """Raise ConfigError for a search with Optuna that the first worker's answers cannot make right."""
+    if store.replaces:
+        raise ConfigError(
+            f"worker {store.rank} has joined the running job, so it lacks the earlier trials of its hyperparameter "
+            "search, which continues without it. To search on all machines, start them together, as with "
+            "`gradkv launch -n 2 --remote-workers 1`"
+        )
+    # A script's own sampler may have a seed, and then draws the interrupted trial again.
+    if store.checkpoints.resuming and not has_trained(store) and options.get("sampler") is None:
+        raise ConfigError(
+            "this search would continue the job's checkpoint with other hyperparameters: choose an empty "
+            "--checkpoint-dir. To keep the finished trials of a search, pass storage, study_name and load_if_exists"
+        )
+    if options.get("n_jobs", 1) != 1:
+        raise ConfigError(f"n_jobs is {options['n_jobs']}, but a job trains one trial at a time: leave it out")
+
+
+class _SharedSampler:
+    """An Optuna sampler that lets `sampler` propose each parameter, and returns the first worker's proposal.
+
+    To Optuna, all parameters seem independent. So the workers make one call for each, even if their studies have
+    different histories in a storage, and only some of their samplers draw several parameters together.
+    """
+
+    def __init__(self, sampler: Any, first_workers: Callable[[Any, str], Any]) -> None:
+        self._sampler = sampler
+        self._first_workers = first_workers
+        self._joint_space: Mapping[str, Any] = {}
+        self._joint_values: Mapping[str, Any] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sampler, name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give a saved or copied study the plain sampler."""
+        return copy.copy, (self._sampler,)
+
+    def infer_relative_search_space(self, study: Any, trial: Any) -> dict[str, Any]:
+        return {}
+
+    def sample_relative(self, study: Any, trial: Any, search_space: Mapping[str, Any]) -> dict[str, Any]:
+        """Optuna calls it once in each trial, before the first `sample_independent`."""
+        self._joint_space = self._sampler.infer_relative_search_space(study, trial)
+        self._joint_values = self._sampler.sample_relative(study, trial, self._joint_space)
+        return {}
+
+    def sample_independent(self, study: Any, trial: Any, name: str, distribution: Any) -> Any:
+        if name in self._joint_values and self._joint_space.get(name) == distribution:
+            proposal = self._joint_values[name]
+        else:
+            proposal = self._sampler.sample_independent(study, trial, name, distribution)
+
+        # The internal form is a number, also for a category that does not fit JSON.
+        number = self._first_workers(distribution.to_internal_repr(proposal), f"the trial's {name}")
+        return distribution.to_external_repr(number)
