@@ -258,6 +258,8 @@ def test_a_machine_returns_to_the_running_job(make_job, out, tmp_path, rank):
 def test_all_machines_resume_where_the_first_one_can(make_job, tmp_path, lost, step):
     make_job(2).parallel(lambda store: trainer_of(tmp_path / str(store.rank), store).train())
     (tmp_path / f"{lost}/checkpoint-8/trainer_state.json").unlink()
+    for file in tmp_path.rglob("rng_state.pth"):
+        file.unlink()  # to load it, the Trainer edits a list of the whole process, which these threads share
 
     job, steps = make_job(2), [Steps(), Steps()]
     trainers = [trainer_of(tmp_path / str(store.rank), store, steps[store.rank], max_steps=10) for store in job.stores]
