@@ -41,7 +41,8 @@ from kvstore.shared_types import Key, Role
 from kvstore.timings import Timings, timings_in_environment
 from kvstore.validation import canonical, wrong_parameter
 from kvstore.values.participation import Participation
-from kvstore.values.progress import UserState
+from kvstore.values.progress import UserState, replaced_user_state, without_own
+from kvstore.values.user_state import ScriptState, register_with_yaml
 
 if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half of the time in which they start
     import numpy as np
@@ -152,19 +153,17 @@ class KVStore(BaseStore):
         launch --checkpoint-dir`), and restored on every rank when the job resumes. A replacement worker gets the state
         from the last checkpoint; use `round` for the current position.
 
-        It is a plain `dict` from names to numbers and strings, of at most 4096 bytes as JSON. Assign a dictionary, or
-        edit it in place: `kv.user_state["epoch"] = 3`. Each read returns a new dictionary, whose changes reach the
-        store. Read it again to see other changes, such as those of a load.
-
-        Raises:
-            ParameterError: an assigned dictionary has other values, or is too large. After such an edit in place, the
-                next read raises. Checkpoints leave that edit out, with a warning.
+        It maps names to numbers and strings, at most 4096 bytes as JSON. Anything else raises ParameterError.
+        Assign a dictionary, or edit it in place: `kv.user_state["epoch"] = 3`.
         """
-        return self.checkpoints._user_state.copy_for_script()
+        register_with_yaml()
+        state = ScriptState(without_own(self.checkpoints.user_state))
+        state.store = self
+        return state
 
     @user_state.setter
     def user_state(self, state: UserState) -> None:
-        self.checkpoints._user_state.assign(state)
+        self.checkpoints.user_state = replaced_user_state(self.checkpoints.user_state, state)
 
     @property
     def workers(self) -> tuple[int, ...]:

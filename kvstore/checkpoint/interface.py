@@ -13,13 +13,14 @@ from kvstore.compat.consensus import Exchange, agreement_exchange
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
-from kvstore.values.user_state import LibraryState, _StoredState
+from kvstore.values.user_state import LibraryState
 
 
 class Checkpoints:
     """The implementation for a single-process store. `DistCheckpoints` extends it for a distributed job.
 
     Attributes:
+        user_state: `KVStore.user_state` together with the library's own entries, which that property hides.
         periodic: whether the job has a directory for periodic checkpoints.
         resuming: whether the current run started from a checkpoint with `--resume`. False on a replacement worker.
         was_finished: whether that training had come to its end. Only rank 0 knows, if it sees the directory.
@@ -39,20 +40,11 @@ class Checkpoints:
 
     def __init__(self, save: Callable[[Path], None] | None = None) -> None:
         """`save` is the store's, for `save_servers`. A subclass that overrides that method passes none."""
-        self._user_state = _StoredState()
+        self.user_state: UserState = {}
         self.registry = Registry()
         self.steps = StepCheckpoints()
         self._save = save
         self._group: Group = SingleProcessGroup()
-
-    @property
-    def user_state(self) -> UserState:
-        """`KVStore.user_state` together with the library's own entries, which that property hides."""
-        return self._user_state.entries()
-
-    @user_state.setter
-    def user_state(self, state: UserState) -> None:
-        self._user_state.replace(state)
 
     @property
     def library_state(self) -> LibraryState:

@@ -399,7 +399,7 @@ class DistStore(KVStore):
         with self._opened():
             self._counts.forget(self._keys)
             checkpoint = self._checkpoints.load(path, values=True)
-            self.user_state = checkpoint.extra.get(USER_STATE, self.checkpoints.user_state)
+            self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
         self._checkpoints.registry.finish_load(checkpoint, os.fspath(path), self.rank)
 
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:

@@ -261,7 +261,7 @@ class LocalStore(KVStore):
         with contextlib.suppress(CheckpointError):  # `finish_load` then warns of missing state
             checkpoint.registered |= source.read_worker(0).registered if registry.in_use else {}
         with registry.restoring(checkpoint, str(source)):
-            self.user_state = checkpoint.extra.get(USER_STATE, self.checkpoints.user_state)
+            self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
         self._keys.update(keys)
         self._optimizer = optimizer
         self._own_optimizers |= own_optimizers(str(source), checkpoint)
