@@ -51,7 +51,7 @@ def _script_takes_part(trainer: Any) -> bool:
     model = unwrapped(trainer.model)
     methods = [(trainer, name) for name in SAVE_METHODS] + [(_processor(trainer), "save_pretrained")]
     if hasattr(model, "save_pretrained"):
-        methods += [(model, "save_pretrained"), (model, "state_dict")]
+        methods.append((model, "save_pretrained"))
     return any(is_overridden(owner, name) for owner, name in methods)
 
 

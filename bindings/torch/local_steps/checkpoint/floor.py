@@ -50,6 +50,7 @@ def floor_contents(parameters: Parameters, with_frozen: bool, modified: Collecti
     if model is None:
         return {TRAINED: trained_state(parameters, modified)}
 
+    # Some scripts replace `state_dict` by one that has only the adapter, under the names of its file.
     state = (library_method(model, "state_dict") or model.state_dict)(keep_vars=True)
     if has_adapters(model):
         return _adapter_contents(model, state, with_frozen)

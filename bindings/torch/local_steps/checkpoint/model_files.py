@@ -10,7 +10,7 @@ from typing import Any
 import safetensors.torch
 
 from kvstore.bindings.torch.internals import has_added_adapter, local_part
-from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden, library_method
+from kvstore.bindings.torch.local_steps.checkpoint.overrides import library_method
 from kvstore.bindings.torch.local_steps.replica.shards import all_gather
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.checkpoint.final import TRAINED
@@ -35,14 +35,12 @@ def save_pretrained(model: Any, folder: str, is_first: bool) -> None:
     if save is None:
         raise TypeError(f"the script has replaced {type(model).__name__}.save_pretrained, and only it may call that")
 
-    # The library would call the script's `state_dict`.
-    get_state = library_method(model, "state_dict") or model.state_dict
     if not any(map(is_sharded, model.parameters())):
         if is_first:
-            save(folder, **({"state_dict": get_state()} if is_overridden(model, "state_dict") else {}))
+            save(folder)
         return
 
-    state = get_state(keep_vars=True)
+    state = model.state_dict(keep_vars=True)
     if is_peft_model(model):
         # The base model may not fit in memory, so PEFT gathers the frozen tensors that it needs. Every process writes
         # its own folder, so that a full disk does not keep the first one alone out of those collectives.

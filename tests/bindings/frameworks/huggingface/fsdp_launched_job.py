@@ -4,7 +4,9 @@ import importlib
 import json
 import os
 import sys
+from pathlib import Path
 
+import pytest
 import torch
 from exported_models import CASES, chat_tokenizer
 from peft import LoraConfig, PeftModel, get_peft_model
@@ -14,6 +16,7 @@ from transformers import TrainerCallback
 
 from kvstore.bindings.huggingface import LocalStepsCallback
 from kvstore.bindings.torch import LocalSteps
+from kvstore.bindings.torch.local_steps.binding import handle_of
 from tests.bindings.torch.local_steps.replica.sharded_replicas import Machine
 from tests.exported import export
 
@@ -86,9 +89,15 @@ def export_sharded_models():
     os.chdir(machine.folder)
     own = machine.folder / f"{machine.number}.{machine.position}"
 
-    def compare(model, load, name):
+    def load_adapter(path):
+        return PeftModel.from_pretrained(fsdp.language_model(), path)
+
+    def full_disk(*args):
+        raise OSError("the disk is full")
+
+    def compare(model, load, name, source="what the job saved when it finished"):
         state = fsdp.whole(model)
-        export(machine.folder / "checkpoints", own / name)
+        assert source in export(machine.folder / "checkpoints", own / name)
         torch.testing.assert_close(dict(load(own / name).state_dict()), state, rtol=0, atol=0)
         machine.assert_same_on_all(fsdp.flat(state), name)
 
@@ -101,6 +110,10 @@ def export_sharded_models():
             model(**batch(step + machine.number)).loss.backward()
             optimizer.step()
             local.step()
+        local.register_export(full_disk)
+        local.finish()
+        compare(model, load, f"floor of {kind}", "the weights of the last round")
+        handle_of(local).final_model.registered = None
         local.finish()
         compare(model, load, kind)
         local.close()
@@ -109,7 +122,25 @@ def export_sharded_models():
     trainer = fsdp.trainer_for(LocalStepsCallback(**fsdp.LOCAL), model=model, kind=fsdp.SHARDED)
     trainer.processing_class = chat_tokenizer()
     trainer.train()
-    compare(trainer.model, lambda path: PeftModel.from_pretrained(fsdp.language_model(), path), "trainer")
+    compare(trainer.model, load_adapter, "trainer")
+
+    # The last evaluation fails.
+    model = get_peft_model(fsdp.language_model(), LoraConfig(r=2))
+    trainer = fsdp.trainer_for(
+        LocalStepsCallback(**fsdp.LOCAL), model=model, name="failing", eval_strategy="steps", eval_steps=fsdp.STEPS
+    )
+    trainer.evaluate = lambda **options: full_disk()
+    with pytest.raises(OSError, match="the disk is full"):
+        trainer.train()
+    compare(trainer.model, load_adapter, "failed trainer", "the weights of the last round")
+
+    # A script's own save, in a replica of several processes, is sent when the worker leaves.
+    model = get_peft_model(fsdp.language_model(), LoraConfig(r=2))
+    trainer = fsdp.trainer_for(LocalStepsCallback(**fsdp.LOCAL), model=model, name="overriding")
+    trainer.save_model = lambda folder: machine.position or Path(folder, "own").write_text("of the script")
+    trainer.train()
+    compare(trainer.model, load_adapter, "overriding trainer")
+    trainer.save_model(own)
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ from torch.torch_version import TorchVersion
 from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.bindings.torch.local_steps.replica.test_sharded import launch, results
+from tests.exported import export, files_in
 from tests.launched import TIMINGS, run_ranks
 
 pytestmark = pytest.mark.slow
@@ -55,6 +56,8 @@ def test_sharded_models_are_exported(tmp_path, preloaded):
     options = ["-n", "2", "--checkpoint-dir", str(tmp_path / "checkpoints")]
     launch(options, [*preloaded, LAUNCHED_JOB, tmp_path, "export"], "fsdp2,fsdp2")
     assert len(list(tmp_path.glob("*/trainer/chat_template.jinja"))) == 4
+    export(tmp_path / "checkpoints", tmp_path / "last", strict=True)
+    assert files_in(tmp_path / "last") == {"own": b"of the script"}
 
 
 @pytest.mark.parametrize(
