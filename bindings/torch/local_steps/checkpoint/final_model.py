@@ -126,40 +126,28 @@ class FinalModel:
 
         model = pretrained_model(self._parameters)
         if model is not None and is_overridden(model, "save_pretrained"):
-            self.watch(model, "save_pretrained", more_files=lambda: self.tokenizer_files())
+            self.watch(model, "save_pretrained")
 
         # A script's way to save may have collectives over the whole process group.
         self._upload_in_turn(self._send_final_files, self._has_new_model(), self._group_spans_replicas)
 
-    def watch(
-        self,
-        owner: Any,
-        name: str,
-        default_folder: Callable[[], str] | None = None,
-        more_files: Callable[[], Files] = dict,
-    ) -> None:
+    def watch(self, owner: Any, name: str, default_folder: Callable[[], str] | None = None) -> None:
         """Export the files that a save method writes, whenever the script calls it after the last round.
 
-        The folder is the method's first argument, or else `default_folder()`. Not a collective.
+        The folder is the method's first argument. A trainer has a `default_folder` too, and saves its own tokenizer.
         """
+        # A script may keep its model but delete its trainer, whose optimizer then has to be freed.
+        final_model = weakref.ref(self)
 
         def save(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             folder = args[0] if args else kwargs.get("output_dir", kwargs.get("save_directory"))
             if folder is None and default_folder is not None:
                 folder = default_folder()
-            is_final = self.is_finished and self.registered is None
-            if self._is_recording or not (is_final and isinstance(folder, str | os.PathLike)):
-                return method(*args, **kwargs)
 
-            self._is_recording = True  # one watched method may call another
-            try:
-                result, files = call_and_record(Path(folder), partial(method, *args, **kwargs))
-            finally:
-                self._is_recording = False
-            if files:
-                with _logging_failure():
-                    self._adopt_script_files({**more_files(), **files})
-            return result
+            call = partial(method, *args, **kwargs)
+            if (this := final_model()) is None or not isinstance(folder, str | os.PathLike):
+                return call()
+            return this._record_save(Path(folder), call, adds_tokenizer=default_folder is None)
 
         if self._is_first and (id(owner), name) not in self._watched:
             self._watched.add((id(owner), name))
@@ -289,6 +277,22 @@ class FinalModel:
         with steps.final_upload() as upload:
             upload.send(values, files, Manifest(3, source=source))
             upload.before_leaving(partial(_report_change, self.weights))
+
+    def _record_save(self, folder: Path, call: Callable[[], Any], adds_tokenizer: bool) -> Any:
+        """Make the script's call of a watched method, and export its files if they are those of the final model."""
+        if self._is_recording or not self.is_finished or self.registered is not None:
+            return call()
+
+        self._is_recording = True  # one watched method may call another
+        try:
+            result, files = call_and_record(folder, call)
+        finally:
+            self._is_recording = False
+
+        if files:
+            with _logging_failure():
+                self._adopt_script_files({**(self.tokenizer_files() if adds_tokenizer else {}), **files})
+        return result
 
     def _adopt_script_files(self, files: Files) -> None:
         """Make the files of a watched method the final ones. The other workers take no part in this upload."""

@@ -1,7 +1,9 @@
 """A script's own save methods run as often as without gradkv, and the export has the files that they write."""
 
 import functools
+import gc
 import shutil
+import weakref
 from pathlib import Path
 
 import pytest
@@ -168,6 +170,22 @@ def test_a_script_that_repairs_its_generation_config_after_training_has_an_expor
     assert "temperature" in export(tmp_path)
     loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model")
     torch.testing.assert_close(loaded.state_dict(), trainer.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("overrides", [False, True])
+def test_a_model_that_the_script_keeps_does_not_keep_the_trainers_optimizer(make_job, tmp_path, overrides):
+    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    trainer = trainer_of(tmp_path, store)
+    model = trainer.model
+    if overrides:
+        count_calls(model, "save_pretrained", [])
+    trainer.train()
+
+    moment = weakref.ref(next(iter(trainer.optimizer.state.values()))["exp_avg"])
+    del trainer
+    gc.collect()
+    assert moment() is None
+    model.save_pretrained(tmp_path / "own")
 
 
 def test_a_decorator_of_a_library_does_not_hide_an_override():
