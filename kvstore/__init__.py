@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 sys.meta_path.append(MovedModules())
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 __all__ = [
     "QSVRG", "STORES", "AddressError", "ArrayError", "CheckpointError", "ClosedError", "CompressionType", "Config",
     "ConfigError", "Handle", "JoinError", "KVStore", "KVStoreError", "KeyExistsError",
