@@ -12,7 +12,9 @@ from typing import Any
 from torch import nn
 
 from kvstore.bindings.accelerate import checks, internals
+from kvstore.bindings.accelerate.resume import directory_to_load, find_flaw, number_in
 from kvstore.bindings.frameworks.compressor import Compressor
+from kvstore.bindings.frameworks.incomplete import first_checkpoint_loads
 from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
@@ -65,7 +67,10 @@ class Extension:
     def before_training(self) -> None:
         """Resume with the other machines if this one has not called `load_state`, because it found no checkpoint."""
         cycle = self._local_training()
-        if cycle is not None and not self._has_chosen_checkpoint and self._may_load(None):
+        if cycle is None or self._has_chosen_checkpoint:
+            return
+        self._has_chosen_checkpoint = True
+        if cycle.resumes_from_framework(None, script_counts=True) and first_checkpoint_loads(cycle, flaw=None):
             self._restore_from_first_machine(cycle)
 
     def _restore_from_first_machine(self, cycle: LocalTraining) -> None:
@@ -73,19 +78,42 @@ class Extension:
         for optimizer in internals.prepared(self._accelerator).optimizers:
             optimizer.zero_grad()  # the gradients belong to the initial weights
 
-    def _may_load(self, checkpoint: str | None, is_missing: bool = False) -> bool:
+    def _may_load(self, input_dir: Any) -> bool:
         """The job decides where training begins. A later `load_state` is the script's own business."""
         cycle = self._local_training()
         if cycle is None or self._has_chosen_checkpoint:
             return True
         self._has_chosen_checkpoint = True
-        if checkpoint is not None and cycle.loader is not None:
+        if cycle.loader is not None:
             passes_of(cycle.loader).may_skip = True
-        resumes = cycle.resumes_from_framework(checkpoint, script_counts=True)
-        if resumes and is_missing and cycle.local.replica > 0 and not cycle.local.group_spans_replicas:
-            self._restore_from_first_machine(cycle)  # all machines run one command, but each has its own disk
+
+        # The main process writes the files, so only its disk is sure to have them.
+        directory = directory_to_load(self._accelerator, input_dir)
+        flaw = None
+        if directory is not None and self._accelerator.is_main_process:
+            flaw = find_flaw(self._accelerator, directory)
+        script_counts = input_dir is not None and number_in(Path(input_dir)) is not None
+        if flaw is not None:
+            log.warning("%s", flaw)
+
+        if not cycle.resumes_from_framework(str(input_dir or "the latest checkpoint"), script_counts=True):
+            if flaw is not None and script_counts and not cycle.local.kvstore.replaces:
+                # A save that was cut off early does not tell its step, so it may be ahead of the job.
+                log.warning(
+                    "a script that counts its steps from the name of %s may end before the job does: in that case "
+                    "move it out of its folder, and start the job again", directory,
+                )  # fmt: skip
             return False
-        return resumes
+        if not first_checkpoint_loads(cycle, flaw, script_counts):
+            return False
+
+        # All machines run one command, but each has its own disk.
+        is_missing = input_dir is not None and directory is None
+        has_own_disk = cycle.local.replica > 0 and not cycle.local.group_spans_replicas
+        if has_own_disk and cycle.handle.replica_group.leader_value(is_missing or flaw is not None):
+            self._restore_from_first_machine(cycle)
+            return False
+        return True
 
     def _local_training(self) -> LocalTraining | None:
         return next((cycle for cycle in self.cycles.values() if isinstance(cycle, LocalTraining)), None)

@@ -5,6 +5,7 @@
 | `_models`, `_optimizers`, `_schedulers`, `_dataloaders` | read | nothing else lists what `prepare` has returned |
 | `_custom_objects`, `register_for_checkpointing` | read; wrapped | nothing else lists those objects |
 | `load_state` | wrapped | its hook runs before the model is loaded |
+| `_load_model_state_pre_hook` | read, if it exists | nothing else says whether the script loads its models itself |
 | `log`, `free_memory`, `prepare_optimizer`, `prepare_model`, `prepare_scheduler` | wrapped | they have no hook |
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
 | `backward` | wrapped | nothing else sees the loss |
@@ -121,6 +122,11 @@ def custom_objects(accelerator: Any) -> list[Any]:
     return list(accelerator._custom_objects)
 
 
+def has_load_hooks_of_script(accelerator: Any) -> bool:
+    """Whether `load_state` may have other hooks than that of `add_hooks`."""
+    return len(getattr(accelerator, "_load_model_state_pre_hook", ())) != 1
+
+
 def dispatches_batches(loader: Any) -> bool:
     """Whether rank 0 reads all batches of a prepared data loader, and broadcasts them."""
     return isinstance(loader, sys.modules["accelerate"].data_loader.DataLoaderDispatcher)
@@ -162,7 +168,7 @@ def add_generator(batch_sampler: Any) -> None:
 
 def add_hooks(
     accelerator: Any,
-    may_load: Callable[[str, bool], bool],
+    may_load: Callable[[Any], bool],
     after_load: Callable[[Path], None],
     metrics: Callable[[], dict[str, float]],
     before_free: Callable[[], None],
@@ -171,8 +177,7 @@ def add_hooks(
     directories: list[Path] = []  # `load_state` may choose the directory itself
 
     def load_state(method: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        is_missing = input_dir is not None and not Path(input_dir).expanduser().is_dir()
-        if not may_load(str(input_dir or "the latest checkpoint"), is_missing):
+        if not may_load(input_dir):
             return None
         result = method(input_dir, *args, **kwargs)
         after_load(directories.pop())

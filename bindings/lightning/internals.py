@@ -15,6 +15,7 @@
 | `save_checkpoint` | wrapped | no hook runs before the weights are copied, nor for a save of weights only |
 | `epoch_loop._broadcast_sigterm_tensor` | wrapped | it broadcasts before every batch, and has no switch |
 | `_checkpoint_connector.dump_checkpoint` | called | `save_checkpoint` only writes a file |
+| `_checkpoint_connector.resume_start` | wrapped, if it exists | no hook precedes the reading of a checkpoint |
 | `fit_loop.run` | wrapped | no hook runs if a checkpoint leaves nothing to train |
 | the loops' progress and restart flags | set | the step and the epoch have no setter |
 | `_data_connector._prepare_dataloader` | wrapped | `use_distributed_sampler=False` would affect validation too |
@@ -36,9 +37,11 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Collection
+from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from kvstore.bindings.frameworks.incomplete import is_truncated
 from kvstore.bindings.frameworks.patches import Patches, fall_back_to_broadcast, first_missing, require, require_version
 from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning.packages import is_instance
@@ -230,6 +233,22 @@ def if_nothing_to_train(patches: Patches, trainer: Any, callback: Callable[[], N
         method()
 
     patches.wrap(trainer.fit_loop, "run", run)
+
+
+def skip_truncated_checkpoint(patches: Patches, trainer: Any, callback: Callable[[str], None]) -> None:
+    """If `ckpt_path` fails to load because it is truncated, pass it to `callback`, and go on as without one."""
+
+    def resume_start(method: Callable[..., None], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+        try:
+            method(checkpoint_path, *args, **kwargs)
+        except Exception:
+            if not is_truncated(Path(str(checkpoint_path))):
+                raise
+            method(None)
+            callback(str(checkpoint_path))
+
+    if not first_missing(trainer, "_checkpoint_connector.resume_start"):
+        patches.wrap(trainer._checkpoint_connector, "resume_start", resume_start)
 
 
 def has_nothing_to_train(trainer: Any) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from kvstore.bindings.frameworks.incomplete import first_checkpoint_loads
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining, warn_of_single_process
 from kvstore.bindings.frameworks.patches import Patches
@@ -100,6 +101,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._progress: JobProgress | None = None
         self._initial_state: OptimizerState | None = None
         """From before Lightning has restored a checkpoint, until the job has decided where to resume."""
+        self._truncated: str | None = None
+        """The checkpoint that Lightning could not read. The job decides whether it can do without."""
 
     def __getstate__(self) -> dict[str, Any]:
         of_run = {"_patches": Patches(), "_progress": None, "_initial_state": None}
@@ -118,6 +121,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             internals.keep_train_loader_whole(self._patches, trainer)
         if _has_scheduler():
             internals.if_nothing_to_train(self._patches, trainer, lambda: self._ask_the_job(trainer, pl_module))
+            internals.skip_truncated_checkpoint(self._patches, trainer, partial(setattr, self, "_truncated"))
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         super().on_fit_start(trainer, pl_module)
@@ -186,7 +190,13 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         # A periodic checkpoint has this callback's state already.
         saved = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))
-        if cycle.resumes_from_framework(None if loaded is None else str(trainer.ckpt_path)):
+        checkpoint = None if loaded is None else str(trainer.ckpt_path)
+        flaw = None
+        if self._truncated is not None:
+            checkpoint = self._truncated
+            flaw = f"{checkpoint} is incomplete (it is truncated)"
+            log.warning("%s", flaw)
+        if cycle.resumes_from_framework(checkpoint) and first_checkpoint_loads(cycle, flaw):
             step = own_step = trainer.global_step // batch_steps(trainer)
             if not local.group_spans_replicas:
                 step, positions = cycle.handle.first_replica_value([step, positions], "the checkpoint's step")

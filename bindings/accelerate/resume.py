@@ -1,0 +1,58 @@
+"""Finds the directory that `accelerator.load_state` would load, and what an interrupted `save_state` has left out."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+from kvstore.bindings.accelerate import internals
+from kvstore.bindings.frameworks.incomplete import is_truncated
+
+
+def directory_to_load(accelerator: Any, input_dir: Any) -> Path | None:
+    """Return the directory of `load_state(input_dir)`, or None if this machine has none."""
+    if input_dir is not None:
+        directory = Path(input_dir).expanduser()
+        return directory if directory.is_dir() else None
+    if not accelerator.project_configuration.automatic_checkpoint_naming:
+        return None
+    saved = Path(accelerator.project_dir, "checkpoints").glob("*")
+    return max(saved, key=lambda path: number_in(path) or 0, default=None)
+
+
+def number_in(directory: Path) -> int | None:
+    """Return the first number in a directory's name, such as a step or an epoch."""
+    match = re.search("[0-9]+", directory.name)
+    return None if match is None else int(match.group())
+
+
+def find_flaw(accelerator: Any, directory: Path) -> str | None:
+    """Return a sentence about a file without which `load_state` fails, or None."""
+    prepared = internals.prepared(accelerator)
+    needed = []
+    if internals.uses_fsdp2(accelerator):
+        # The optimizer is saved after the model, as one file or as shards whose index is written last.
+        needed.append("optimizer_0/.metadata" if (directory / "optimizer_0").is_dir() else "optimizer.bin")
+    else:
+        if not internals.has_load_hooks_of_script(accelerator):  # these may load the models from other files
+            for name in _numbered("model", ".safetensors", len(prepared.models)):
+                unsafe = "pytorch_" + name.replace(".safetensors", ".bin")
+                is_unsafe = (directory / unsafe).exists() and not (directory / name).exists()
+                needed.append(unsafe if is_unsafe else name)
+        needed += _numbered("optimizer", ".bin", len(prepared.optimizers))
+
+    needed += _numbered("scheduler", ".bin", len(prepared.schedulers))
+    needed += [f"custom_checkpoint_{number}.pkl" for number in range(len(internals.custom_objects(accelerator)))]
+    if accelerator.scaler is not None:
+        needed.append("scaler.pt")
+
+    for name in needed:
+        if not (directory / name).exists() or is_truncated(directory / name):
+            return f"{directory} is incomplete ({name} is missing or truncated)"
+    return None
+
+
+def _numbered(stem: str, suffix: str, count: int) -> list[str]:
+    """Return accelerate's names for the files of so many objects of one kind."""
+    return [f"{stem}_{number}{suffix}" if number else stem + suffix for number in range(count)]

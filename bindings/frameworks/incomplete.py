@@ -1,0 +1,71 @@
+"""Decides what a job does about a framework's checkpoint that is incomplete, because a machine was lost while saving.
+
+Nothing is deleted or renamed here.
+"""
+
+from __future__ import annotations
+
+import logging
+import zipfile
+from pathlib import Path
+
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.errors import CheckpointError
+
+log = logging.getLogger("kvstore")
+
+_ZIP_START = b"PK"
+
+
+class _IncompleteError(CheckpointError, FileNotFoundError):
+    """Also an error of the kind that the framework raises, since a script may catch that and try another checkpoint."""
+
+
+def is_truncated(file: Path) -> bool:
+    """Return whether a file of `torch.save` or safetensors exists, but lacks its end. No tensor is read."""
+    if not file.is_file():
+        return False
+
+    if file.suffix == ".safetensors":
+        from safetensors import SafetensorError, safe_open  # whoever has written the file depends on it
+
+        try:
+            with safe_open(file, framework="pt"):
+                return False
+        except SafetensorError:
+            return True
+
+    with file.open("rb") as content:
+        return _ZIP_START.startswith(content.read(len(_ZIP_START))) and not zipfile.is_zipfile(content)
+
+
+def first_checkpoint_loads(cycle: LocalTraining, flaw: str | None, script_counts: bool = False) -> bool:
+    """Return whether the first worker's checkpoint is whole. If not, the job continues from its periodic checkpoint.
+
+    Every process calls it once `resumes_from_framework` has returned True.
+
+    Args:
+        flaw: a sentence that names this machine's checkpoint and what it lacks, or None.
+        script_counts: the script may take its step from that checkpoint's name.
+
+    Raises:
+        CheckpointError: in all processes, if the job cannot do without that checkpoint.
+    """
+    local = cycle.local
+    first_flaw, script_counts = cycle.handle.first_replica_value([flaw, script_counts], "the flaw") or (None, False)
+    if first_flaw is None:
+        if flaw is not None and local.group_spans_replicas:
+            raise _IncompleteError(f"{flaw}: replace it with a copy of the first machine's")
+        return True
+
+    if not local.kvstore.joined_at:
+        reason = "The job has no periodic checkpoint"
+    elif script_counts:
+        reason = f"The job is at step {local.steps}, but the script may count its steps from that name"
+    else:
+        log.warning("the first worker's checkpoint is not used, so the job continues at its step %d", local.steps)
+        return False
+    raise _IncompleteError(
+        f"on the first machine, {first_flaw}. {reason}: move it out of its folder, and start the job again from an "
+        "earlier checkpoint or without one"
+    )
