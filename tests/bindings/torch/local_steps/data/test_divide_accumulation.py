@@ -1,6 +1,8 @@
 """`divide_accumulation` in plain loops, in jobs of threads."""
 
+import shutil
 from collections import Counter
+from contextlib import closing
 from functools import partial
 from itertools import groupby
 
@@ -13,7 +15,7 @@ from kvstore.values.throughput import multiple_of_fastest
 from tests.bindings.torch.local_steps.data.test_share_stream import Numbers
 from tests.bindings.torch.local_steps.optim.test_auto_scale import by_hand, resumed, run
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, torch
-from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.conftest import Job, wait_for_snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -141,21 +143,32 @@ def test_a_loop_that_counts_its_own_batches_keeps_them(make_job, caplog):
     assert_one_epoch(loops)
 
 
+@pytest.fixture(scope="module")
+def divided_checkpoint(tmp_path_factory):
+    """The folder of a checkpoint of four machines that have halved their accumulation. Each test loads its own copy."""
+    folder = tmp_path_factory.mktemp("divided")
+
+    def save(store):
+        loop = Loop(store, noise=100).train(until=21)
+        loop.local.save_checkpoint(folder)
+        return loop.loader.accumulation_steps
+
+    with closing(Job()) as job:
+        job.start(4, 1, "dist_sync", {"timeout": 30.0, "transport": "tcp"}, average=False)
+        assert job.parallel(save) == [2] * 4
+    return folder
+
+
 @each_length
 @pytest.mark.parametrize(("machines", "batches"), [(4, 2), (2, 4), (1, 4)])
 @pytest.mark.costly
-def test_a_resumed_job_keeps_its_batch(make_job, tmp_path, machines, batches, rounds):
-    def save(store):
-        loop = Loop(store, noise=100).train(until=21)
-        loop.local.save_checkpoint(tmp_path)
-        return loop.loader.accumulation_steps
-
+def test_a_resumed_job_keeps_its_batch(make_job, divided_checkpoint, tmp_path, machines, batches, rounds):
     def load(store):
         loop = Loop(store, rounds=rounds)
         loop.local.load_checkpoint(tmp_path)
         return loop.loader.accumulation_steps, loop.loader.initial_steps
 
-    assert make_job(4, 1).parallel(save) == [2] * 4
+    shutil.copytree(divided_checkpoint, tmp_path, dirs_exist_ok=True)
     assert make_job(machines, 1).parallel(load) == [(batches, SIZE / 8)] * machines
 
 
