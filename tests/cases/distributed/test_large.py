@@ -16,6 +16,9 @@ pytestmark = pytest.mark.slow
 NEEDED = 12 << 30
 """Bytes of free memory for the large arrays: two values on the servers, one of them twice on the worker, and room."""
 
+HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+"""Page faults take most of the large arrays' time. glibc reads this at a process's start, so a fork would ignore it."""
+
 LIMITS = {
     "KVSTORE_CHUNK_ELEMENTS": "64",
     "KVSTORE_MESSAGE_BYTES": "1024",
@@ -71,6 +74,7 @@ def test_arrays_far_beyond_every_limit_of_a_message(run_job: Any, servers: int) 
         check(result, sizes, 2)
 
 
+@pytest.mark.fresh_processes
 @pytest.mark.parametrize("servers", [1, 2])
 def test_arrays_past_2_gb_and_31_bits(run_job: Any, servers: int) -> None:
     if psutil.virtual_memory().available < NEEDED:
@@ -78,7 +82,7 @@ def test_arrays_past_2_gb_and_31_bits(run_job: Any, servers: int) -> None:
     sizes = {"int8": 2**31 + 16, "float32": 590_000_000}
     job = run_job(
         pushed_and_pulled, workers=1, servers=servers, args={"sizes": sizes, "workers": 1}, uses=[pattern],
-        env={"KVSTORE_TIMEOUT": "200"}, timeout=400.0,
+        env={"KVSTORE_TIMEOUT": "200", **HUGE_PAGES}, timeout=400.0,
     )  # fmt: skip
     (result,) = job.ok()
     check(result, sizes, 1)
