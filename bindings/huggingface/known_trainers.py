@@ -19,7 +19,9 @@ KNOWN_TRAINERS = (
     "trl.trainer.kto_trainer.KTOTrainer",
 )
 
-SAVE_METHODS = ("save_model", "_save")
+SAVE = "_save"
+"""The part of `save_model` that writes the files."""
+SAVE_METHODS = ("save_model", SAVE)
 """The methods that a subclass overrides to save its model in another way."""
 
 OUTSIDE_TRAINING_STEP = frozenset(

@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import re
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -337,7 +338,22 @@ class ParameterGroup:
 
 def around_save(patches: Patches, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Turn calls of a model's or a trainer's save method into `wrapper(method, *args, **kwargs)`."""
-    patches.wrap(owner, name, wrapper)
+    patches.set(owner, name, _WrappedSave(getattr(owner, name), wrapper))
+
+
+class _WrappedSave:
+    """A wrapped method. Pickles and deep copies of its owner get the plain method, and so do not need gradkv."""
+
+    def __init__(self, method: Callable[..., Any], wrapper: Callable[..., Any]) -> None:
+        functools.update_wrapper(self, method, updated=())
+        self._method = method
+        self._wrapper = wrapper
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._wrapper(self._method, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return functools.partial, (self._method,)
 
 
 def has_added_adapter(model: nn.Module) -> bool:

@@ -28,6 +28,10 @@ _MAX_SPAN_BYTES = 2**26
 """A file that is not in the safetensors format is read in parts of this size."""
 
 
+class FileChangedError(OSError):
+    """A file was written after its spans were made."""
+
+
 @dataclass(frozen=True)
 class _FileRange:
     """A range of a file's bytes. It is not mapped, because a mapped file that shrinks kills the process."""
@@ -47,7 +51,7 @@ class _FileRange:
     def read(self) -> NDArray:
         data = np.fromfile(self.path, np.uint8, count=len(self), offset=self.start)
         if _stamp(self.path) != self.stamp:
-            raise OSError(f"{self.path} has changed since it was saved")
+            raise FileChangedError(f"{self.path} has changed since it was saved")
         return data
 
 
@@ -68,6 +72,12 @@ def stamps_in(folder: Path) -> dict[Path, Stamp]:
 def files_on_disk(folder: Path, paths: Iterable[Path]) -> dict[str, list[Span]]:
     """Return the spans of these files, which lie below `folder`. Raises OSError, and ValueError for a bad header."""
     return {path.relative_to(folder).as_posix(): _spans_of_file(path) for path in paths}
+
+
+def as_they_are_now(files: Files) -> Files:
+    """Return the same files, with new spans for those on the disk. Raises as `files_on_disk`."""
+    paths = {name: spans[0].path for name, spans in files.items() if spans and isinstance(spans[0], _FileRange)}
+    return {**files, **{name: _spans_of_file(path) for name, path in paths.items()}}
 
 
 def _stamp(path: Path) -> Stamp:

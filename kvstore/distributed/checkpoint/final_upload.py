@@ -65,7 +65,7 @@ class FinalUpload:
         checksum = 0
         for value in values.values():
             checksum = zlib.crc32(value.reshape(-1).view(np.uint8).data, checksum)
-        model = {"round": self._current_round(), "name": f"{checksum:08x}"}
+        model = {"round": self._current_round(), "name": checksum}
         of_values = to_all_servers(self._num_servers, self._message("values", keys=list(values), **model))
         of_manifest = self._request("manifest", manifest.encode(), **model)
 
@@ -94,11 +94,13 @@ class FinalUpload:
         with self._calls.showing(what, sum(len(block) for blocks in packs.values() for block in blocks)):
             for name, blocks in packs.items():
                 requests = (
-                    self._request("block", read_span(block).tobytes(), name=name, number=number)
+                    self._request("block", read_span(block).tobytes(), name=int(name, 16), number=number)
                     for number, block in enumerate(blocks)
                 )
                 self._calls.run_in_waves(what, requests)
-                self._calls.run(what, [self._request("pack", b"", name=name, number=len(blocks))], WRITE_TIMEOUT)
+                self._calls.run(
+                    what, [self._request("pack", b"", name=int(name, 16), number=len(blocks))], WRITE_TIMEOUT
+                )
 
     def _message(self, content: Any, **fields: Any) -> WriteFinal:
         return WriteFinal(sequence=0, rank=self._rank, content=content, **fields)
@@ -154,7 +156,7 @@ class _Packer:
             return Block("", len(self.inline) - len(data), len(self.inline))
 
         if self._last.stop + len(data) > PACK_BYTES:
-            self._last = Block(secrets.token_hex(16), 0, 0)
+            self._last = Block(f"{secrets.randbits(62):x}", 0, 0)
         self._last = Block(self._last.pack, self._last.stop, self._last.stop + len(data))
         self.packs[self._last.pack].append(span)
         self._stored[digest] = self._last

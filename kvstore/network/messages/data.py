@@ -319,15 +319,15 @@ class WriteFinal(WorkerRequest, frozen=True, kw_only=True, tag="write_final"):
     | content | what the server does | name |
     |---|---|---|
     | values | writes the current values of `keys` | a checksum of those values |
-    | block | keeps the frame as block `number` of a pack | the pack's |
-    | pack | writes that pack, which has `number` blocks | the pack's |
+    | block | keeps the frame as block `number` of a pack | the pack's name, read as hexadecimal |
+    | pack | writes that pack, which has `number` blocks | the same |
     | manifest | writes the frame as the manifest | the checksum of the values that it uses |
     | problem | adds the frame's text to the latest manifest | none |
     """
 
     content: Literal["values", "block", "pack", "manifest", "problem"]
     round: Count = 0
-    name: Annotated[str, Meta(pattern=r"^[0-9a-f]{0,32}\Z")] = ""
+    name: Count = 0
     number: Count = 0
     keys: list[Key] = []
 

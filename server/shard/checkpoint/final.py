@@ -20,7 +20,7 @@ class FinalWriter:
     def __init__(self, shard: Shard, num_servers: int) -> None:
         self._shard = shard
         self._num_servers = num_servers
-        self._pack = ""
+        self._pack = 0
         self._blocks: dict[int, bytes] = {}
 
     def receive(self, message: WriteFinal, data: bytes, folder: Path, job: str, server: int) -> Callable[[], None]:
@@ -29,7 +29,7 @@ class FinalWriter:
         Raises:
             CheckpointError: a pack lacks blocks, or a manifest is malformed.
         """
-        target = PeriodicCheckpoint(folder, message.round, short_name(job + message.name), self._num_servers)
+        target = PeriodicCheckpoint(folder, message.round, short_name(f"{job}/{message.name}"), self._num_servers)
         match message.content:
             case "values":
                 return partial(final.write_values, target, server, self._chunks(message), short_name(job))
@@ -45,7 +45,7 @@ class FinalWriter:
                 self._blocks[message.number] = data
                 return lambda: None
             case "pack":
-                return partial(final.write_pack, folder, message.name, self._take_blocks(message))
+                return partial(final.write_pack, folder, f"{message.name:x}", self._take_blocks(message))
 
     def _chunks(self, message: WriteFinal) -> list[HeldChunk]:
         stored = self._shard.stored

@@ -9,7 +9,8 @@
 | `periodic_entry` | lets a framework add state of its own to periodic checkpoints |
 | `final_model` | one replica sends the model for `gradkv export` |
 | `floor`, `model_files` | the model's files in memory, right after the last round; the default ways to save it |
-| `overrides` | tells a script's own save methods from a library's, and records their files |
+| `overrides`, `script_saves` | tell a script's own save methods from a library's; record their files |
+| `watched_weights` | tells whether the weights have changed since they were saved |
 | `completeness` | warns if some replicas have not saved their part |
 | `late_changes` | completes a periodic checkpoint with what the script does after `step` |
 """

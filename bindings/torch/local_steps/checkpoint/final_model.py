@@ -3,35 +3,28 @@
 from __future__ import annotations
 
 import logging
-import os
 import tempfile
-import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
-from kvstore.bindings.torch.edits.fingerprints import ROUNDING, fingerprints
-from kvstore.bindings.torch.edits.frozen import rounding_of
-from kvstore.bindings.torch.internals import around_save
 from kvstore.bindings.torch.local_steps.checkpoint.floor import Contents, as_files, floor_contents, gather_untrained
 from kvstore.bindings.torch.local_steps.checkpoint.model_files import pretrained_model, save_pretrained, save_trained
-from kvstore.bindings.torch.local_steps.checkpoint.overrides import call_and_record, is_overridden
-from kvstore.bindings.torch.local_steps.checkpoint.per_process import shared_buffers
+from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden
+from kvstore.bindings.torch.local_steps.checkpoint.script_saves import ScriptSaves
+from kvstore.bindings.torch.local_steps.checkpoint.watched_weights import WatchedWeights, changing_tensors
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica.layout import Layout
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.worker.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters, refused
-from kvstore.bindings.torch.patches import Patches
 from kvstore.checkpoint.final import TRAINED, Manifest
-from kvstore.checkpoint.final_files import Files, files_on_disk, stamps_in
+from kvstore.checkpoint.final_files import FileChangedError, Files, as_they_are_now, files_on_disk, stamps_in
 from kvstore.distributed.checkpoint.final_upload import FinalUpload
 from kvstore.errors import KVStoreError
-from kvstore.values.buckets import on_host
-from torch import Tensor
 
 log = logging.getLogger("kvstore")
 
@@ -39,6 +32,8 @@ Save: TypeAlias = Callable[[str], str]
 """Writes the model into a folder, and returns the words with which `gradkv export` describes the files."""
 
 _OF_SCRIPT = "the files that the script has saved with its own method"
+_NOT_SENT = "the model was not sent to the first machine for `gradkv export`: %s"
+_MAX_RETRIES = 2
 
 
 def registered_save(save: Callable[[str], object]) -> Save:
@@ -66,13 +61,12 @@ class FinalModel:
     own copy. The final files come from the first of these that exists:
 
     1. `registered`, the function that the script has passed to `register_export`.
-    2. The script's last call of a save method that it has overridden; see `watch`.
+    2. `script_saves`, if a method that the script has overridden has saved these very weights.
     3. `framework_save`.
     4. `save_by_default`.
 
     Attributes:
         is_deferred: the framework has yet to choose its final weights, so this replica sends only the floor.
-        tokenizer_files: returns the files that are added to those of the script's own `model.save_pretrained`.
         weights: those of the last upload. They outlive this object, and have to be closed separately.
     """
 
@@ -81,26 +75,22 @@ class FinalModel:
     ) -> None:
         self.registered: Save | None = None
         self.framework_save: Save | None = None
-        self.tokenizer_files: Callable[[], Files] = dict
         self.is_deferred = False
         self._layout = layout
         self._link = link
         self._parameters = parameters
         self._steps = steps
         self._group_spans_replicas = group_spans_replicas
-        self._is_first = layout.replica.position == 0 and not (group_spans_replicas and layout.index)
+        self.is_first = layout.replica.position == 0 and not (group_spans_replicas and layout.index)
         """Whether this is the first process of its process group. Libraries write their files only there."""
 
         self._floor_steps: int | None = None
         """The steps that this process had taken at the last `send`."""
         self._last_sent: tuple[int, Save | None] | None = None
         self._is_uploader = False
-        """Whether this worker was the last one to be elected. Only that one uploads the files of `watch`."""
-        self._script_files: Files = {}
-        self._is_recording = False
-        self._patches = Patches()
-        self._watched: set[tuple[int, str]] = set()
-        self.weights = _WatchedWeights()
+        """Whether this worker was the last one to be elected. Only that one uploads the files of `script_saves`."""
+        self.script_saves = ScriptSaves(parameters, after_save=self._send_script_files)
+        self.weights = WatchedWeights()
 
     @property
     def is_enabled(self) -> bool:
@@ -120,51 +110,27 @@ class FinalModel:
             return
 
         if has_trained:
-            self._script_files = {}
             self._last_sent = None
         self._upload_in_turn(self._send_floor, is_needed=has_trained, needs_whole_group=False)
 
         model = pretrained_model(self._parameters)
-        if model is not None and is_overridden(model, "save_pretrained"):
-            self.watch(model, "save_pretrained")
+        if self.is_first and model is not None and is_overridden(model, "save_pretrained"):
+            self.script_saves.watch(model, "save_pretrained")
 
         # A script's way to save may have collectives over the whole process group.
         self._upload_in_turn(self._send_final_files, self._has_new_model(), self._group_spans_replicas)
 
-    def watch(self, owner: Any, name: str, default_folder: Callable[[], str] | None = None) -> None:
-        """Export the files that a save method writes, whenever the script calls it after the last round.
-
-        The folder is the method's first argument. A trainer has a `default_folder` too, and saves its own tokenizer.
-        """
-        # A script may keep its model but delete its trainer, whose optimizer then has to be freed.
-        final_model = weakref.ref(self)
-
-        def save(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-            folder = args[0] if args else kwargs.get("output_dir", kwargs.get("save_directory"))
-            if folder is None and default_folder is not None:
-                folder = default_folder()
-
-            call = partial(method, *args, **kwargs)
-            if (this := final_model()) is None or not isinstance(folder, str | os.PathLike):
-                return call()
-            return this._record_save(Path(folder), call, adds_tokenizer=default_folder is None)
-
-        if self._is_first and (id(owner), name) not in self._watched:
-            self._watched.add((id(owner), name))
-            around_save(self._patches, owner, name, save)
-
     def save_by_default(self, folder: str) -> str:
         """Save the model without any help from the script; see `Save`."""
         if (model := pretrained_model(self._parameters)) is not None:
-            save_pretrained(model, folder, self._is_first)
+            save_pretrained(model, folder, self.is_first)
             return "the files of model.save_pretrained"
-        save_trained(self._parameters, self._modified_frozen(), folder, self._is_first)
+        save_trained(self._parameters, self._modified_frozen(), folder, self.is_first)
         return "its state dict, without the frozen parameters that training has not changed"
 
     def close(self) -> None:
-        self._patches.close()
+        self.script_saves.close()
         self.registered = self.framework_save = self._last_sent = None
-        self.tokenizer_files = dict
 
     def _upload_in_turn(
         self, upload: Callable[[Worker | None], bool], is_needed: bool, needs_whole_group: bool
@@ -175,7 +141,7 @@ class FinalModel:
         """
         # Only a replica's leader has a worker, and so a connection to the servers.
         worker = self._link.worker
-        offer = _Offer.READY if worker is not None and self._is_first and is_needed else _Offer.NONE
+        offer = _Offer.READY if worker is not None and self.is_first and is_needed else _Offer.NONE
 
         while (sender := self._layout.replica.leader_value(worker and _next_sender(worker, offer))) is not None:
             is_sender = sender == self._layout.index
@@ -192,20 +158,17 @@ class FinalModel:
         The first pass leaves out frozen parameters. It takes one request, so a model exists while the second one lasts.
         """
         sent: dict[str, set[str]] | None = None
-        is_complete = False
         for with_frozen in (False, True):
-            is_complete = False
+            earlier, sent = sent, None
             with _logging_failure():
                 contents = self._floor_contents(with_frozen)
                 names = {path: set(tensors) for path, tensors in contents.items() if not isinstance(tensors, str)}
-                if names != sent:
+                if names != earlier:
                     gather_untrained(contents, self._parameters, sender is not None)
-
-                # The followers must learn of a failed upload, or they would skip a gather that the leader repeats.
-                sent, is_new = None, names != sent
-                self._layout.replica.run_on_all_ranks(partial(self._upload_floor, sender if is_new else None, contents))
-                sent, is_complete = names, True
-        return is_complete
+                    # The followers must learn of a failure, or they would skip a gather that the leader repeats.
+                    self._layout.replica.run_on_all_ranks(partial(self._upload_floor, sender, contents))
+                sent = names
+        return sent is not None
 
     def _floor_contents(self, with_frozen: bool) -> Contents:
         if with_frozen:
@@ -232,13 +195,11 @@ class FinalModel:
     def _has_new_model(self) -> bool:
         """Return whether this worker has other final files than it had at the last call."""
         worker = self._link.worker
-        if worker is None or not self._is_first or self.is_deferred:
+        if worker is None or not self.is_first or self.is_deferred:
             return False
 
         current = worker.kvstore.round, self.registered or self.framework_save
-        if self.weights.have_changed():
-            self._script_files = {}
-        elif current == self._last_sent:
+        if current == self._last_sent and not self.weights.have_changed():
             return False
         self._last_sent = current
         self._watch_weights()
@@ -246,14 +207,13 @@ class FinalModel:
 
     def _watch_weights(self) -> None:
         module = self._parameters.module
-        tensors = self._parameters.tensors | shared_buffers(self._parameters)
-        self.weights.watch(tensors, owner=self if module is None else module)
+        self.weights.watch(changing_tensors(self._parameters), owner=self if module is None else module)
 
     def _send_final_files(self, sender: Worker | None) -> bool:
         """Save the model under TMPDIR, unless the script has saved it. Return whether `sender` has uploaded it."""
         replica = self._layout.replica
         with ExitStack() as stack, _logging_failure(sender):
-            files, source = self._script_files, _OF_SCRIPT
+            files, source = self.script_saves.files_of_present_model(), _OF_SCRIPT
             if not replica.leader_value(bool(files) and self.registered is None):
                 try:
                     make = partial(tempfile.TemporaryDirectory, prefix="gradkv-model-", ignore_cleanup_errors=True)
@@ -278,36 +238,20 @@ class FinalModel:
             upload.send(values, files, Manifest(3, source=source))
             upload.before_leaving(partial(_report_change, self.weights))
 
-    def _record_save(self, folder: Path, call: Callable[[], Any], adds_tokenizer: bool) -> Any:
-        """Make the script's call of a watched method, and export its files if they are those of the final model."""
-        if self._is_recording or not self.is_finished or self.registered is not None:
-            return call()
-
-        self._is_recording = True  # one watched method may call another
-        try:
-            result, files = call_and_record(folder, call)
-        finally:
-            self._is_recording = False
-
-        if files:
-            with _logging_failure():
-                self._adopt_script_files({**(self.tokenizer_files() if adds_tokenizer else {}), **files})
-        return result
-
-    def _adopt_script_files(self, files: Files) -> None:
-        """Make the files of a watched method the final ones. The other workers take no part in this upload."""
-        self._script_files = files
-        self._watch_weights()
+    def _send_script_files(self, files: Files) -> None:
+        """Upload what an override has saved, if the run is over. The other workers take no part in this upload."""
         worker = self._link.worker
-        if self.is_deferred or worker is None or not self._is_uploader:
+        is_over = self.is_finished and not self.is_deferred
+        if worker is None or not (is_over and self._is_uploader) or self.registered is not None:
             return
 
+        self._watch_weights()
         if self._layout.replica.size == 1 and not self._group_spans_replicas:
             with _logging_failure(worker):
-                self._upload_final_files(worker, files, _OF_SCRIPT)
+                _send_as_they_are(files, partial(self._upload_final_files, worker, source=_OF_SCRIPT))
         else:
             # The other processes may wait in a collective, which would time out during a long upload.
-            with worker.kvstore.checkpoints.steps.final_upload() as upload:
+            with _logging_failure(), worker.kvstore.checkpoints.steps.final_upload() as upload:
                 upload.before_leaving(partial(_send_late, files))
 
 
@@ -318,18 +262,30 @@ def _logging_failure(sender: Worker | None = None) -> Iterator[None]:
         yield
     except Exception as error:
         problem = str(error) if isinstance(error, KVStoreError | OSError) else f"{error!r:.400}"
-        log.warning("the model was not sent to the first machine for `gradkv export`: %s", problem)
+        log.warning(_NOT_SENT, problem)
         if sender is not None:
             with suppress(KVStoreError), sender.kvstore.checkpoints.steps.final_upload() as upload:
                 upload.report_problem(problem)
 
 
+def _send_as_they_are(files: Files, send: Callable[[Files], None]) -> None:
+    """Upload the script's files, which it may have written again since, as may a worker that shares its folder."""
+    for _ in range(_MAX_RETRIES):
+        with suppress(FileChangedError, ValueError):  # a file that is being written may lack its header
+            return send(as_they_are_now(files))
+    return send(as_they_are_now(files))
+
+
 def _send_late(files: Files, upload: FinalUpload) -> None:
-    with _logging_failure():
-        upload.send({}, files, Manifest(3, source=_OF_SCRIPT))
+    try:
+        _send_as_they_are(files, lambda current: upload.send({}, current, Manifest(3, source=_OF_SCRIPT)))
+    except (KVStoreError, OSError, ValueError) as error:
+        log.warning(_NOT_SENT, error)
+        with suppress(KVStoreError):
+            upload.report_problem(str(error))
 
 
-def _report_change(weights: _WatchedWeights, upload: FinalUpload) -> None:
+def _report_change(weights: WatchedWeights, upload: FinalUpload) -> None:
     if weights.have_changed():
         with suppress(KVStoreError):  # the script has succeeded all the same
             upload.report_problem(
@@ -346,41 +302,3 @@ def _next_sender(worker: Worker, offer: _Offer) -> int | None:
     if _Offer.SENT in offers.values():
         return None
     return min((rank for rank in offers if offers[rank] is _Offer.READY), default=None)
-
-
-class _WatchedWeights:
-    """Tells whether the script has changed the weights since they were sent. A cast or a move is no change."""
-
-    def __init__(self) -> None:
-        self._tensors: dict[str, Tensor] = {}
-        self._have_changed = False
-        self._finalizer: weakref.finalize[[], object] | None = None
-
-    def watch(self, tensors: Mapping[str, Tensor], owner: object) -> None:
-        """Hold the tensors for as long as their `owner` lives: a script may delete its Trainer, and keep its model."""
-        if self._finalizer is not None:
-            self._finalizer.detach()
-        self._finalizer = weakref.finalize(owner, self.close)
-        self._finalizer.atexit = False
-
-        self._tensors = {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
-        self._dtypes = {name: tensor.dtype for name, tensor in self._tensors.items()}
-        self._initial = self._fingerprints()
-        self._have_changed = False
-
-    def have_changed(self) -> bool:
-        for name, current in self._fingerprints().items():
-            initial, dtypes = self._initial.get(name, current), {self._dtypes[name], self._tensors[name].dtype}
-            tolerance = max(map(rounding_of, dtypes)) if len(dtypes) > 1 else ROUNDING
-            if current.shape != initial.shape or (current - initial).norm() > 2 * tolerance * initial.norm():
-                return True
-        return self._have_changed
-
-    def close(self) -> None:
-        """Compare for the last time, so that the model can be freed."""
-        self._have_changed, self._tensors = self.have_changed(), {}
-
-    def _fingerprints(self) -> dict[str, Tensor]:
-        with suppress(RuntimeError):  # the device is out of memory, or the script has freed the tensors
-            return {name: value.clone() for name, value in on_host(fingerprints(self._tensors).items())}
-        return {}

@@ -1,29 +1,19 @@
-"""Tells a script's own save methods from those of its libraries, and records the files that they write.
+"""Tells a script's own save methods from those of its libraries.
 
 gradkv may call a library's method, because that only writes files. A script's override may also merge an adapter, cast
-the model or upload it. So gradkv never calls one, but exports its files if the script does.
+the model or upload it. So gradkv never calls one, and `script_saves` records its files if the script does.
 """
 
 from __future__ import annotations
 
-import logging
-import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
-
-from kvstore.checkpoint.final_files import Files, files_on_disk, stamps_in
-
-log = logging.getLogger("kvstore")
 
 _LIBRARIES = frozenset(
     {"axolotl", "llamafactory", "peft", "sentence_transformers", "transformers", "trl", "unsloth", "unsloth_zoo"}
     | {"accelerate", "huggingface_hub", "kvstore", "torch"}  # these only decorate the methods of the others
 )
 """The packages whose methods gradkv may call. All other code counts as the script's."""
-
-_NOT_EXPORTED = re.compile(r"(.*/)?training_args\.bin|_?worker-[0-9]+/.*|_gradkv.*")
-"""A pickle that may contain the Hub's token, and what other workers write into a shared output directory."""
 
 
 def is_overridden(owner: Any, name: str) -> bool:
@@ -43,28 +33,6 @@ def library_method(owner: Any, name: str) -> Callable[..., Any] | None:
             break
         method = definition.__get__(owner)
     return method
-
-
-def call_and_record(folder: Path, call: Callable[[], Any]) -> tuple[Any, Files]:
-    """Return the result of `call`, and the files that it has written below `folder`. Only `call` may raise."""
-    try:
-        before = stamps_in(folder)
-    except OSError:
-        return call(), {}
-
-    result = call()
-    try:
-        written = [path for path, stamp in stamps_in(folder).items() if stamp != before.get(path)]
-        return result, exported_files(folder, written)
-    except (OSError, ValueError) as error:
-        log.warning("`gradkv export` will lack the files that the script has saved to %s: %s", folder, error)
-        return result, {}
-
-
-def exported_files(folder: Path, paths: list[Path]) -> Files:
-    """Return the spans of the files that belong to the model, among those that a save method has written."""
-    kept = (path for path in paths if not _NOT_EXPORTED.fullmatch(path.relative_to(folder).as_posix()))
-    return files_on_disk(folder, kept)
 
 
 def _definitions(owner: Any, name: str) -> list[Any]:

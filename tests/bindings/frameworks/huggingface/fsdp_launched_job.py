@@ -137,10 +137,11 @@ def export_sharded_models():
     # A script's own save, in a replica of several processes, is sent when the worker leaves.
     model = get_peft_model(fsdp.language_model(), LoraConfig(r=2))
     trainer = fsdp.trainer_for(LocalStepsCallback(**fsdp.LOCAL), model=model, name="overriding")
-    trainer.save_model = lambda folder: machine.position or Path(folder, "own").write_text("of the script")
+    trainer.save_model = lambda folder: machine.position or Path(folder, "own").write_text("not final")
     trainer.train()
     compare(trainer.model, load_adapter, "overriding trainer")
     trainer.save_model(own)
+    (own / "own").write_text("of the script")  # as when a script saves its tokenizer once more
 
 
 if __name__ == "__main__":

@@ -1,7 +1,9 @@
 """A script's own save methods run as often as without gradkv, and the export has the files that they write."""
 
+import copy
 import functools
 import gc
+import pickle
 import shutil
 import weakref
 from pathlib import Path
@@ -114,10 +116,8 @@ def test_an_override_runs_as_often_as_without_gradkv(make_job, tmp_path, owner, 
     assert best.read_bytes() == files_in(tmp_path / "model")["adapter_model.safetensors"]
 
 
-@pytest.mark.parametrize(("options", "has_own"), [({}, True), (BEST, False)])
-def test_the_last_checkpoint_gives_the_files_of_an_override_unless_another_is_the_best(
-    make_job, tmp_path, options, has_own
-):
+@pytest.mark.parametrize(("options", "step"), [({}, 4), (BEST, 2)])
+def test_the_checkpoint_of_the_final_model_gives_the_files_of_an_override(make_job, tmp_path, options, step):
     [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
     trainer = trainer_of(tmp_path, store, save_strategy="steps", save_steps=2, **options)
     count_calls(trainer, "save_model", [])
@@ -125,8 +125,39 @@ def test_the_last_checkpoint_gives_the_files_of_an_override_unless_another_is_th
 
     export(tmp_path, strict=True)
     exported = files_in(tmp_path / "model")
-    assert ("own" in exported) == has_own and "optimizer.pt" not in exported
-    assert exported.items() < files_in(tmp_path / f"out/checkpoint-{4 if has_own else 2}").items()
+    assert "own" in exported and "optimizer.pt" not in exported
+    assert exported.items() < files_in(tmp_path / f"out/checkpoint-{step}").items()
+
+
+def test_the_library_saves_if_the_script_has_moved_its_checkpoint_away(make_job, tmp_path):
+    class Archive(transformers.TrainerCallback):
+        def on_save(self, args, state, control, **others):
+            (tmp_path / "out/checkpoint-4").rename(tmp_path / "archive")
+
+    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    trainer = trainer_of(tmp_path, store, save_strategy="steps", save_steps=4)
+    trainer.add_callback(Archive())
+    count_calls(trainer, "save_model", [])
+    trainer.train()
+    assert "the library's save" in export(tmp_path, strict=True)
+    assert (tmp_path / "model/tokenizer.json").exists()
+
+
+class SavesItself(transformers.GPTNeoXForCausalLM):
+    def save_pretrained(self, folder):
+        Path(folder).write_text(str(id(self)))
+
+
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda model: pickle.loads(pickle.dumps(model))])  # noqa: S301
+def test_a_copy_of_a_model_with_an_override_has_the_plain_method(make_job, tmp_path, duplicate):
+    [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
+    model = SavesItself(CASES["gpt_neox"](tmp_path / "base").model.config)
+    local = LocalSteps(model, 2, store, optimizer=torch.optim.SGD(model.parameters()), ddp=())
+    local.finish()
+    twin = duplicate(model)
+    twin.save_pretrained(tmp_path / "own")
+    assert (tmp_path / "own").read_text() == str(id(twin))
+    assert b"kvstore" not in pickle.dumps(model)
 
 
 def test_a_model_that_saves_itself_gets_the_trainers_tokenizer(make_job, tmp_path):

@@ -1,0 +1,60 @@
+"""Tells by fingerprints whether a model still has the weights that were saved or uploaded."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+
+from kvstore.bindings.torch.edits.fingerprints import ROUNDING, fingerprints
+from kvstore.bindings.torch.edits.frozen import rounding_of
+from kvstore.bindings.torch.local_steps.checkpoint.per_process import shared_buffers
+from kvstore.bindings.torch.model.parameters import Parameters
+from kvstore.values.buckets import on_host
+from torch import Tensor
+
+
+def changing_tensors(parameters: Parameters) -> dict[str, Tensor]:
+    """Return the trained parameters, and the buffers that have floating-point values."""
+    tensors = parameters.tensors | shared_buffers(parameters)
+    return {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
+
+
+def fingerprints_on_host(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a few numbers for each tensor; nothing if the device is out of memory, or the script has freed them."""
+    with suppress(RuntimeError):
+        return {name: value.clone() for name, value in on_host(fingerprints(tensors).items())}
+    return {}
+
+
+class WatchedWeights:
+    """Tells whether the script has changed the weights since they were sent. A cast or a move is no change."""
+
+    def __init__(self) -> None:
+        self._tensors: dict[str, Tensor] = {}
+        self._have_changed = False
+        self._finalizer: weakref.finalize[[], object] | None = None
+
+    def watch(self, tensors: Mapping[str, Tensor], owner: object) -> None:
+        """Hold the tensors for as long as their `owner` lives: a script may delete its Trainer, and keep its model."""
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        self._finalizer = weakref.finalize(owner, self.close)
+        self._finalizer.atexit = False
+
+        self._tensors = dict(tensors)
+        self._dtypes = {name: tensor.dtype for name, tensor in self._tensors.items()}
+        self._initial = fingerprints_on_host(self._tensors)
+        self._have_changed = False
+
+    def have_changed(self) -> bool:
+        for name, current in fingerprints_on_host(self._tensors).items():
+            initial, dtypes = self._initial.get(name, current), {self._dtypes[name], self._tensors[name].dtype}
+            tolerance = max(map(rounding_of, dtypes)) if len(dtypes) > 1 else ROUNDING
+            if current.shape != initial.shape or (current - initial).norm() > 2 * tolerance * initial.norm():
+                return True
+        return self._have_changed
+
+    def close(self) -> None:
+        """Compare for the last time, so that the model can be freed."""
+        self._have_changed, self._tensors = self.have_changed(), {}
