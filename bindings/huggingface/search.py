@@ -81,6 +81,19 @@ class OptunaSearch:
         if (timeout := options.pop("timeout", None)) is not None:
             self._deadline = time.monotonic() + timeout
 
+    def first_workers_best(self, best: Any) -> Any:
+        """Return the first worker's `BestRun`, or its list of them. A study in a storage may have other trials too."""
+        if self._store is None:
+            return best
+        runs = best if isinstance(best, list) else [best]
+        own = json.dumps([run[:3] for run in runs], default=lambda value: type(value).__name__)
+        first = self._first_workers(own, "the best trial")
+        if first == own:  # its categories need not fit JSON
+            return best
+
+        shared = [type(runs[0])(*fields) for fields in json.loads(first)]
+        return shared if isinstance(best, list) else shared[0]
+
     def _first_workers(self, value: Any, topic: str) -> Any:
         """Return the first worker's value. All workers call it, and never while one of them trains."""
         if self._store is None:

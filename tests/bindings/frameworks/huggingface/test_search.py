@@ -95,6 +95,20 @@ def test_all_workers_have_the_same_trials_with_the_default_sampler(make_job, tmp
 
 
 @pytest.mark.costly
+def test_all_workers_return_the_best_trial_of_the_first_ones_storage(make_job, tmp_path):
+    storages = [optuna.storages.InMemoryStorage() for _ in range(2)]
+    distributions = {"learning_rate": optuna.distributions.FloatDistribution(1e-3, 1e-1, log=True)}
+    earlier = optuna.create_trial(value=-1.0, params={"learning_rate": 0.03}, distributions=distributions)
+    optuna.create_study(storage=storages[0], study_name="kept").add_trial(earlier)
+
+    job = make_job(2)
+    searchers = [Searcher(tmp_path, store) for store in job.stores]
+    options = {"n_trials": 1, "study_name": "kept", "load_if_exists": True}
+    best = job.parallel(lambda store: searchers[store.rank].search(storage=storages[store.rank], **options))
+    assert best == [transformers.trainer_utils.BestRun("0", -1.0, {"learning_rate": 0.03})] * 2
+
+
+@pytest.mark.costly
 def test_a_seeded_sampler_draws_as_without_gradkv(make_job, tmp_path):
     def sampler(seed):
         return optuna.samplers.TPESampler(seed=seed, n_startup_trials=2, multivariate=True)
