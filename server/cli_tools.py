@@ -169,7 +169,7 @@ def doctor(timeout: float) -> int:
 @click.command()
 @click.argument("checkpoint_dir", type=click.Path(file_okay=False, path_type=Path))
 @click.argument("output_dir", type=click.Path(file_okay=False, path_type=Path))
-@click.option("--strict", is_flag=True, help="Exit with 1 unless the files are the model that the script saves.")
+@click.option("--strict", is_flag=True, help="Exit with 1 after any warning, such as that the final files are missing.")
 def export(checkpoint_dir: Path, output_dir: Path, strict: bool = False) -> int:
     """Get a finished job's model from its checkpoints.
 

@@ -28,7 +28,7 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
     """Write the best model that the job has stored, and return a message that says which one it is.
 
     Args:
-        strict: raise unless the result is known to be the model that the script saves. It is written all the same.
+        strict: raise in place of a warning. The model is written all the same.
 
     Raises:
         CheckpointError: there is no model. Or its files are damaged, and `output` has only the trained tensors.
@@ -62,8 +62,9 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
         return text
 
     text += (
-        f". WARNING: this export is NOT the model that your script saves, because {problem}. To get that one, take the "
-        f"script's own copy, or remove the cause, keep {directory} and run the job's `launch` command again"
+        f". WARNING: this export is NOT the model that your script saves, because {problem}. Take the script's own "
+        f"copy if it has saved one. Otherwise keep {directory}, remove the cause and run the job's `launch` command "
+        "again, which trains on from its last checkpoint"
     )
     if strict or not (manifest.files or is_version_1):
         raise CheckpointError(text, path=str(directory))
@@ -91,7 +92,7 @@ def describe_final(directory: Path, job: str) -> str:
 
 def _describe_files(manifest: Manifest, round: int, output: Path) -> str:
     if manifest.is_floor:
-        text = f"wrote to {output} the weights of the last round, {round}, without a tokenizer or a best model"
+        text = f"wrote to {output} the weights of the last round (round {round}), without a tokenizer or a best model"
         text += f": {manifest.source}"
     else:
         text = f"wrote to {output} what the job saved when it finished, after round {round}: {manifest.source}"

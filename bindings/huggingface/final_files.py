@@ -21,7 +21,7 @@ def follow_trainer(final_model: FinalModel, trainer: Any) -> None:
     final_model.framework_save = partial(_save_for_export, final_model, trainer)
     final_model.script_saves.tokenizer_files = partial(_processor_files, trainer)
 
-    if final_model.is_enabled and final_model.is_first and _script_takes_part(trainer):
+    if final_model.is_enabled and _script_takes_part(trainer):
         for name in SAVE_METHODS:
             final_model.script_saves.watch(trainer, name, default_folder=lambda: trainer.args.output_dir)
 

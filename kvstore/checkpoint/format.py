@@ -69,6 +69,8 @@ TYPES: Mapping[str, np.dtype[Any]] = {
 }
 """The element types by the names that safetensors gives them: 'float32' is 'F32'."""
 _TYPE_NAMES = {dtype: name for name, dtype in TYPES.items()}
+UNTRAINED_TYPES = {"complex64": "C64", "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2"}
+"""The safetensors names of dtypes that no key can have, but the buffers and frozen parameters of an exported model."""
 
 
 class SavedTable(msgspec.Struct, frozen=True):
@@ -256,7 +258,8 @@ def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -
     ordered = sorted(tensors.items(), key=lambda item: (-item[1].dtype.itemsize, item[0] == DIGEST, item[0]))
     for name, array in ordered:
         start, end = end, end + array.nbytes
-        header[name] = {"dtype": _TYPE_NAMES[array.dtype], "shape": array.shape, "data_offsets": (start, end)}
+        type_name = _TYPE_NAMES.get(array.dtype) or UNTRAINED_TYPES[array.dtype.name]
+        header[name] = {"dtype": type_name, "shape": array.shape, "data_offsets": (start, end)}
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text, ordered

@@ -12,7 +12,12 @@ from pathlib import Path
 from typing import TypeAlias
 
 from kvstore.bindings.torch.local_steps.checkpoint.floor import Contents, as_files, floor_contents, gather_untrained
-from kvstore.bindings.torch.local_steps.checkpoint.model_files import pretrained_model, save_pretrained, save_trained
+from kvstore.bindings.torch.local_steps.checkpoint.model_files import (
+    pretrained_model,
+    save_pretrained,
+    save_trained,
+    saves_frozen_base,
+)
 from kvstore.bindings.torch.local_steps.checkpoint.overrides import is_overridden
 from kvstore.bindings.torch.local_steps.checkpoint.script_saves import ScriptSaves
 from kvstore.bindings.torch.local_steps.checkpoint.watched_weights import WatchedWeights, changing_tensors
@@ -81,7 +86,7 @@ class FinalModel:
         self._parameters = parameters
         self._steps = steps
         self._group_spans_replicas = group_spans_replicas
-        self.is_first = layout.replica.position == 0 and not (group_spans_replicas and layout.index)
+        self._is_first = layout.replica.position == 0 and not (group_spans_replicas and layout.index)
         """Whether this is the first process of its process group. Libraries write their files only there."""
 
         self._floor_steps: int | None = None
@@ -89,7 +94,7 @@ class FinalModel:
         self._last_sent: tuple[int, Save | None] | None = None
         self._is_uploader = False
         """Whether this worker was the last one to be elected. Only that one uploads the files of `script_saves`."""
-        self.script_saves = ScriptSaves(parameters, after_save=self._send_script_files)
+        self.script_saves = ScriptSaves(parameters, self._is_first, after_save=self._send_script_files)
         self.weights = WatchedWeights()
 
     @property
@@ -111,11 +116,10 @@ class FinalModel:
 
         if has_trained:
             self._last_sent = None
-        self._upload_in_turn(self._send_floor, is_needed=has_trained, needs_whole_group=False)
-
         model = pretrained_model(self._parameters)
-        if self.is_first and model is not None and is_overridden(model, "save_pretrained"):
+        if model is not None and is_overridden(model, "save_pretrained"):
             self.script_saves.watch(model, "save_pretrained")
+        self._upload_in_turn(self._send_floor, is_needed=has_trained, needs_whole_group=False)
 
         # A script's way to save may have collectives over the whole process group.
         self._upload_in_turn(self._send_final_files, self._has_new_model(), self._group_spans_replicas)
@@ -123,9 +127,9 @@ class FinalModel:
     def save_by_default(self, folder: str) -> str:
         """Save the model without any help from the script; see `Save`."""
         if (model := pretrained_model(self._parameters)) is not None:
-            save_pretrained(model, folder, self.is_first)
+            save_pretrained(model, folder, self._is_first)
             return "the files of model.save_pretrained"
-        save_trained(self._parameters, self._modified_frozen(), folder, self.is_first)
+        save_trained(self._parameters, self._modified_frozen(), folder, self._is_first)
         return "its state dict, without the frozen parameters that training has not changed"
 
     def close(self) -> None:
@@ -141,7 +145,7 @@ class FinalModel:
         """
         # Only a replica's leader has a worker, and so a connection to the servers.
         worker = self._link.worker
-        offer = _Offer.READY if worker is not None and self.is_first and is_needed else _Offer.NONE
+        offer = _Offer.READY if worker is not None and self._is_first and is_needed else _Offer.NONE
 
         while (sender := self._layout.replica.leader_value(worker and _next_sender(worker, offer))) is not None:
             is_sender = sender == self._layout.index
@@ -158,10 +162,10 @@ class FinalModel:
         The first pass leaves out frozen parameters. It takes one request, so a model exists while the second one lasts.
         """
         sent: dict[str, set[str]] | None = None
-        for with_frozen in (False, True):
+        for is_first_pass in (True, False):
             earlier, sent = sent, None
             with _logging_failure():
-                contents = self._floor_contents(with_frozen)
+                contents = self._floor_contents(is_first_pass)
                 names = {path: set(tensors) for path, tensors in contents.items() if not isinstance(tensors, str)}
                 if names != earlier:
                     gather_untrained(contents, self._parameters, sender is not None)
@@ -170,11 +174,13 @@ class FinalModel:
                 sent = names
         return sent is not None
 
-    def _floor_contents(self, with_frozen: bool) -> Contents:
-        if with_frozen:
+    def _floor_contents(self, is_first_pass: bool) -> Contents:
+        if not is_first_pass:
+            # A script that chooses its files may leave out a frozen base, which could take hours to send.
+            with_frozen = self.registered is None and not self.script_saves.has_overrides
             return floor_contents(self._parameters, with_frozen, self._modified_frozen())
         try:
-            return floor_contents(self._parameters, with_frozen)
+            return floor_contents(self._parameters, with_frozen=False)
         except Exception:  # the second pass reports it
             return {TRAINED: dict(self._parameters.tensors)}
 
@@ -195,7 +201,12 @@ class FinalModel:
     def _has_new_model(self) -> bool:
         """Return whether this worker has other final files than it had at the last call."""
         worker = self._link.worker
-        if worker is None or not self.is_first or self.is_deferred:
+        if worker is None or not self._is_first or self.is_deferred:
+            return False
+
+        # In place of the script's override, the library would send a frozen base.
+        uses_override = self.registered is None and self.script_saves.has_overrides
+        if uses_override and saves_frozen_base(self._parameters) and not self.script_saves.files_of_present_model():
             return False
 
         current = worker.kvstore.round, self.registered or self.framework_save

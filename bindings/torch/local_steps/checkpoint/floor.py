@@ -21,6 +21,7 @@ from kvstore.bindings.torch.local_steps.checkpoint.model_files import (
     is_peft_model,
     on_host,
     pretrained_model,
+    saves_frozen_base,
     trained_state,
     without_ties,
 )
@@ -28,7 +29,7 @@ from kvstore.bindings.torch.local_steps.checkpoint.overrides import library_meth
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.checkpoint.final import TRAINED
 from kvstore.checkpoint.final_files import Files, Span, span_of
-from kvstore.checkpoint.format import safetensors_layout
+from kvstore.checkpoint.format import UNTRAINED_TYPES, safetensors_layout
 from kvstore.shared_types import Key
 from kvstore.values.arrays import describe
 from kvstore.values.dtypes import NDArray
@@ -42,9 +43,9 @@ def floor_contents(parameters: Parameters, with_frozen: bool, modified: Collecti
     """Return the files from which the model loads. All processes that hold shards must call it.
 
     Args:
-        with_frozen: False leaves out frozen parameters, which may take long to send. A whole model that has some then
-            gets `trained.safetensors` in place of `model.safetensors`, so that nobody loads it with random layers.
         modified: the frozen parameters that training has changed.
+        with_frozen: False leaves out the other frozen parameters, which take long to send. A whole model with some then
+            gets `trained.safetensors` in place of `model.safetensors`, so that nobody loads it with random layers.
     """
     model = pretrained_model(parameters)
     if model is None:
@@ -56,8 +57,7 @@ def floor_contents(parameters: Parameters, with_frozen: bool, modified: Collecti
         return _adapter_contents(model, state, with_frozen)
 
     contents = _configuration(model)
-    is_complete = with_frozen or all(id(tensor) in parameters.names for tensor in model.parameters())
-    if is_complete:
+    if with_frozen or not saves_frozen_base(parameters):
         return contents | {"model.safetensors": without_ties(state)}
     return contents | {TRAINED: trained_state(parameters, modified)}
 
@@ -79,7 +79,8 @@ def as_files(contents: Contents, parameters: Parameters, values: Mapping[Key, ND
             continue
 
         arrays = {name: values.get(parameters.names.get(id(tensor), ""), tensor) for name, tensor in content.items()}
-        header, ordered = safetensors_layout({name: _form(one, name) for name, one in arrays.items()}, {"format": "pt"})
+        forms = {name: _form(array, name) for name, array in arrays.items()}
+        header, ordered = safetensors_layout(forms, {"format": "pt"})
         files[path] = [span_of(header), *(_bytes_of(arrays[name]) for name, _ in ordered)]
     return files
 
@@ -126,8 +127,9 @@ def _adapter_contents(model: Any, state: Mapping[str, Tensor], with_frozen: bool
 
 def _form(array: NDArray | Tensor, name: str) -> NDArray:
     """Return an array of the same shape and dtype, without allocating its elements."""
-    template = describe(array, name)
-    return np.broadcast_to(np.empty((), template.dtype), template.shape)
+    type_name = str(array.dtype).removeprefix("torch.")
+    dtype = np.dtype(type_name) if type_name in UNTRAINED_TYPES else describe(array, name).dtype
+    return np.broadcast_to(np.empty((), dtype), tuple(array.shape))
 
 
 def _bytes_of(array: NDArray | Tensor) -> Span:

@@ -78,6 +78,12 @@ def saved_bytes(parameters: Parameters) -> int:
     return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
+def saves_frozen_base(parameters: Parameters) -> bool:
+    """Return whether `save_pretrained` writes a whole model, of which some parameters are not trained."""
+    model = pretrained_model(parameters)
+    return not (model is None or has_adapters(model) or parameters.names.keys() >= set(map(id, model.parameters())))
+
+
 def has_adapters(model: Any) -> bool:
     """Return whether `save_pretrained` writes only adapters: those of PEFT, or of `add_adapter` in transformers."""
     return is_peft_model(model) or has_added_adapter(model)

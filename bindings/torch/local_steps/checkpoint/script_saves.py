@@ -35,11 +35,14 @@ class ScriptSaves:
     """Watches save methods, and keeps a record of the last call for each folder. It makes no collective call.
 
     Attributes:
+        has_overrides: whether any method is watched. It is the same in all processes.
         tokenizer_files: returns the files that are added to those of a model's own `save_pretrained`.
     """
 
-    def __init__(self, parameters: Parameters, after_save: Callable[[Files], None]) -> None:
-        """`after_save` gets the files of each call, before that call returns to the script."""
+    def __init__(self, parameters: Parameters, is_first: bool, after_save: Callable[[Files], None]) -> None:
+        """Only the process that `is_first` records. `after_save` gets the files before the script's call returns."""
+        self.has_overrides = False
+        self._is_first = is_first
         self.tokenizer_files: Callable[[], Files] = dict
         self._parameters = parameters
         self._after_save = after_save
@@ -66,7 +69,8 @@ class ScriptSaves:
                 return call()
             return this._record(Path(folder).absolute(), call, adds_tokenizer=default_folder is None)
 
-        if (id(owner), name) not in self._watched:
+        self.has_overrides = True
+        if self._is_first and (id(owner), name) not in self._watched:
             self._watched.add((id(owner), name))
             around_save(self._patches, owner, name, save)
 

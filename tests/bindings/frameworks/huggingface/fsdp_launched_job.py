@@ -110,10 +110,10 @@ def export_sharded_models():
             model(**batch(step + machine.number)).loss.backward()
             optimizer.step()
             local.step()
-        local.register_export(full_disk)
+        handle_of(local).final_model.framework_save = full_disk
         local.finish()
         compare(model, load, f"floor of {kind}", "the weights of the last round")
-        handle_of(local).final_model.registered = None
+        handle_of(local).final_model.framework_save = None
         local.finish()
         compare(model, load, kind)
         local.close()

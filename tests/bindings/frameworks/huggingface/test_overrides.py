@@ -193,6 +193,29 @@ def test_an_own_loop_exports_the_files_of_the_models_override_unless_it_has_regi
     assert files_in(tmp_path / "model") == ({"registered": b""} if registers else files_in(tmp_path / "kept"))
 
 
+@pytest.mark.parametrize("registers", [False, True])
+def test_a_script_that_saves_only_its_trained_part_sends_no_frozen_layers(make_job, tmp_path, monkeypatch, registers):
+    def save_head(folder):
+        Path(folder, "head").write_text("weights")
+
+    monkeypatch.setattr("kvstore.checkpoint.final.write_pack", lambda *args: packs.append(args))
+    [store], packs = make_job(1, checkpoint_dir=str(tmp_path)).stores, []
+    model = CASES["gpt_neox"](tmp_path / "base", vocab_size=10_000).model
+    model.get_input_embeddings().requires_grad_(False)
+    local = LocalSteps(model, 2, store, optimizer=torch.optim.SGD(model.parameters()), ddp=())
+    if registers:
+        local.register_export(save_head)
+    else:
+        model.save_pretrained = save_head
+    local.step()
+    local.finish()
+    if not registers:
+        model.save_pretrained(tmp_path / "base")
+
+    export(tmp_path, strict=True)
+    assert (files_in(tmp_path / "model"), packs) == ({"head": b"weights"}, [])
+
+
 def test_a_script_that_repairs_its_generation_config_after_training_has_an_export(make_job, tmp_path):
     [store] = make_job(1, checkpoint_dir=str(tmp_path)).stores
     trainer = trainer_of(tmp_path, store, model="gpt_neox")

@@ -138,6 +138,18 @@ def test_without_a_saved_model_the_export_has_the_last_round(job, tmp_path, capl
     assert cause in export(tmp_path, tmp_path / "strict", code=1, strict=True)
 
 
+@pytest.mark.parametrize("dtype", [torch.complex64, torch.float8_e4m3fn, torch.bfloat16, torch.bool])
+def test_the_last_round_has_buffers_of_any_dtype(make_job, tmp_path, dtype):
+    model = nn.Linear(2, 2)
+    model.register_buffer("table", torch.tensor([[0.0, 1.0], [2.0, 3.0]]).to(dtype).T)
+    local = LocalSteps(model, 3, make_job(1, checkpoint_dir=str(tmp_path)).stores[0])
+    local.register_export(full_disk)
+    local.finish()
+    export(tmp_path)
+    table = load_file(tmp_path / "model/trained.safetensors")["table"]
+    assert (table.dtype, table.tolist()) == (dtype, model.table.tolist())
+
+
 def test_an_earlier_model_does_not_pass_for_one_that_the_first_machine_could_not_write(make_job, tmp_path, monkeypatch):
     _, local = trained(make_job(1, checkpoint_dir=str(tmp_path)).stores[0])
     with monkeypatch.context() as patch:
