@@ -10,10 +10,10 @@ Ray Tune and W&B choose their trials outside of the Trainer's process, so nothin
 from __future__ import annotations
 
 import copy
+import importlib
 import json
 import math
 import os
-import sys
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -66,7 +66,7 @@ class OptunaSearch:
         """
         self._trainer = trainer
         self._store = store
-        self._optuna = sys.modules["optuna"]
+        self._optuna = importlib.import_module("optuna")  # the script itself need not import it
         self._deadline = math.inf
         self._is_pruned = False
         internals.around_trial(patches, trainer, self._run_trial)
@@ -151,7 +151,7 @@ def _check_search(store: KVStore, options: Mapping[str, Any]) -> None:
     if store.checkpoints.resuming and not has_trained(store) and options.get("sampler") is None:
         raise ConfigError(
             "this search would continue the job's checkpoint with other hyperparameters: choose an empty "
-            "--checkpoint-dir. To keep the finished trials of a search, pass storage, study_name and load_if_exists"
+            "--checkpoint-dir. A study with storage, study_name and load_if_exists then still has its finished trials"
         )
     if options.get("n_jobs", 1) != 1:
         raise ConfigError(f"n_jobs is {options['n_jobs']}, but a job trains one trial at a time: leave it out")

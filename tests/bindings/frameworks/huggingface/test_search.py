@@ -238,7 +238,7 @@ def test_a_sweep_of_wandb_trains_only_equal_trials(make_job, tmp_path, monkeypat
 
 
 SCRIPT = """
-import os, sys, optuna, torch, transformers
+import os, sys, torch, transformers
 
 class Model(torch.nn.Linear):
     def forward(self, x, return_loss=True):
