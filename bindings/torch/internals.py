@@ -338,22 +338,26 @@ class ParameterGroup:
 
 def around_save(patches: Patches, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Turn calls of a model's or a trainer's save method into `wrapper(method, *args, **kwargs)`."""
-    patches.set(owner, name, _WrappedSave(getattr(owner, name), wrapper))
+    patches.set(owner, name, _WrappedSave(owner, name, wrapper))
 
 
 class _WrappedSave:
     """A wrapped method. Pickles and deep copies of its owner get the plain method, and so do not need gradkv."""
 
-    def __init__(self, method: Callable[..., Any], wrapper: Callable[..., Any]) -> None:
-        functools.update_wrapper(self, method, updated=())
-        self._method = method
+    def __init__(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        self._method = getattr(owner, name)
         self._wrapper = wrapper
+        functools.update_wrapper(self, self._method, updated=())
+
+        # A copy has no attributes yet when this one is restored, so `getattr` finds the method of its class.
+        is_assigned = name in vars(owner)
+        self._reduced = (functools.partial, (self._method,)) if is_assigned else (getattr, (owner, name))
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._wrapper(self._method, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return functools.partial, (self._method,)
+        return self._reduced
 
 
 def has_added_adapter(model: nn.Module) -> bool:

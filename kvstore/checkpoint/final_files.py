@@ -76,7 +76,7 @@ def files_on_disk(folder: Path, paths: Iterable[Path]) -> dict[str, list[Span]]:
 
 def as_they_are_now(files: Files) -> Files:
     """Return the same files, with new spans for those on the disk. Raises as `files_on_disk`."""
-    paths = {name: spans[0].path for name, spans in files.items() if spans and isinstance(spans[0], _FileRange)}
+    paths = {name: spans[0].path for name, spans in files.items() if isinstance(spans[0], _FileRange)}
     return {**files, **{name: _spans_of_file(path) for name, path in paths.items()}}
 
 
@@ -96,4 +96,5 @@ def _spans_of_file(path: Path) -> list[Span]:
         header.pop("__metadata__", None)
         starts = (header_end + tensor["data_offsets"][0] for tensor in header.values())
 
-    return [whole[start:stop] for start, stop in pairwise(sorted({0, len(whole), *starts}))]
+    # An empty file has a span too, so that reading it notices if another process is about to fill it.
+    return [whole[start:stop] for start, stop in pairwise(sorted({0, len(whole), *starts}))] or [whole]

@@ -83,7 +83,7 @@ class ScriptSaves:
         for files, saved in reversed(self._saves.values()):
             if present and saved.keys() == present.keys() and all(saved[name].equal(present[name]) for name in saved):
                 with suppress(OSError):  # the script has moved or changed a file
-                    for spans in filter(None, files.values()):
+                    for spans in files.values():
                         read_span(spans[0][:0])
                     return files
         return {}
