@@ -10,7 +10,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 from weakref import WeakMethod, WeakValueDictionary
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
@@ -48,6 +48,9 @@ class Entry:
     restore: Callable[[NDArray, str], None] | None = None
     serialize_periodic: Callable[[], NDArray | None] | None = None
     keep_settings: KeepSettings | None = None
+
+    _ends_with_local_steps: ClassVar[bool] = False
+    """Whether it belongs to a `LocalSteps`, which holds it for as long as checkpoints need it."""
 
 
 class Registry:

@@ -45,6 +45,12 @@ _BINDINGS: WeakKeyDictionary[KVStore, WeakSet[Parameters]] = WeakKeyDictionary()
 """The parameters of each store's bindings. What one of them trains and saves may be frozen to another."""
 
 
+class _BindingEntry(Entry):
+    """Under `LocalSteps`, the store does not keep such an entry alive, so that a deleted model is freed."""
+
+    _ends_with_local_steps = True
+
+
 class RegisteredState:
     """Registers one binding's stateful `objects` with its store. They are identified by the order of `add`."""
 
@@ -113,7 +119,7 @@ class RegisteredState:
         if not isinstance(frozen, FrozenState):
             frozen = self._frozen_state(frozen, self._parameters.module)
         store, name = self._store, self._entry_name(f"frozen parameters {len(self._frozen)}")
-        entry = Entry("the frozen parameters", self._replicated, partial(_serialize_frozen, frozen))
+        entry = _BindingEntry("the frozen parameters", self._replicated, partial(_serialize_frozen, frozen))
         if self._checkpoints.periodic:
             entry.serialize_periodic = partial(_serialize_frozen, frozen, self._checkpoints.steps)
         if not self._frozen:
@@ -163,7 +169,7 @@ class RegisteredState:
         self, name: str, stateful: Any, label: str, replicated: bool, periodic: Callable[[], NDArray]
     ) -> None:
         store, name, restore = self._store, self._entry_name(name), partial(deserialize_into, stateful)
-        entry = Entry(label, replicated, partial(serialize, stateful), restore)
+        entry = _BindingEntry(label, replicated, partial(serialize, stateful), restore)
         entry.keep_settings = OlderSettings if isinstance(stateful, torch.optim.Optimizer) else None
         if self._checkpoints.periodic:  # otherwise avoid the reference cycle, which would delay freeing a model
             entry.serialize_periodic = periodic
@@ -210,13 +216,13 @@ class RegisteredState:
 
         After `load`, the binding gets it from `saved_state`.
         """
-        self._entries.append(Entry(name, False, lambda: serialize(state_dict())))
+        self._entries.append(_BindingEntry(name, False, lambda: serialize(state_dict())))
         data = self._checkpoints.register(self._prefix + name, self._entries[-1])
         return deserialize(data, name) if self._checkpoints.resuming else None
 
     def add_to_periodic(self, name: str, state: Callable[[], NDArray | None]) -> NDArray | None:
         """Include more of this worker's state in periodic checkpoints only. Return it if this rank has saved it."""
-        self._entries.append(Entry(name, False, lambda: None))
+        self._entries.append(_BindingEntry(name, False, lambda: None))
         if self._checkpoints.periodic:
             self._entries[-1].serialize_periodic = state
         data = self._checkpoints.register(self._entry_name(name), self._entries[-1])

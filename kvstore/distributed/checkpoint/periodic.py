@@ -141,7 +141,7 @@ class PeriodicWriter:
     def include(self, entry: Entry) -> None:
         """Note a new entry of the registry."""
         if self.enabled:
-            if self.follows_pushes:
+            if self.follows_pushes or not entry._ends_with_local_steps:
                 self._pinned.append(entry)
             self._state_machine.member.holds_model |= entry.replicated
 
