@@ -146,6 +146,7 @@ class Member:
         self._sent = -math.inf
         self._progress_sent_at = -math.inf
         self._pause = 1
+        self.is_leave_acknowledged = False
         self._leave: Leave | None = None
 
     @property
@@ -211,6 +212,7 @@ class Member:
                 self._read_roster(message)
             case Ack():
                 self.state = LEFT
+                self.is_leave_acknowledged = True
         if error is not None:
             self.drop_out(error)
         return []

@@ -257,10 +257,14 @@ class StateMachineThread(Generic[M]):
         error = self._why_ended()
         try:
             if self._transport is not None:
-                well = self._failure is None and self.state_machine.member.error is None
+                member = self.state_machine.member
+                # Once the scheduler has acknowledged the departure, it may be gone, and a flush would only time out.
+                # A gateway's tunnel needs that time to close in good order.
+                has_unsent = not member.is_leave_acknowledged or bool(self._config.gateway)
+                flushes = self._failure is None and member.error is None and has_unsent
                 # Servers and other workers have acknowledged what they needed by now. ZeroMQ may abort the process
                 # while it waits on a connection that goes on receiving, and closes it.
-                self._transport.close(FLUSH if well else 0.0, to=SCHEDULER)
+                self._transport.close(FLUSH if flushes else 0.0, to=SCHEDULER)
         finally:
             self.state_machine.end(error)
             while not self._ended:  # what is posted meanwhile fails here too, one after the other
