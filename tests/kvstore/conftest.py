@@ -103,7 +103,7 @@ class Job:
         found.append(int(split_tcp(endpoint)[1]))
         ready.set()
         Loop(Membership(config, job), transport, Wire(job, config.limits), tick_every=0.02).run(self._stop.is_set)
-        transport.close(1.0)
+        transport.close(0.0 if self._stop.is_set() else 1.0)  # after `close`, nobody reads
 
     def _serve(self, config: Config, ready: threading.Event) -> None:
         transport = ZmqTransport(config)
@@ -117,7 +117,7 @@ class Job:
         loop.perform(machine.member.join(time.monotonic()))
         ready.set()
         loop.run(self._stop.is_set)
-        transport.close(1.0)
+        transport.close(0.0 if self._stop.is_set() else 1.0)  # after `close`, nobody reads
 
 
 def wait_for_snapshot(store: Any) -> None:
