@@ -36,7 +36,9 @@ _PICKLE_START = b"\x80"
 
 
 def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[], bool]) -> Any:
-    """Return what to pass as `resume_from_checkpoint` in place of `requested`, which is a path, or True for the latest.
+    """Return the checkpoint that the Trainer should resume from, or None if it should load none.
+
+    `requested` is the script's `resume_from_checkpoint`: a path, or True for the latest checkpoint.
 
     `job_has_state` says whether this worker can continue without any checkpoint of its own. It joins the job, so it is
     called only if the answer matters.

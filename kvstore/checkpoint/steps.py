@@ -66,5 +66,8 @@ class StepCheckpoints:
         return {}
 
     def final_upload(self) -> AbstractContextManager[Any]:
-        """Lock the store, and give the `FinalUpload` that sends the model for `gradkv export`. It needs `enabled`."""
+        """Lock the store, and give the `FinalUpload` that sends the model for `gradkv export`.
+
+        Callers check `enabled` first, since a store without periodic checkpoints keeps no final model.
+        """
         raise NotImplementedError

@@ -292,7 +292,7 @@ class _Join:
         )
 
     def _outage_advice(self, timeout: float, setting: str) -> str:
-        """Return what to do about a silent first machine. Only that machine knows whether it has a checkpoint."""
+        """Return the advice for a user whose first machine does not answer; '' if the job has no checkpoints."""
         if not self.config.snapshot_dir:
             return ""
         return (

@@ -28,7 +28,7 @@ _NOT_EXPORTED = re.compile(r"(.*/)?training_args\.bin|_?worker-[0-9]+/.*|_gradkv
 class _Save(NamedTuple):
     files: Files
     fingerprints: dict[str, Tensor]
-    """Those of the weights that the model had after the call."""
+    """The fingerprints of the model's weights right after the save, by tensor name."""
 
 
 class ScriptSaves:
