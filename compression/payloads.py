@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -120,3 +121,15 @@ def share_of_codes(data: Array, n: int) -> float:
         return 0.0
     sample = codes[:: max(1, codes.size // _SAMPLE)]
     return int(np.add.reduce(_SENT.take(sample))) / sample.size * codes.size / n
+
+
+def shares_of_codes(data: Array, sizes: Sequence[int], elements: Sequence[int]) -> list[float]:
+    """Return `share_of_codes` for each of several payloads that follow each other. They have `sizes` bytes, not 0."""
+    starts = [0, *accumulate(sizes[:-1])]
+    counts = np.add.reduceat(_SENT.take(data), starts, dtype=np.uint32).tolist()
+
+    # The arithmetic is that of `share_of_codes`, which reads all bytes of a short payload and samples a long one.
+    return [
+        count / size * size / n if size < 2 * _SAMPLE else share_of_codes(data[start : start + size], n)
+        for count, start, size, n in zip(counts, starts, sizes, elements, strict=True)
+    ]

@@ -18,7 +18,8 @@ from kvstore.compression.buckets import check_pulls, is_encoded_whole
 from kvstore.compression.codec import Codec, Context, Params, chunk_length, parameter_error
 from kvstore.compression.codecs.balanced import BalancedParams
 from kvstore.compression.codecs.none import NoneParams
-from kvstore.compression.codecs.twobit import threshold_for
+from kvstore.compression.codecs.twobit import TwoBitParams, threshold_for
+from kvstore.compression.concatenated import BucketEncoder, sum_payloads
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels.compiling import at_first_compilation
 from kvstore.compression.kernels.threads import thread_count
@@ -178,6 +179,12 @@ def _run_once(params: Params) -> None:
             opened = codec.open(chunk.payload, Context("warm-up", chunk.n))
             codec.write(opened, np.empty(chunk.n, np.float32))
             codec.add_all([opened, opened], np.zeros(chunk.n, np.float32))
+
+    if params.type == "2bit":  # buckets of small keys have kernels of their own, the same for all parameters
+        bucket = BucketEncoder([KeyEncoder("warm-up", x.size, x.dtype)], TwoBitParams())
+        prepared = bucket.prepare(x, [1])
+        assert prepared is not None
+        sum_payloads([bucket.encode(prepared)], bucket.elements)
 
 
 def policy_to_json(policy: CompressionPolicy | None) -> str:

@@ -48,12 +48,15 @@ class SentShare:
 
     def count(self, codec: Codec, payload: Payload, ctx: Context) -> None:
         """Count what one chunk sends. Only rounds 1, 9, 17, ... are sampled."""
-        if not is_counted(ctx.round) or not ctx.n:
-            return
-        if ctx.round != self._before[0]:
-            self._before = (ctx.round, self.elements, self.sent)
-        self.elements += ctx.n
-        self.sent += ctx.n * codec.share_sent(payload, ctx)
+        if is_counted(ctx.round) and ctx.n:
+            self.count_share(ctx.n, codec.share_sent(payload, ctx), ctx.round)
+
+    def count_share(self, elements: int, share: float, round: int) -> None:
+        """Count a chunk that sends this share of its elements, in a round that `is_counted`."""
+        if round != self._before[0]:
+            self._before = (round, self.elements, self.sent)
+        self.elements += elements
+        self.sent += elements * share
 
     def count_raw(self, elements: int, round: int) -> None:
         """Count elements that were sent uncompressed."""
@@ -89,14 +92,24 @@ def is_counted(round: int) -> bool:
     return round % EVERY == 1
 
 
+def is_watched(round: int) -> bool:
+    """Return whether `SentWatch.look` judges the pushes of this round."""
+    return round % EVERY == 0
+
+
+def is_weighed(round: int) -> bool:
+    """Return whether `SentShare.weigh` reads this round's push: in rounds 1, 2, 4, ... 64, and then in every 64th."""
+    return round % 64 == 0 or round & (round - 1) == 0
+
+
 def _sample_norm(sample: Array) -> float:
     values = on_host(sample).astype(np.float64)
     return math.sqrt(values @ values)
 
 
 def weighed_sample(n: int, round: int) -> slice | None:
-    """Return which of n elements `SentShare.weigh` reads: some in rounds 1, 2, 4, ... 64, and then in every 64th."""
-    if round % 64 and round & (round - 1):
+    """Return which of n elements `SentShare.weigh` reads; None in the rounds in which it reads none."""
+    if not is_weighed(round):
         return None
     return slice(None, None, n // SAMPLE | 1)  # an odd stride, to avoid following a matrix's column
 
@@ -132,7 +145,7 @@ class SentWatch:
         """In rounds 8, 16, ...: judge the keys by the push that `SentShare.count` looked at last."""
         suspects: dict[Params, Scaled] = {}
         for push in pushes:
-            if push.round % EVERY:
+            if not is_watched(push.round):
                 continue
             codec, key = push.codec, push.encoder.key
             self._elements[key] = 0 if push.encoder.sent.only_zeros else push.encoder.n

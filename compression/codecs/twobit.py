@@ -43,7 +43,8 @@ from kvstore.compression.payloads import (
 )
 from kvstore.validation import FLOAT32_MAX
 
-_SMALLEST = float(np.finfo(np.float32).tiny)
+SMALLEST = float(np.finfo(np.float32).tiny)
+"""The least threshold."""
 
 LARGEST, LARGEST_HALF = 2.0**127, 2.0**15
 """The largest powers of two in float32 and in float16, which limit an automatic threshold."""
@@ -59,8 +60,8 @@ class TwoBitParams(Params, frozen=True, tag="2bit"):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.threshold != "auto" and self.threshold < _SMALLEST:
-            allowed = f"auto or a finite number within the range of float32, at least {_SMALLEST:.3g}"
+        if self.threshold != "auto" and self.threshold < SMALLEST:
+            allowed = f"auto or a finite number within the range of float32, at least {SMALLEST:.3g}"
             raise parameter_error("threshold", self.threshold, allowed)
 
 
@@ -108,8 +109,8 @@ class TwoBit(FusedFeedback, Scaled):
         """The codes as they are, and the threshold; any bytes of the right number decode."""
         data = payload_bytes(payload, packed_size(ctx.n), ctx)
         threshold = payload_number(payload, "threshold", ctx)
-        if not _SMALLEST <= threshold <= FLOAT32_MAX:
-            allowed = f"{_SMALLEST:.3g} to {FLOAT32_MAX:.3g}"
+        if not SMALLEST <= threshold <= FLOAT32_MAX:
+            allowed = f"{SMALLEST:.3g} to {FLOAT32_MAX:.3g}"
             raise payload_error(ctx, f"the payload's threshold is {threshold}, expected {allowed}")
         return Quanta(data, threshold)
 

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 CODE = """
 import json, numba, numpy as np, os, sys
 from kvstore.compression.codec import Context, Payload
+from kvstore.compression.concatenated import BucketEncoder, sum_payloads
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import codec_named
@@ -46,6 +47,10 @@ def check(setting):
                     payload = Payload(memoryview(payload.data)[1:], payload.meta)
                     codec.open(payload, ctx)
                     codec.decode_add(payload, np.zeros(n, np.float32), ctx)
+            bucket = BucketEncoder([encoder], policy.default)
+            for flat in (x, x.copy()):
+                if prepared := bucket.prepare(flat, [3]):
+                    sum_payloads([bucket.encode(prepared)] * 2, [n])
     changed = {name: count for name, count in compiled().items() if count != before.get(name, 0)}
     print(json.dumps([changed, len(before) > 4]), flush=True)
 

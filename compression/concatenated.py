@@ -1,0 +1,262 @@
+"""Encodes and sums a *bucket* of small float32 keys in one pass, with the bits that `encoder` gives for each key.
+
+    bucket = BucketEncoder(encoders, params)
+    prepared = bucket.prepare(np.concatenate(gradients), rounds)    # None: encode key by key instead
+    payload = bucket.encode(prepared)
+    total = sum_payloads([payload, ...], elements)                  # on a server, after `is_valid`
+
+This covers the codecs whose work on a small key is less than the calls around it: none at all, and `2bit`. A bucket
+keeps nothing between pushes. Residuals and statistics stay in each key's `KeyEncoder`, so a key may be in another
+bucket, or alone, at its next push.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from kvstore.compression.codec import Codec, Params
+from kvstore.compression.codecs.twobit import SMALLEST, TwoBit
+from kvstore.compression.encoder import KeyEncoder, Prepared
+from kvstore.compression.kernels.choose import kernels_for
+from kvstore.compression.payloads import shares_of_codes
+from kvstore.compression.plugins import is_built_in
+from kvstore.compression.registry import feedback_enabled, make_codec
+from kvstore.compression.sent_share import is_counted, is_watched, is_weighed
+from kvstore.validation import FLOAT32_MAX
+
+_RAW = "none"
+_TWO_BIT = "2bit"
+_FLOAT32 = np.dtype(np.float32)
+_WIRE_FLOAT32 = np.dtype("<f4")
+
+
+class BucketPayload(msgspec.Struct, frozen=True, gc=False):
+    """The pushes of a bucket's keys.
+
+    Attributes:
+        codec: "none" or "2bit".
+        data: the keys' ordinary payloads, one after the other. A uint8 array when made; any bytes-like when received.
+        sizes: the bytes of each key's payload.
+        thresholds: for "2bit", that of each key's payload; empty for "none".
+    """
+
+    codec: str
+    data: Any
+    sizes: list[int]
+    thresholds: list[float]
+
+
+class PreparedBucket(msgspec.Struct, frozen=True, eq=False, gc=False):
+    """Gradients that `BucketEncoder.prepare` found fit to be encoded together.
+
+    Attributes:
+        flat: the keys' gradients, one after the other.
+        rounds: the number of each key's push.
+        distinct_rounds: the same numbers without repeats. There is usually only one.
+        bound: no element of any key's gradient + residual is larger; 0 if the keys have no residuals.
+    """
+
+    bucket: BucketEncoder
+    flat: NDArray[np.float32]
+    rounds: Sequence[int]
+    distinct_rounds: set[int]
+    bound: float
+
+    def watched(self) -> Iterable[Prepared]:
+        """Return the single keys' pushes for `SentWatch.look`; none in the rounds that it ignores."""
+        if not any(map(is_watched, self.distinct_rounds)):
+            return ()
+        codec = self.bucket.codec
+        feedback = self.bucket.two_bit is not None
+        return [
+            Prepared(encoder, gradient, codec if encoder.n > 1 else None, feedback, round, 0, self.bound)
+            for encoder, gradient, round in zip(self.bucket.encoders, self.gradients(), self.rounds, strict=True)
+        ]
+
+    def gradients(self) -> list[NDArray[np.float32]]:
+        """Return each key's part of `flat`."""
+        flat = self.flat
+        elements = self.bucket.elements
+        return [flat[stop - n : stop] for n, stop in zip(elements, accumulate(elements), strict=True)]
+
+
+def is_compressed(encoder: KeyEncoder, params: Params) -> bool:
+    """Return whether a codec encodes this key's pushes once any warm-up is over."""
+    codec = encoder.codec_for(params, params.warmup_rounds + 1 - encoder.earlier)
+    return codec is not None and codec.compresses(encoder.shape)
+
+
+class BucketEncoder:
+    """Does the work of several keys' encoders in one pass. Not for use by several threads at once.
+
+    Args:
+        encoders: at least one. Their keys have one chunk each, the same dtype, and the same `is_compressed`.
+        params: those of all the keys.
+
+    Attributes:
+        elements: the size of each key.
+        codec: the codec of the keys with more than one element, even if it declines them; None if there is none.
+        two_bit: that codec, if it is `2bit`. Otherwise the keys are sent uncompressed, or not as a bucket.
+    """
+
+    def __init__(self, encoders: Sequence[KeyEncoder], params: Params) -> None:
+        self.encoders = encoders
+        self.elements = [encoder.n for encoder in encoders]
+        self._shape = (sum(self.elements),)
+
+        # Single numbers have neither a codec nor momentum.
+        has_arrays = max(self.elements) > 1
+        self.codec = make_codec(params) if has_arrays and params.type != _RAW else None
+        self.two_bit = self.codec if type(self.codec) is TwoBit else None
+        self._warmup_rounds = 0 if self.codec is None else params.warmup_rounds
+
+        self._is_supported = (
+            encoders[0].dtype == _FLOAT32
+            and not (has_arrays and params.momentum)
+            and (self.codec is None or self._supports(self.codec))
+            and set(map(type, encoders)) == {KeyEncoder}
+        )
+        self._sizes = _payload_sizes(_RAW if self.two_bit is None else _TWO_BIT, self.elements)
+
+    def _supports(self, codec: Codec) -> bool:
+        """Return whether the codec is `2bit` with error feedback, or else sends these keys exactly as they are."""
+        if codec is self.two_bit:
+            return feedback_enabled(codec)
+        changes_values = feedback_enabled(codec) or codec.largest_norm != math.inf
+        is_plain = is_built_in(codec.params) and codec.unit == "chunk" and not changes_values
+        return is_plain and not is_compressed(self.encoders[0], codec.params)
+
+    def prepare(self, flat: NDArray[Any], rounds: Sequence[int]) -> PreparedBucket | None:
+        """Check the keys' gradients and state. Changes nothing.
+
+        Args:
+            flat: the gradients, one after the other, in an array that the bucket may keep and send.
+            rounds: the number of each key's push, the first being 1.
+
+        Returns:
+            None if these pushes need `KeyEncoder.prepare`, which also raises the errors for wrong values.
+        """
+        if not self._is_supported or type(flat) is not np.ndarray:
+            return None
+        if flat.dtype != _FLOAT32 or flat.shape != self._shape:
+            return None
+        if self._warmup_rounds and min(self._training_rounds(rounds)) <= self._warmup_rounds:
+            return None
+
+        # One bound serves all keys. If it is too loose to rule out an overflow, their own encoders renew it.
+        bound = self._residual_bound()
+        if self.codec is not None:
+            bound += kernels_for("dense", flat).max_abs(flat)
+        if not bound <= FLOAT32_MAX:  # also for NaN
+            return None
+        return PreparedBucket(self, flat, rounds, set(rounds), 0.0 if self.two_bit is None else bound)
+
+    def _residual_bound(self) -> float:
+        """Return a bound on the elements of all residuals; infinity if a key has state that a bucket cannot handle."""
+        usable = None if self.two_bit is None else np.ndarray
+        bound = 0.0
+        for encoder in self.encoders:
+            if encoder._states or encoder.momentum is not None:
+                return math.inf
+            if encoder.residual is not None and type(encoder.residual) is not usable:
+                return math.inf
+            if encoder.bound > bound:
+                bound = encoder.bound
+        return bound
+
+    def _training_rounds(self, rounds: Sequence[int]) -> list[int]:
+        """Return the number of each key's push in the whole training, which may have begun before a checkpoint."""
+        return [encoder.earlier + round for encoder, round in zip(self.encoders, rounds, strict=True)]
+
+    def encode(self, prepared: PreparedBucket) -> BucketPayload:
+        """Encode all keys, and update their encoders as `KeyEncoder.encode_single` does.
+
+        Args:
+            prepared: from `prepare` of this bucket, with no other push of its keys in between.
+        """
+        if self.two_bit is None:
+            data = np.ascontiguousarray(prepared.flat, _WIRE_FLOAT32).view(np.uint8)
+            payload = BucketPayload(_RAW, data, self._sizes, [])
+        else:
+            payload = self._quantise(prepared, self.two_bit)
+
+        if any(map(is_counted, prepared.distinct_rounds)):
+            self._count(payload, prepared.rounds)
+        if any(map(is_weighed, prepared.distinct_rounds)):
+            for encoder, gradient, round in zip(self.encoders, prepared.gradients(), prepared.rounds, strict=True):
+                encoder.sent.weigh(gradient, encoder.residual, round)
+        return payload
+
+    def _quantise(self, prepared: PreparedBucket, codec: TwoBit) -> BucketPayload:
+        residuals = []
+        for encoder in self.encoders:
+            if encoder.residual is None:
+                encoder.residual = np.zeros(encoder.n, np.float32)
+            encoder.bound = prepared.bound
+            residuals.append(encoder.residual)
+
+        fixed = 0.0 if codec.params.threshold == "auto" else codec.params.threshold
+        rounds = () if fixed else self._training_rounds(prepared.rounds)
+        kernels = kernels_for("concatenated", prepared.flat)
+        codes, thresholds = kernels.quantise_keys(prepared.flat, residuals, self.elements, fixed, rounds)
+        return BucketPayload(_TWO_BIT, codes, self._sizes, thresholds)
+
+    def _count(self, payload: BucketPayload, rounds: Sequence[int]) -> None:
+        """Tell each key's `SentShare` how much of the key the payload sends."""
+        if payload.codec == _TWO_BIT:
+            shares = shares_of_codes(payload.data, payload.sizes, self.elements)
+        else:
+            shares = [1.0] * len(self.encoders)
+        for encoder, share, round in zip(self.encoders, shares, rounds, strict=True):
+            if is_counted(round) and encoder.n:
+                encoder.sent.count_share(encoder.n, share, round)
+
+
+def _payload_sizes(codec: str, elements: Sequence[int]) -> list[int]:
+    """Return the bytes of each key's payload."""
+    if codec == _RAW:
+        return [4 * n for n in elements]
+    return [(n + 15) // 16 * 4 for n in elements]  # `packed_size`, without a call for each key
+
+
+def is_valid(payload: BucketPayload, elements: Sequence[int]) -> bool:
+    """Return whether a received payload is one of float32 keys of these sizes, so that `sum_payloads` cannot fail."""
+    if payload.codec not in (_RAW, _TWO_BIT) or payload.sizes != _payload_sizes(payload.codec, elements):
+        return False
+    if len(payload.thresholds) != (len(elements) if payload.codec == _TWO_BIT else 0):
+        return False
+    try:
+        data = memoryview(payload.data)
+        in_range = all(SMALLEST <= threshold <= FLOAT32_MAX for threshold in set(payload.thresholds))
+    except TypeError:  # the data is not bytes, or a threshold is not a number
+        return False
+    return in_range and data.c_contiguous and data.nbytes == sum(payload.sizes)
+
+
+def sum_payloads(payloads: Sequence[BucketPayload], elements: Sequence[int]) -> NDArray[np.float32]:
+    """Return the keys' sums, one after the other, in a new array. Each has the bits of a sum of single pushes.
+
+    Args:
+        payloads: at least one, in rank order. They are valid and have the same codec.
+        elements: the size of each key.
+    """
+    total: NDArray[np.float32]
+    if payloads[0].codec == _TWO_BIT:
+        codes = [np.frombuffer(payload.data, np.uint8) for payload in payloads]
+        thresholds = np.array([payload.thresholds for payload in payloads], np.float64)
+        total = kernels_for("concatenated", thresholds).sum_keys(codes, thresholds, elements)
+        return total
+
+    first, *others = [np.frombuffer(payload.data, _WIRE_FLOAT32) for payload in payloads]
+    with np.errstate(over="ignore", invalid="ignore"):
+        total = first + others[0] if others else first.astype(np.float32)
+        for values in others[1:]:
+            total += values
+    return total

@@ -1,0 +1,170 @@
+"""The kernels of `reference/concatenated`, which documents them, in numba: same names, same bits.
+
+They call the kernels of `twobit` for each key. Residuals and payloads are separate arrays, so they come by address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvstore.compression.codecs.twobit import SAMPLE
+from kvstore.compression.kernels.cpu.pointers import carray, jit, pointer_to, read, types
+from kvstore.compression.kernels.cpu.twobit import _address, _best_threshold, _decode2, _quantise2
+from kvstore.compression.kernels.reference.twobit import LINE, MOST_SUMMED, Bytes, Floats
+from kvstore.errors import ArrayError
+
+Longs = NDArray[np.int64]
+Doubles = NDArray[np.float64]
+
+_floats_at = pointer_to(types.float32)
+
+
+@jit
+def _packed_size(n: int) -> int:
+    return (n + 15) // 16 * 4
+
+
+@jit
+def _total_packed_size(elements: Longs) -> int:
+    total = 0
+    for n in elements:
+        total += _packed_size(n)
+    return total
+
+
+@jit
+def _residual_address(residual: Floats, n: int) -> Any:
+    """Return where a residual begins, or 0 unless it has n contiguous elements of four bytes."""
+    fits = residual.size == n and residual.itemsize == 4 and residual.flags.c_contiguous
+    return np.int64(residual.ctypes.data) if fits else 0
+
+
+@jit
+def _add(x: Floats, residual: Floats, out: Floats) -> None:
+    for i in range(len(x)):
+        out[i] = x[i] + residual[i]
+
+
+@jit
+def _threshold_for(x: Floats, residual: Floats, round: int, sample: int, scratch: Floats) -> Any:
+    """As `threshold_for` of the codec, whose `SAMPLE` is `sample`. `scratch` is at least as long as x."""
+    n = len(x)
+    if n <= 2 * sample:
+        _add(x, residual, scratch)
+        return _best_threshold(scratch[:n])
+
+    count = 0
+    step = n // sample | 1
+    for start in range(round % step * LINE, n // LINE * LINE, step * LINE):
+        _add(x[start : start + LINE], residual[start : start + LINE], scratch[count:])
+        count += LINE
+    threshold = _best_threshold(scratch[:count])
+    if threshold:
+        return threshold
+
+    # The sampled lines held nothing to send, so sample the non-zero elements instead.
+    count = 0
+    for i in range(n):
+        scratch[count] = x[i] + residual[i]
+        count += scratch[count] != 0
+    step = max(1, count // sample)
+    count = (count + step - 1) // step
+    for i in range(count):
+        scratch[i] = scratch[i * step]
+    return _best_threshold(scratch[:count])
+
+
+@jit
+def _quantise_keys(
+    gradients: Floats, addresses: Longs, elements: Longs, fixed: float, rounds: Longs, sample: int
+) -> tuple[Bytes, Doubles]:
+    codes = np.empty(_total_packed_size(elements), np.uint8)
+    thresholds = np.empty(len(elements), np.float64)
+    scratch = np.empty(0 if fixed else len(gradients), np.float32)  # only the longest key's part is ever touched
+    start = byte = 0
+    for key in range(len(elements)):
+        n = elements[key]
+        x = gradients[start : start + n]
+        residual = carray(_floats_at(addresses[key]), n)
+        threshold = least = fixed
+        if not fixed:
+            threshold = _threshold_for(x, residual, rounds[key], sample, scratch) or 1.0
+            least = threshold / 2
+        _quantise2(x, residual, threshold, least, codes[byte : byte + _packed_size(n)])
+        thresholds[key] = threshold
+        start += n
+        byte += _packed_size(n)
+    return codes, thresholds
+
+
+@jit
+def _sum_key(addresses: Longs, byte: int, thresholds: Doubles, key: int, alike: Longs, out: Floats) -> None:
+    """Write the sum of one key, whose codes begin at `byte` of each payload. `alike` is scratch for their addresses."""
+    add = False
+    previous = 0.0
+    while True:
+        # Collect the payloads of the least threshold that has not been summed yet.
+        threshold = np.inf
+        count = 0
+        for rank in range(len(addresses)):
+            if previous < thresholds[rank, key] < threshold:
+                threshold = thresholds[rank, key]
+                count = 0
+            if thresholds[rank, key] == threshold:
+                alike[count] = addresses[rank] + byte
+                count += 1
+        if threshold == np.inf:
+            return
+
+        for start in range(0, count, MOST_SUMMED):
+            _decode2(alike[start : min(start + MOST_SUMMED, count)], threshold, out, add)
+            add = True
+        previous = threshold
+
+
+@jit
+def _sum_keys(addresses: Longs, thresholds: Doubles, elements: Longs, out: Floats) -> None:
+    alike = np.empty(len(addresses), np.int64)
+    start = byte = 0
+    for key in range(len(elements)):
+        _sum_key(addresses, byte, thresholds, key, alike, out[start : start + elements[key]])
+        start += elements[key]
+        byte += _packed_size(elements[key])
+
+
+def quantise_keys(
+    gradients: Floats,
+    residuals: Sequence[Floats],
+    elements: Sequence[int],
+    fixed: float,
+    rounds: Sequence[int],
+) -> tuple[Bytes, list[float]]:
+    addresses = list(map(_residual_address, residuals, elements))
+    if len(addresses) != len(elements) or 0 in addresses or not (fixed or len(rounds) == len(elements)):
+        raise ArrayError(f"kernel input must have a round and a contiguous float32 residual for {len(elements)} keys")
+
+    gradients = read(gradients, np.float32, sum(elements))
+    codes, thresholds = _quantise_keys(
+        gradients, _longs(addresses), _longs(elements), float(fixed), _longs(rounds), SAMPLE
+    )
+    return codes, thresholds.tolist()
+
+
+def sum_keys(codes: Sequence[Bytes], thresholds: Doubles, elements: Sequence[int]) -> Floats:
+    if thresholds.shape != (len(codes), len(elements)):
+        raise ArrayError(f"kernel input must have {len(codes)} x {len(elements)} thresholds, got {thresholds.shape}")
+
+    sizes = _longs(elements)
+    nbytes = _total_packed_size(sizes)
+    packed = [read(payload, np.uint8, nbytes) for payload in codes]  # kept while their addresses are used
+    total = np.empty(sum(elements), np.float32)
+    _sum_keys(_longs(list(map(_address, packed))), thresholds, sizes, total)
+    return total
+
+
+def _longs(values: Sequence[int]) -> Longs:
+    return np.fromiter(values, np.int64, len(values))

@@ -1,0 +1,61 @@
+"""The 2-bit kernels for many keys at once, as plain loops over the keys. The twin `cpu/concatenated` has the same bits.
+
+The keys' elements follow each other without padding, and `elements` gives each key's size. Their codes follow each
+other too, `packed_size` bytes for each key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvstore.compression.codecs.twobit import threshold_for
+from kvstore.compression.kernels.reference.twobit import MOST_SUMMED, Bytes, Floats, decode2, packed_size, quantise2
+
+
+def quantise_keys(
+    gradients: Floats,
+    residuals: Sequence[Floats],
+    elements: Sequence[int],
+    fixed: float,
+    rounds: Sequence[int],
+) -> tuple[Bytes, list[float]]:
+    """Apply `quantise2` to each key and its own residual, and return all codes and each key's threshold.
+
+    Args:
+        fixed: the threshold of all keys, with MXNet's rule. If it is 0, each key gets the one that `threshold_for`
+            chooses, and its elements are rounded to the nearest level.
+        rounds: the number of each key's push in the whole training. It is read only if `fixed` is 0.
+    """
+    codes = np.empty(sum(map(packed_size, elements)), np.uint8)
+    thresholds = []
+    for key, (span, packed) in enumerate(_spans(elements)):
+        threshold = fixed or threshold_for(gradients[span], residuals[key], rounds[key]) or 1.0
+        quantise2(gradients[span], residuals[key], threshold, fixed or threshold / 2, codes[packed])
+        thresholds.append(threshold)
+    return codes, thresholds
+
+
+def sum_keys(codes: Sequence[Bytes], thresholds: NDArray[np.float64], elements: Sequence[int]) -> Floats:
+    """Return the sum of all ranks' codes. `thresholds` has a row for each rank and a column for each key, all positive.
+
+    For each key, the codes of equal thresholds are summed by `decode2`, in ascending order of the thresholds.
+    """
+    total = np.zeros(sum(elements), np.float32)
+    for key, (span, packed) in enumerate(_spans(elements)):
+        for threshold in np.unique(thresholds[:, key]):
+            alike = [codes[rank][packed] for rank in np.flatnonzero(thresholds[:, key] == threshold)]
+            for start in range(0, len(alike), MOST_SUMMED):
+                decode2(alike[start : start + MOST_SUMMED], threshold, total[span], True)
+    return total
+
+
+def _spans(elements: Sequence[int]) -> Iterator[tuple[slice, slice]]:
+    """Yield where each key lies among the elements, and where among the bytes of the codes."""
+    start = byte = 0
+    for n in elements:
+        yield slice(start, start + n), slice(byte, byte + packed_size(n))
+        start += n
+        byte += packed_size(n)
