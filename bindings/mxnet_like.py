@@ -175,6 +175,12 @@ class KVStore:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
 
+    def __contains__(self, key: object) -> bool:
+        return key in self._store
+
+    def __repr__(self) -> str:
+        return f"mx.kv.KVStore({self._store!r})"
+
     @property
     def store(self) -> Any:
         return self._store
@@ -219,9 +225,10 @@ class KVStore:
         """Push `value`, then pull into `out`, or into `value` if `out` is not given."""
         self._store.pushpull(key, _plain(value), _plain(value if out is None else out), priority)
 
-    def broadcast(self, key: Any, value: Any, out: Any, priority: int = 0) -> None:
+    def broadcast(self, key: Any, value: Any, out: Any, priority: int = 0, *, trainable: bool | None = None) -> None:
         """Create keys with rank 0's values and pull them."""
-        self._store.broadcast(key, value, _required_out(out), priority)
+        options = {} if trainable is None else {"trainable": trainable}  # gossip stores and subclasses may lack it
+        self._store.broadcast(key, value, _required_out(out), priority, **options)
 
     def _barrier(self) -> None:
         self._store.barrier()

@@ -5,11 +5,13 @@ from __future__ import annotations
 import functools
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from numbers import Integral
 from types import FunctionType
 from typing import Any, Self, SupportsFloat, TypeVar, cast
 
 from kvstore.errors import ClosedError, ConfigError, public
+from kvstore.shared_types import Key
 from kvstore.validation import given_twice
 from kvstore.values.progress import Logged
 
@@ -140,6 +142,44 @@ class BaseStore(ABC):
     @abstractmethod
     def stats(self) -> dict[str, Any]:
         """Return counters since the store was created."""
+
+    # A store has no `__len__`, so that an empty one is truthy. It has no `__getitem__` or `__iter__` either, so that
+    # libraries which look for those beside `keys` do not take it for a mapping.
+
+    _key_table: Collection[Key] | None = None
+    """A live view of the keys, which each of our stores sets once it is usable. None in other subclasses."""
+
+    @public
+    def keys(self) -> list[Key]:
+        """Return a list of the keys that this worker has created, in that order, including those of bindings.
+
+        `key in kv` tests for one key. Neither communicates.
+        """
+        return list(self._existing_keys())
+
+    @public
+    def __contains__(self, key: object) -> bool:
+        existing = self._existing_keys()
+        return isinstance(key, str | Integral) and not isinstance(key, bool) and key in existing
+
+    def _existing_keys(self) -> Collection[Key]:
+        self._check_open()
+        return self.stats().get("keys", ()) if self._key_table is None else self._key_table
+
+    def __repr__(self) -> str:
+        """Return a text such as `<dist_sync store: rank 0 of 2, 3 keys>`, without communicating or taking a lock."""
+        if self._key_table is None:
+            return super().__repr__()
+
+        facts = [f"rank {self.rank} of {self.num_workers}"] if self._process is not None else []
+        if self._closed:
+            facts.append("closed")
+        else:
+            count = len(self._key_table)
+            facts.append("1 key" if count == 1 else f"{count} keys")
+        if self._process not in (None, os.getpid()):
+            facts.append(f"owned by process {self._process}")
+        return f"<{self.type} store: {', '.join(facts)}>"
 
     @functools.cached_property
     def _logged(self) -> Logged:

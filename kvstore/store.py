@@ -21,12 +21,17 @@ A store created with `average=True` divides the sum by the number of contributin
 sent in their own dtype, but summed and stored in float32. Integer keys are summed in their own dtype and wrap on
 overflow; bool keys are combined by logical or. A mean of integers is rounded down, with a warning.
 
+**Patterns** in `per_key`, `lr_mult`, `wd_mult` and `multipliers` that match no key get one warning, on rank 0. Keys may
+be created during the first step after the setting, so it comes when a key is pushed again, or else at `close`.
+
 **MXNet's keywords** are accepted too: `compression_params` for `params`, `fname` for the `path` of optimizer states,
 and `ignore_sparse` in `pull`, which has no effect.
 """
 
 from __future__ import annotations
 
+import functools
+import os
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
@@ -41,6 +46,7 @@ from kvstore.shared_types import Key, Role
 from kvstore.timings import Timings, timings_in_environment
 from kvstore.validation import canonical, wrong_parameter
 from kvstore.values.participation import Participation
+from kvstore.values.patterns import PatternCheck
 from kvstore.values.progress import UserState, replaced_user_state, without_own
 from kvstore.values.user_state import ScriptState, register_with_yaml
 
@@ -190,15 +196,32 @@ class KVStore(BaseStore):
             self._known_workers = workers
             self._on_change(workers)
 
+    @functools.cached_property
+    def _pattern_check(self) -> PatternCheck:
+        return PatternCheck(() if self._key_table is None else self._key_table, enabled=self.rank == 0)
+
+    def _end(self, failed: bool) -> None:
+        # A script with a single step has not had its warnings of unmatched patterns yet.
+        is_open_here = not self._closed and self._process in (None, os.getpid())
+        if is_open_here and not failed and self._key_table is not None:
+            self._pattern_check.finish()
+        super()._end(failed)
+
     # --- values ---------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def init(self, key: Keys, value: Array = None) -> None:
+    def init(self, key: Keys, value: Array = None, *, trainable: bool = True) -> None:
         """Create keys with rank 0's values. Other ranks supply only shape and dtype, and wait for rank 0.
 
         `value` is one array per key. `pull` returns arrays of the same library, on the same device.
 
+        With `trainable=False`, a key always holds the sum of its last round, or the mean with `average=True`. No
+        optimizer, updater or codec applies to it, so it suits a loss or a metric. Files do not record this, so create
+        such a key before `load`.
+
         Raises:
+            NotSupportedError: `trainable=False` for a row-sparse key, or on an asynchronous store.
+            MismatchError: `trainable` differs from rank 0's.
             KeyExistsError: a key is already initialized. Its value is unchanged; use `broadcast` to overwrite it.
             ArrayError: a value is not a single array of a supported dtype, or differs from rank 0's in shape or dtype.
         """
@@ -249,12 +272,14 @@ class KVStore(BaseStore):
         """Push and then pull in one exchange. See `push` and `pull` for the arguments; `out` may be `value` itself."""
 
     @abstractmethod
-    def broadcast(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
+    def broadcast(
+        self, key: Keys, value: Array = None, out: Array = None, priority: int = 0, *, trainable: bool | None = None
+    ) -> Any:
         """Create or overwrite keys with rank 0's values, then pull them. Every rank must call it, and waits for all.
 
         It resets the keys' residuals and optimizer state on every rank. A different shape or dtype redefines the key.
         Values are compared by digest, so a rank downloads only those that differ from its own `value`. Arguments and
-        result are as in `init` and `pull`.
+        result are as in `init` and `pull`. Without `trainable`, an existing key keeps that setting.
         """
 
     def sync_initial_values(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
@@ -315,9 +340,9 @@ class KVStore(BaseStore):
     def set_optimizer(self, optimizer: Any, *, keys: Keys | None = None, **params: Any) -> None:
         """Update values with an optimizer from the next push on: value <- update(value, sum, state).
 
-        The optimizer starts with fresh state, and replaces any updater. Integer keys are not updated: they still hold
-        the sum of their last round. Every rank must call it with the same arguments; a mismatch raises an error on all
-        ranks.
+        The optimizer starts with fresh state, and replaces any updater. Integer keys and those created with
+        `trainable=False` are not updated: they still hold the sum of their last round. Every rank must call it with the
+        same arguments; a mismatch raises an error on all ranks.
 
         Args:
             optimizer: a registered name ('sgd', 'adam', ...) or an optimizer specification.

@@ -63,6 +63,8 @@ class DistKey:
     average: bool = False
     extrapolated: bool = False
     lossless_pulls: bool = False
+    trainable: bool = True
+    """False for a key that holds the sum of its last round: no optimizer or codec applies to it."""
     contribution: Contribution | None = None
     """What its latest push was a part of."""
     terms: UpdateTerms | None = None
@@ -87,7 +89,7 @@ class DistKey:
     def params(self, policy: CompressionPolicy) -> Params:
         """Return the parameters of its pushes under this setting."""
         if self._params[0] is not policy:
-            self._params = policy, policy.params_for(self.key, self.elements, self.dtype)
+            self._params = policy, policy.params_for(self.key, self.elements, self.dtype) if self.trainable else RAW
         return self._params[1]
 
     def new_encoder(self) -> KeyEncoder:
@@ -115,6 +117,7 @@ class DistKey:
 
     def follow(self, policy: CompressionPolicy | None) -> None:
         """Choose the receiver for the pulls of this setting. One that still suits keeps its copy of the value."""
+        policy = policy if self.trainable else None
         if policy is not None and policy.pull_codec_for(self.key, self.elements, self.dtype) is not None:
             if not isinstance(self.receiver, HeldCopy):
                 self.receiver = HeldCopy(self.key, self.elements, self.dtype, self.chunk_elements)
@@ -187,6 +190,7 @@ class DistKey:
             first=self.first,
             extrapolated=self.extrapolated,
             row_sparse=self.template.row_sparse,
+            trainable=self.trainable,
         )
 
     def pull_entry(self, chunk: int) -> ChunkEntry:

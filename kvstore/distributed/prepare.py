@@ -199,7 +199,7 @@ def _for_sum(params: Params, workers: int) -> Params:
 
 def check_placement(policy: CompressionPolicy, keys: Iterable[DistKey]) -> None:
     """Raise ConfigError if a setting would encode whole a key that lies on several servers, or cannot pull a key."""
-    for key in (key for key in keys if not key.template.row_sparse and is_float(key.dtype)):
+    for key in (key for key in keys if key.trainable and not key.template.row_sparse and is_float(key.dtype)):
         codec = policy.whole_codec(key.key, key.elements, key.dtype, key.chunk_elements)
         if codec is not None and len(key.servers) > 1:
             raise _spread(key, codec)

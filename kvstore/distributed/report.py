@@ -57,7 +57,7 @@ class Reporter:
         # One worker tells of groups of keys for all: the lowest rank that is there.
         reports_groups = all(member.roster.worker(rank).gone for rank in range(member.rank or 0))
         counters = [key.counters for key in keys]
-        gradients = [key for key in keys if key.counters.raw_bytes and is_float(key.dtype)]
+        gradients = [key for key in keys if key.counters.raw_bytes and key.trainable and is_float(key.dtype)]
         sent: Counter[str] = Counter()
         for key in keys:
             sent.update(key.sent_as)

@@ -64,11 +64,11 @@ class JobSettings:
         """Install the optimizer of a checkpoint. Only the rank that reads the file calls this."""
         self._offer(spec, 0, key)
 
-    def needs_one_server(self, key: Key, template: Template, chunk_elements: int) -> bool:
+    def needs_one_server(self, key: Key, template: Template, chunk_elements: int, trainable: bool) -> bool:
         """Return whether the optimizer or the codec needs a new key whole. Raises as `whole_codec` does."""
         if template.row_sparse:
             return self._needs_whole_tables
-        if self.compression is None:
+        if self.compression is None or not trainable:
             return self.needs_whole
         codec = self.compression.whole_codec(key, math.prod(template.shape), template.dtype, chunk_elements)
         return self.needs_whole or codec is not None

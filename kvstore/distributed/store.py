@@ -118,6 +118,7 @@ class DistStore(KVStore):
             lambda: [*self._keys.values()], self._logged, state_machine, self._participation, is_remote,
             self._checkpoints.failures.worst,
         )  # fmt: skip
+        self._key_table = self._keys
 
     # --- who am I -------------------------------------------------------------------------------------------------
 
@@ -173,9 +174,9 @@ class DistStore(KVStore):
 
     # --- values ---------------------------------------------------------------------------------------------------
 
-    def init(self, key: Keys, value: Array = None) -> None:
+    def init(self, key: Keys, value: Array = None, *, trainable: bool = True) -> None:
         with self._opened():
-            self._definitions.init(self._keys.new_values(key, value))
+            self._definitions.init(self._keys.new_values(key, value), trainable)
 
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
         with held():
@@ -190,10 +191,12 @@ class DistStore(KVStore):
         with held():
             return self._traffic.wait_for_pushpull(key, self.pushpull_async(key, value, out, priority))
 
-    def broadcast(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
+    def broadcast(
+        self, key: Keys, value: Array = None, out: Array = None, priority: int = 0, *, trainable: bool | None = None
+    ) -> Any:
         pairs = single_values(key, value, "broadcast")
         outs, priority = pair_outs(key, out, "broadcast"), check_priority(priority)
-        results = self._broadcast(pairs, outs, priority, needed=True)
+        results = self._broadcast(pairs, outs, priority, needed=True, trainable=trainable)
         return mirrored(key, [results.get(name) for name, _ in outs]) if out is None else out
 
     def sync_initial_values(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
@@ -204,12 +207,17 @@ class DistStore(KVStore):
         return [results.get(name, array) for name, array in pairs]
 
     def _broadcast(
-        self, pairs: Sequence[tuple[Key, Any]], outs: Sequence[tuple[Key, list[Any]]], priority: int, needed: bool
+        self,
+        pairs: Sequence[tuple[Key, Any]],
+        outs: Sequence[tuple[Key, list[Any]]],
+        priority: int,
+        needed: bool,
+        trainable: bool | None = None,
     ) -> dict[Key, Any]:
         """Return what was pulled, by key. Unless the servers need them, keys that all ranks share are left out."""
         with self._opened():
             self._calls.flush()
-            destinations = self._definitions.broadcast(pairs, outs, self._rounds, priority, needed)
+            destinations = self._definitions.broadcast(pairs, outs, self._rounds, priority, needed, trainable)
         return dict(zip([pulled.key.key for pulled in destinations], finish_all(destinations), strict=True))
 
     def differing_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, DType]:
@@ -264,6 +272,8 @@ class DistStore(KVStore):
             self._settings.check_optimizer(what)
         self._calls.check_room()
         self._checkpoints.before_push(keys)
+        if self._pattern_check.pending:
+            self._pattern_check.before_push([key.key for key in keys])
         behind = self._counts.before_push(keys) if self._settings.has_schedule else ()
         usual = None if self._rescale_grad is None else UpdateTerms(0, self._rescale_grad)
         for key in keys:
@@ -283,6 +293,7 @@ class DistStore(KVStore):
                     self._rescale_grad = None
                 if self._resumption is not None:
                     self._resumption.set_optimizer(spec, table)
+            self._pattern_check.expect_optimizer(spec.lr_mult, spec.wd_mult, of_tables=keys is not None)
 
     def _tables(self, keys: Keys | None, what: str) -> Sequence[Key | None]:
         """Return the row-sparse keys whose own optimizers a call concerns, or [None] for the store's optimizer."""
@@ -318,6 +329,7 @@ class DistStore(KVStore):
         with self._opened():
             for table in self._tables(keys, "set_learning_rate"):
                 self._settings.set_learning_rate(rate, factors, table)
+            self._pattern_check.expect_multipliers(factors, of_tables=keys is not None)
 
     def set_updater(self, updater: Updater | None) -> None:
         """Raise NotSupportedError, because no code travels to the servers."""
@@ -339,6 +351,7 @@ class DistStore(KVStore):
                 check_compression(policy, key.key, key.template)
             check_placement(policy, self._keys.values())
             self._set_compression(policy)
+            self._pattern_check.expect("per_key", per_key)
 
     def clear_gradient_compression(self, flush: bool = True) -> None:
         with self._opened():
@@ -463,10 +476,7 @@ class DistStore(KVStore):
     def compression_of(self, key: Key) -> Params | None:
         """Return the codec settings of a key's pushes, or None if the store does not compress."""
         policy = self._settings.compression
-        if policy is None:
-            return None
-        stored = self._keys[key]
-        return policy.params_for(key, stored.elements, stored.dtype)
+        return None if policy is None else self._keys[key].params(policy)
 
     def expect_pushes(self, names: Iterable[Key]) -> None:
         """Give the next pushes of these keys one scheduled learning rate, although they come in several calls."""

@@ -52,7 +52,7 @@ class UpdateCounts:
         answers = self._calls.run_in_waves(f"the update count of {listed(keys)}", map(self._request, keys))
         for key, (state, _) in zip(keys, answers, strict=True):
             self._read_at[key.key] = key.round
-            if is_float(key.dtype) and state.optimizer is None:
+            if key.trainable and is_float(key.dtype) and state.optimizer is None:
                 self._offsets[key.key] = state.step - (state.round if key.entered else key.round)
             else:
                 self._offsets.pop(key.key, None)

@@ -95,6 +95,7 @@ class GossipStore(BaseStore):
         self._thread.state_machine.member.report = self._report
         self._first_pushes = FirstPushes(self._thread.state_machine.member.send_fingerprints)
         self._at_exit = AtExit(lambda failed: self._thread.close(leave=not failed))
+        self._key_table = self._templates
 
     if not TYPE_CHECKING:  # type checkers report these calls before the program runs
 

@@ -55,6 +55,9 @@ MOST_POSITIONS = 4096
 class LocalKey:
     """Value, optimizer state, residuals and counters of one key."""
 
+    trainable = True
+    """False for a key that holds the sum of its last push: no optimizer, updater or codec applies to it."""
+
     def __init__(self, key: Key, value: Any) -> None:
         """Make a key with a copy of `value`, which is an array of any library."""
         self.key = key
@@ -124,7 +127,7 @@ class LocalKey:
     def params(self, policy: CompressionPolicy | None) -> Params | None:
         """Return the parameters of the next push's encoders, or None if its arrays are summed as they are."""
         dtype = self.template.dtype
-        params = RAW if policy is None else policy.params_for(self.key, self.n, dtype)
+        params = RAW if policy is None or not self.trainable else policy.params_for(self.key, self.n, dtype)
         raw = params.type == RAW.type and not params.momentum
         is_plain = not is_float(dtype) or (raw and all(encoder.residual is None for encoder in self.encoders))
         return None if is_plain else params

@@ -47,6 +47,7 @@ from kvstore.values.keys import (
 from kvstore.values.rows import check_compression, describe_value
 from kvstore.values.seeded import SeededTable
 from kvstore.values.state import VALUE
+from kvstore.values.trainable import is_trainable
 from kvstore.values.update_terms import UpdateTerms
 
 if TYPE_CHECKING:
@@ -85,9 +86,7 @@ class LocalStore(KVStore):
         self._position = 0
         """See `schedule_position`."""
         self._turn = threading.RLock()  # an updater may call the store
-
-    def __repr__(self) -> str:
-        return f"<{self._kind} store: {len(self._keys)} keys{', closed' if self._closed else ''}>"
+        self._key_table = self._keys
 
     @property
     def type(self) -> str:
@@ -115,9 +114,9 @@ class LocalStore(KVStore):
         return capability.lower() in offered
 
     @_in_turn
-    def init(self, key: Keys, value: Array = None) -> None:
+    def init(self, key: Keys, value: Array = None, *, trainable: bool = True) -> None:
         pairs = self._keys.new_values(key, value)
-        self._keys.update([(name, self._new_key(name, array)) for name, array in pairs])
+        self._keys.update([(name, self._new_key(name, array, trainable=trainable)) for name, array in pairs])
 
     @_in_turn
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
@@ -155,11 +154,13 @@ class LocalStore(KVStore):
         return mirrored(key, results) if out is None else out
 
     @_in_turn
-    def broadcast(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
+    def broadcast(
+        self, key: Keys, value: Array = None, out: Array = None, priority: int = 0, *, trainable: bool | None = None
+    ) -> Any:
         pairs = single_values(key, value, "broadcast")
         outs = pair_outs(key, out, "broadcast")
         check_priority(priority)
-        keys = {name: self._new_key(name, array) for name, array in pairs}
+        keys = {name: self._new_key(name, array, trainable=trainable) for name, array in pairs}
         check_outs(outs, {name: local.template for name, local in keys.items()})
         self._keys.update(keys)
         self._recount()
@@ -190,6 +191,7 @@ class LocalStore(KVStore):
         for local in affected:
             local.restore_optimizer({}, 0)
         self._recount()
+        self._pattern_check.expect_optimizer(rule.spec.lr_mult, rule.spec.wd_mult, of_tables=keys is not None)
 
     def schedule_position(self) -> int:
         return self._position
@@ -205,6 +207,7 @@ class LocalStore(KVStore):
         if keys is None:
             spec = self._require_optimizer("set_learning_rate").spec
             self._optimizer = create_optimizer(with_learning_rate(spec, learning_rate, multipliers))
+            self._pattern_check.expect_multipliers(multipliers, of_tables=False)
             return
         changed = {}
         for local in self._keys.row_sparse(keys, "set_learning_rate with keys"):
@@ -212,6 +215,7 @@ class LocalStore(KVStore):
                 raise no_own_optimizer(local.key)
             changed[local.key] = create_optimizer(with_learning_rate(rule.spec, learning_rate, multipliers))
         self._own_optimizers |= changed
+        self._pattern_check.expect_multipliers(multipliers, of_tables=True)
 
     @_in_turn
     def set_updater(self, updater: Updater | None) -> None:
@@ -229,6 +233,7 @@ class LocalStore(KVStore):
         for key, local in self._keys.items():
             check_compression(policy, key, local.template)
         self._policy = policy
+        self._pattern_check.expect("per_key", per_key)
 
     @_in_turn
     def clear_gradient_compression(self, flush: bool = True) -> None:
@@ -292,7 +297,8 @@ class LocalStore(KVStore):
         """Return those that follow the schedule of the store's optimizer."""
         if self._optimizer is None or self._optimizer.spec.schedule is None:
             return []
-        return [local for local in keys if is_float(local.template.dtype) and self._own_optimizer(local) is None]
+        updated = (local for local in keys if local.trainable and is_float(local.template.dtype))
+        return [local for local in updated if self._own_optimizer(local) is None]
 
     def _recount(self) -> None:
         self._position = max((local.step for local in self._scheduled(self._keys.values())), default=0)
@@ -346,16 +352,22 @@ class LocalStore(KVStore):
             raise ConfigError(f"{what}: no optimizer is set; call set_optimizer first")
         return self._optimizer
 
-    def _new_key(self, key: Key, value: Any, template: Template | None = None) -> LocalKey:
+    def _new_key(
+        self, key: Key, value: Any, template: Template | None = None, trainable: bool | None = None
+    ) -> LocalKey:
         """Return a new key. If it replaces another one, the counters go on."""
         template, before = template or describe_value(value, key, CHUNK_ELEMENTS), self._keys.get(key)
+        trainable = is_trainable(trainable, key, template, before)
         check_compression(self._policy, key, template)
         local = LocalRowKey(key, template, value) if template.row_sparse else LocalKey(key, value)
+        local.trainable = trainable
         if before is not None:
             local.counters, local.raw = replace(before.counters), before.raw
         return local
 
     def _push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> None:
+        if self._pattern_check.pending:
+            self._pattern_check.before_push([local.key for local, _ in pairs])
         if self._kind == LOCAL:
             pairs = list(zip(dict(pairs), downloaded([arrays for _, arrays in pairs]), strict=True))
         together = self._gpu_push(pairs)
@@ -379,7 +391,9 @@ class LocalStore(KVStore):
                 number = local.counters.pushes
                 raise KVStoreError(f"{text}: continue with the next step", key=local.key, round=number) from error
             rule = self._own_optimizer(local) or self._optimizer
-            if rule is not None and is_float(local.template.dtype):
+            if not local.trainable:
+                local.replace(total)
+            elif rule is not None and is_float(local.template.dtype):
                 num_update = self._position if local.step + 1 < self._position else 0
                 if rule is self._optimizer and (num_update or self._rescale_grad is not None):
                     rule = with_terms(rule, UpdateTerms(num_update, self._rescale_grad))

@@ -123,8 +123,8 @@ class Assignments:
 
 
 def _has_form(stored: StoredKey, entry: AssignEntry) -> bool:
-    form = entry.shape, named_dtype(entry.dtype, entry.key), entry.on_one_server, entry.row_sparse
-    return (stored.shape, stored.dtype, stored.on_one_server, stored.row_sparse) == form
+    form = entry.shape, named_dtype(entry.dtype, entry.key), entry.on_one_server, entry.row_sparse, entry.trainable
+    return (stored.shape, stored.dtype, stored.on_one_server, stored.row_sparse, stored.trainable) == form
 
 
 class Supplies:

@@ -164,6 +164,9 @@ def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int, any_dtyp
         mine, theirs = ("row-sparse", "dense") if entry.row_sparse else ("dense", "row-sparse")
         text = f"rank {rank} gave a {mine} value, rank 0 a {theirs} one: give the same storage type on all ranks"
         raise MismatchError(f"key {entry.key!r}: {text}", key=entry.key, rank=rank)
+    if entry.trainable != definition.trainable:
+        text = f"rank {rank} has trainable={entry.trainable}, but rank 0 has trainable={definition.trainable}"
+        raise MismatchError(f"key {entry.key!r}: {text}: pass the same on all ranks", key=entry.key, rank=rank)
     for name in ("sync", "average", "staleness", "on_stale"):
         declared, defined = getattr(entry, name), getattr(definition, name)
         if declared != defined:

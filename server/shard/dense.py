@@ -91,7 +91,8 @@ class DenseChunk(StoredChunk):
         coded = self._next_round(JOINT).coded if self.unsent is None else None  # `unsent` joins the sum
         publish(stored, self, total, is_sum=True)
         self._recipe = None if coded is None else recipe_of_sum(coded, self.version)
-        self.step += 1
+        if stored.trainable:  # in a checkpoint, a float key with steps must have the optimizer's state
+            self.step += 1
 
     def optimize(
         self, stored: StoredKey, chunks: Sequence[StoredChunk], rule: Optimizer[Any], total: Array, owner: int

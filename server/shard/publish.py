@@ -43,7 +43,7 @@ def follow(stored: StoredKey, policy: CompressionPolicy | None, flush: bool = Tr
     have left out.
     """
     before, stored.pull_codec = stored.pull_codec, None
-    if policy is not None and stored.sync and not stored.row_sparse:
+    if policy is not None and stored.sync and stored.trainable and not stored.row_sparse:
         stored.pull_codec = policy.pull_codec_for(stored.key, stored.elements, stored.dtype)
     if before is not None and stored.pull_codec is None:
         for chunk in stored.chunks.values():

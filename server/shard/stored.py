@@ -44,8 +44,8 @@ class StoredChunk(ABC):
     those that were applied. By (rank or JOINT, number), `open` has those that are not applied yet, and `failures` says
     why some were aborted. `increments` has the sums of pushes of codecs that accumulate.
 
-    `step` counts the updates that were made, or the sums where there is no optimizer. `seen` says how many there were
-    when a rank last pulled, and `base` stands for ranks that have never pulled.
+    `step` counts the updates that were made, or a trainable key's sums where there is no optimizer. `seen` says how
+    many there were when a rank last pulled, and `base` stands for ranks that have never pulled.
     """
 
     key: Key
@@ -205,6 +205,7 @@ class StoredKey:
     `pull_codec` encodes its values for workers, None for raw.
     `earlier` is added to this job's round numbers to get those of the whole training, after a checkpoint was loaded.
     With `extrapolated`, a sum that lacks some workers is scaled up as if all had pushed.
+    A key that is not `trainable` holds the sum of its last round: no optimizer or codec applies to it.
 
     With `on_one_server` all chunks lie here, and an optimizer updates them together. `state` then holds its arrays of
     the whole key.
@@ -221,6 +222,7 @@ class StoredKey:
     on_stale: str = OnStale.BLOCK
     extrapolated: bool = False
     row_sparse: bool = False
+    trainable: bool = True
     state: dict[str, Array] | None = None
     chunks: dict[int, StoredChunk] = field(default_factory=dict)
     latest_epoch: int = 0
@@ -290,4 +292,5 @@ def new_key(entry: KeyEntry) -> StoredKey:
         on_stale=entry.on_stale,
         extrapolated=entry.extrapolated,
         row_sparse=entry.row_sparse,
+        trainable=entry.trainable,
     )

@@ -66,7 +66,7 @@ class SyncUpdates(Updates):
         return sorted({rank for part in self._updated_with(chunk) for rank in self._awaited(part)})
 
     def _rule(self) -> Optimizer[Any] | None:
-        if self.stored.dtype.kind in INTEGERS:
+        if self.stored.dtype.kind in INTEGERS or not self.stored.trainable:
             return None
         return self._optimizers.of(self.stored)
 

@@ -29,6 +29,7 @@ from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import BROADCAST, Key
 from kvstore.store import BaseStore, KVStore
+from kvstore.values.patterns import GeneratedPatterns
 from kvstore.values.rows import RowSparse
 from kvstore.values.seeded import SeededTable
 from torch import Tensor
@@ -128,9 +129,9 @@ class BindingKeys:
         if not settings:
             self.store.clear_gradient_compression()
         elif wanted.get("") is not None:  # the first binding's keys have no prefix: its setting is the default
-            self.store.set_gradient_compression(settings[0], rules)
+            self.store.set_gradient_compression(settings[0], GeneratedPatterns(rules))
         else:
-            self.store.set_gradient_compression(settings[0], {**rules, "*": {"type": "none"}})
+            self.store.set_gradient_compression(settings[0], GeneratedPatterns({**rules, "*": {"type": "none"}}))
         self._sharing.compression = wanted
 
     def broadcast(self, tensors: Mapping[str, Tensor], sparse: Collection[str] = ()) -> None:

@@ -244,8 +244,8 @@ class PeriodicWriter:
             self._step_began = math.inf
             log.warning(
                 "no checkpoints are written while kv.round does not advance: key %r has completed fewer rounds than "
-                "keys that are no longer pushed. Push one key, such as the loss, in every step from the first to the "
-                "last", key,
+                "keys that are no longer pushed. Push one key in every step from the first to the last, such as a "
+                "loss that is created with kv.init('loss', 0.0, trainable=False)", key,
             )  # fmt: skip
         self._pushed_in_step.add(key)
 

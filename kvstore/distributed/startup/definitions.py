@@ -23,6 +23,7 @@ from kvstore.values.dtypes import DType, is_float
 from kvstore.values.keys import KeyTable
 from kvstore.values.rows import describe_value
 from kvstore.values.seeded import SeededTable
+from kvstore.values.trainable import is_trainable
 
 
 class KeySettings(NamedTuple):
@@ -52,8 +53,8 @@ class Definitions:
         self._config, self._common, self._keys, self._settings = config, common, keys, settings
         self._assigner, self._comparer, self._counts, self._checkpoints = assigner, comparer, counts, checkpoints
 
-    def init(self, pairs: Iterable[tuple[Key, Any]]) -> None:
-        values = {self._new_key(name, array): array for name, array in pairs}
+    def init(self, pairs: Iterable[tuple[Key, Any]], trainable: bool) -> None:
+        values = {self._new_key(name, array, trainable): array for name, array in pairs}
         self._assign(values | self._resumed_values(values))
 
     def broadcast(
@@ -63,12 +64,13 @@ class Definitions:
         rounds: Rounds,
         priority: int,
         needed: bool,
+        trainable: bool | None,
     ) -> Sequence[Destination]:
         """Return the destinations of rank 0's values, to be finished.
 
         Unless the servers have `needed` them, keys that all ranks share are left out.
         """
-        values = {self._new_key(name, array): array for name, array in pairs}
+        values = {self._new_key(name, array, trainable): array for name, array in pairs}
         check_outs(outs, {new.key: new.template for new in values})
         saved = self._resumed_values(values)
         values |= saved
@@ -108,18 +110,19 @@ class Definitions:
         if (resumption := self._checkpoints.resumption) is not None:
             resumption.restore({key: values[key] for key in new})
 
-    def _new_key(self, key: Key, array: Any) -> DistKey:
+    def _new_key(self, key: Key, array: Any, trainable: bool | None = None) -> DistKey:
         config, common = self._config, self._common
         check_attached(config)
         template = describe_value(array, key, config.chunk_elements)
-        on_one_server = self._settings.needs_one_server(key, template, config.chunk_elements)
+        trainable = is_trainable(trainable, key, template, self._keys.get(key), common.sync)
+        on_one_server = self._settings.needs_one_server(key, template, config.chunk_elements, trainable)
         average = common.average and not is_piggyback_key(key)  # a mean of integers would be rounded
         new = (RowKey if template.row_sparse else DistKey)(
             key=key, template=template, chunk_elements=config.chunk_elements, num_servers=config.num_servers,
             rank=common.rank, on_one_server=on_one_server, sync=common.sync, average=average,
             staleness=-1 if config.staleness is None else config.staleness,
             on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=common.is_extrapolated(key),
-            lossless_pulls=common.lossless_pulls,
+            lossless_pulls=common.lossless_pulls, trainable=trainable,
         )  # fmt: skip
         new.encoder.earlier = self._checkpoints.round_offset
         new.follow(self._settings.compression)

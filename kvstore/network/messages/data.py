@@ -146,6 +146,7 @@ class KeyEntry(Entry, frozen=True):
     first: Rank = 0
     extrapolated: bool = False
     row_sparse: bool = False
+    trainable: bool = True
 
 
 class AssignEntry(KeyEntry, frozen=True):

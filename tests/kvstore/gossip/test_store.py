@@ -295,3 +295,15 @@ def test_the_loss_of_a_round_is_logged(make_job):
         return kv.metrics()["loss"]
 
     assert make_job().parallel(work) == [0.5, 1.5]
+
+
+def test_a_store_lists_its_keys_and_describes_itself(make_job: Callable[..., Job]) -> None:
+    def describe(store: GossipStore) -> None:
+        assert store and store.keys() == []
+        store.init({"w": np.zeros(3), 1: np.zeros(3)})
+        assert store.keys() == ["w", 1] and "w" in store and "1" not in store
+        assert repr(store) == f"<dist_gossip store: rank {store.rank} of 2, 2 keys>"
+        store.close()
+        assert repr(store) == f"<dist_gossip store: rank {store.rank} of 2, closed>"
+
+    make_job(2).parallel(describe)

@@ -1,0 +1,114 @@
+"""Warns of patterns in `per_key`, `lr_mult`, `wd_mult` and `multipliers` that match no key of the store."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection, Iterable, Mapping
+from fnmatch import fnmatchcase
+from typing import Any
+
+from kvstore.errors import nearest_first
+from kvstore.shared_types import Key
+
+log = logging.getLogger("kvstore")
+
+MAX_WARNINGS = 5
+"""So many patterns of one argument get a warning of their own. The search for similar names is slow for many keys."""
+_NAMES_SHOWN = 3
+_WILDCARD = re.compile(r"[*?\[]")
+_INTEGER = re.compile(r"-?\d+")
+
+
+class GeneratedPatterns(dict[str, Any]):
+    """A `per_key` that gradkv has built itself. Users cannot correct its patterns, so they get no warning."""
+
+
+class PatternCheck:
+    """The patterns of one store that have yet to be compared with its keys. Callers hold the store's lock.
+
+    Scripts create keys after the setting, and some create each key just before its first push. So the patterns are
+    compared when a key is pushed for the second time, which shows that a whole step has passed.
+    """
+
+    def __init__(self, keys: Collection[Key], enabled: bool) -> None:
+        """`keys` is a live view of the store's keys. Only rank 0 is `enabled`: other ranks may know only some keys."""
+        self.pending: dict[tuple[str, bool], list[str]] = {}
+        """The patterns by argument, and by whether that was for the own optimizer of row-sparse keys."""
+        self._keys = keys
+        self._enabled = enabled
+        self._pushed: set[Key] = set()
+        self._checked: set[tuple[str, str]] = set()
+        """Arguments with their patterns. A script may repeat a setting in every step, and gets one warning."""
+
+    def expect(self, argument: str, patterns: Iterable[str] | None, of_tables: bool = False) -> None:
+        """Note the patterns of a setting that has taken effect. They replace earlier ones of the same argument."""
+        if not self._enabled or isinstance(patterns, GeneratedPatterns):
+            patterns = None
+        unchecked = [pattern for pattern in patterns or () if (argument, pattern) not in self._checked]
+        earlier = self.pending.pop((argument, of_tables), [])
+        if unchecked:
+            self.pending[argument, of_tables] = unchecked
+        if not set(unchecked).issubset(earlier):
+            self._pushed.clear()
+
+    def expect_optimizer(self, lr_mult: Mapping[str, float], wd_mult: Mapping[str, float], of_tables: bool) -> None:
+        """Note the multipliers of a new optimizer."""
+        self.expect("lr_mult", lr_mult, of_tables)
+        self.expect("wd_mult", _without_idx2name(wd_mult), of_tables)
+
+    def expect_multipliers(self, multipliers: Mapping[Any, Any] | None, of_tables: bool) -> None:
+        """Note the argument of `set_learning_rate`, where None leaves the multipliers as they are."""
+        if multipliers is not None:
+            self.expect("multipliers", map(str, multipliers), of_tables)
+
+    def before_push(self, pushed: Collection[Key]) -> None:
+        """Note the keys of a push, and warn if it begins the second step. It is needed only while `pending`."""
+        if self._pushed.isdisjoint(pushed):
+            self._pushed.update(pushed)
+        else:
+            self.finish()
+
+    def finish(self) -> None:
+        """Warn of the pending patterns that match no key, unless nothing was pushed under them."""
+        if not (self.pending and self._pushed):
+            return
+        pending = self.pending
+        self.pending = {}
+        self._pushed = set()
+
+        names = {str(key) for key in list(self._keys)}
+        for (argument, _), patterns in pending.items():
+            self._checked.update((argument, pattern) for pattern in patterns)
+            _warn(argument, [pattern for pattern in patterns if not _matches(argument, pattern, names)], names)
+
+
+def _matches(argument: str, pattern: str, names: Collection[str]) -> bool:
+    if not _WILDCARD.search(pattern):
+        return pattern in names
+    # Multipliers also take a name such as 'w[0]' literally, but `per_key` does not.
+    is_literal_match = argument != "per_key" and pattern in names
+    return is_literal_match or any(fnmatchcase(name, pattern) for name in names)
+
+
+def _warn(argument: str, unmatched: list[str], names: Collection[str]) -> None:
+    for pattern in unmatched[:MAX_WARNINGS]:
+        similar = ", ".join(map(repr, nearest_first(pattern, names)[:_NAMES_SHOWN]))
+        log.warning(
+            "%s: the pattern %r matches no key so far: correct or remove it. The most similar keys are %s",
+            argument, pattern, similar,
+        )  # fmt: skip
+    if others := unmatched[MAX_WARNINGS:]:
+        log.warning("%s: %d more patterns match no key, the first of which is %r", argument, len(others), others[0])
+
+
+def _without_idx2name(wd_mult: Mapping[str, float]) -> list[str]:
+    """Return the patterns of a `wd_mult`, without those that MXNet's option `param_idx2name` may have added.
+
+    The option puts the number and the name of each undecayed parameter first, with the factor 0. Only one of the two
+    is a key. A specification does not record which entries those were, so they are recognized by this form.
+    """
+    patterns = list(wd_mult)
+    if len(patterns) < 2 or not _INTEGER.fullmatch(patterns[0]) or _INTEGER.fullmatch(patterns[1]):
+        return patterns
+    return [pattern for pattern in patterns if wd_mult[pattern] != 0 or "*" in pattern]
