@@ -27,7 +27,7 @@ import click
 import numpy as np
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT))
+sys.path.insert(0, os.environ.get("GRADKV_BENCH_CHECKOUT", str(ROOT)))  # a worker of `--against` has another one
 import kvstore  # noqa: E402
 from scripts.bench.network import FIRST, Network, execute, hosts, made  # noqa: E402
 
@@ -126,8 +126,8 @@ def collected(folder: str) -> Found:
     }
 
 
-def on_loopback(system: str, workers: int, servers: int, options: Mapping[str, Any]) -> Found:
-    """Run one job on this machine. `system` is 'mxnet', or the transport of ours: 'tcp' or 'auto'."""
+def on_loopback(system: str, workers: int, servers: int, options: Mapping[str, Any], checkout: Path = ROOT) -> Found:
+    """Run one local job. `system` is 'mxnet', or the transport of the gradkv in `checkout`: 'tcp' or 'auto'."""
     sizes = [str(workers), str(servers)]
     if system == "mxnet":
         launch = [str(ROOT / "scripts/peers/launch_mxnet"), *sizes]
@@ -135,8 +135,12 @@ def on_loopback(system: str, workers: int, servers: int, options: Mapping[str, A
         launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", sizes[0], "-s", sizes[1], "--insecure"]
         launch += ["--dashboard", "off", "--transport", system, "--"]
     with tempfile.TemporaryDirectory() as folder:
-        command, environment = [*launch, *program(system, options, folder)], {**os.environ, "OMP_NUM_THREADS": "1"}
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=900)
+        command = [*launch, *program(system, options, folder)]
+        environment = os.environ | {"OMP_NUM_THREADS": "1"}
+        environment |= dict.fromkeys(("PYTHONPATH", "GRADKV_BENCH_CHECKOUT"), str(checkout))
+        done = subprocess.run(
+            command, cwd=checkout, env=environment, capture_output=True, text=True, check=False, timeout=900
+        )
         if done.returncode:
             raise SystemExit(f"{system} ended with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
         return collected(folder)
@@ -203,16 +207,29 @@ def size(workers: int, servers: int, rows: int, large: int, **options: Any) -> N
 @common(workers=2, rows=1_000_000, optimizer="sgd", rounds=200)
 @click.option("--servers", default=2, help="Number of servers.")
 @click.option("--repeat", default=2, help="Jobs of each system.")
-def mxnet(workers: int, servers: int, rows: int, repeat: int, **options: Any) -> None:
+@click.option(
+    "--against",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    help="Another checkout of gradkv, which is measured too, as `other`.",
+)
+def mxnet(workers: int, servers: int, rows: int, repeat: int, against: Path | None, **options: Any) -> None:
     """Ours against MXNet 1.9.1, both over loopback TCP."""
-    if not MXNET.exists():
+    rivals = {}
+    if MXNET.exists():
+        rivals["MXNet"] = ("mxnet", ROOT)
+    if against:
+        if not (against / "kvstore").is_dir():
+            raise click.UsageError(f"{against} is not a checkout of gradkv: it has no folder kvstore")
+        rivals["other"] = ("tcp", against)
+    if not rivals:
         raise SystemExit("MXNet is not installed: run scripts/peers/setup_mxnet")
+
     cases: Found = {}
     for _ in range(repeat):
-        for name, system in (("MXNet", "mxnet"), ("gradkv", "tcp")):
-            found = on_loopback(system, workers, servers, {**options, "tables": [rows]})["table"]
+        for name, (system, checkout) in (rivals | {"gradkv": ("tcp", ROOT)}).items():
+            found = on_loopback(system, workers, servers, {**options, "tables": [rows]}, checkout)["table"]
             cases[name] = found | {"ms": cases.get(name, {}).get("ms", []) + found["ms"]}
-    report(cases, [("gradkv", "MXNet")])
+    report(cases, [("gradkv", name) for name in rivals])
 
 
 @common(workers=4, rows=1_000_000, optimizer="sgd", rounds=10)

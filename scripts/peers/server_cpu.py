@@ -1,4 +1,4 @@
-"""The CPU time of a job's servers, as one of its workers on the same Linux machine sees it: ours or MXNet's."""
+"""The CPU time and memory of a job's servers, ours or MXNet's, as a worker on the same Linux machine sees them."""
 
 from __future__ import annotations
 
@@ -22,3 +22,9 @@ def find_servers() -> list[int]:
 def cpu_ms(processes: list[int]) -> float:
     """Return the milliseconds that these processes have computed so far."""
     return 1e3 * sum(time.clock_gettime(~pid << 3 | 2) for pid in processes)  # what clock_getcpuclockid returns
+
+
+def resident_bytes(processes: list[int]) -> int:
+    """Return the memory that these processes occupy together."""
+    pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in processes)
+    return pages * os.sysconf("SC_PAGE_SIZE")
