@@ -342,8 +342,8 @@ class KeyEncoder:
                 self._states[int(start)] = {**self._states.get(int(start), {}), field: np.array(value)}
 
     def _flat(self, gradient: Array) -> Array:
-        if type(gradient) is np.ndarray and gradient.shape == (self.n,) and gradient.dtype == self.dtype:
-            return np.ascontiguousarray(gradient)
+        if type(gradient) is np.ndarray and gradient.size == self.n and gradient.dtype == self.dtype:
+            return gradient.ravel()
         if gradient.size != self.n or gradient.dtype.newbyteorder("=") != self.dtype:
             text = (
                 f"key {self.key!r}: got {gradient.size} elements of {gradient.dtype}, but the key has {self.n} of "
@@ -364,11 +364,12 @@ class KeyEncoder:
         """A bound on |momentum * u + gradient + residual|, and how many of its elements are not finite as float32."""
         max_abs = kernels_for("dense", flat).max_abs
         if self.dtype == np.float32:
-            pieces = [max_abs(flat)]
+            largest = max_abs(flat)
         else:  # converted piece by piece
             pieces = [max_abs(as_float32(flat[start : start + self.chunk_elements])) for start in self.chunk_starts]
-        bound = float(max(pieces)) + self.bound * (1 + momentum)  # self.bound covers both the residual and u
-        if bound <= FLOAT32_MAX and not any(map(math.isnan, pieces)):
+            largest = math.nan if any(map(math.isnan, pieces)) else max(pieces)
+        bound = float(largest) + self.bound * (1 + momentum)  # self.bound covers both the residual and u
+        if bound <= FLOAT32_MAX:  # False for NaN
             return bound, 0
         total = self._total(flat, momentum, slice(None))  # the bound may be far too large: count exactly
         finite = np.isfinite(total)

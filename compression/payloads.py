@@ -48,6 +48,9 @@ def payload_number(payload: Payload, name: str, ctx: Context) -> float:
 def payload_integer(payload: Payload, name: str, low: int, high: int, ctx: Context, multiple: int = 1) -> int:
     """An integer low..high, a multiple of `multiple`, from the payload's meta; PayloadError if there is none."""
     value = payload.meta.get(name)
+    if type(value) is int and low <= value <= high and not value % multiple:
+        return value
+
     if isinstance(value, bool) and high == 1:  # a third-party codec's flag
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high or value % multiple:
@@ -78,14 +81,15 @@ def write_into(out: Array, kernel: Callable[..., None], *arguments: Any) -> None
             out[...] = target
 
 
-def _moved(arguments: Sequence[Any], out: Array) -> list[Any]:
+def _moved(arguments: Sequence[Any], out: Array) -> Sequence[Any]:
     if isinstance(out, np.ndarray):
-        return list(arguments)
+        return arguments
     return [moved_to(out, value) if isinstance(value, np.ndarray) else value for value in arguments]
 
 
 def _is_direct(out: Array) -> bool:
-    return out.dtype == np.float32 and bool(out.flags.c_contiguous) and getattr(out.flags, "aligned", True)
+    flags = out.flags
+    return out.dtype == np.float32 and bool(flags.c_contiguous) and getattr(flags, "aligned", True)
 
 
 def scales_and_codes(payload: Payload, scales: int, codes: int, largest: float, ctx: Context) -> tuple[Array, Array]:

@@ -33,6 +33,8 @@ FLAT_COLUMNS = 256
 """Longer vectors are cut into rows of this length."""
 _SHORT_ROW = 64
 _MOST_COLUMNS = 2**61
+_LARGEST_BASE = LAST - 255
+"""With a larger base, a code of one byte could point beyond the table of scales."""
 
 
 @lru_cache(maxsize=1024)
@@ -67,7 +69,7 @@ class Balanced(Eden):
 
     def compresses(self, shape: tuple[int, ...]) -> bool:
         n = math.prod(shape)
-        return n >= SMALL_VECTOR or n > max(shape, default=1)
+        return n >= SMALL_VECTOR or (n > 1 and n not in shape)  # a vector has all its elements along one axis
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         return self.chunk_bytes(n, 1, 0)  # a single column needs the most scales
@@ -90,8 +92,9 @@ class Balanced(Eden):
         columns, kernels = columns_of(ctx.shape), kernels_for("balanced", x)
         if hasattr(kernels, "encode"):  # fused with EDEN
             stream, first = self._stream(ctx), ctx.offset % columns
-            rule = self.block, self.bits, self.params.scaled, self.whole_levels
-            data = kernels.encode(x, columns, first, stream, ctx.chunk, *rule)
+            data = kernels.encode(
+                x, columns, first, stream, ctx.chunk, self.block, self.bits, self.params.scaled, self.whole_levels
+            )
             return Payload(
                 data, {"stream": stream, "bits": self.bits, "block": self.block, **self.meta(columns)}
             ), state
@@ -115,12 +118,13 @@ class Balanced(Eden):
         data = payload.data if hasattr(payload.data, "dtype") else np.frombuffer(payload.data, np.uint8)
         if data.size <= rows:
             raise payload_error(ctx, f"the payload has {data.size} bytes, too few for the scales of {rows} rows")
-        live, size = live_size(data[: 1 + rows], ctx.n, columns, first)
+        row_codes = data[: 1 + rows]
+        live, size = live_size(row_codes, ctx.n, columns, first)
         row_end, column_end, head = _sizes(rows, live, columns)
         if data.size < head:
             raise payload_error(ctx, f"the payload has {data.size} bytes, but its scales alone require {head}")
-        row_codes, column_codes = data[:row_end], data[row_end:column_end]
-        if any(codes.size and int(codes[0]) + 255 > LAST for codes in (row_codes, column_codes)):
+        column_codes = data[row_end:column_end]
+        if int(row_codes[0]) > _LARGEST_BASE or (column_codes.size and int(column_codes[0]) > _LARGEST_BASE):
             raise payload_error(ctx, "the payload is corrupt: its scales are out of range for float32")
         inner = super().open(Payload(data[head:], payload.meta), structs.replace(ctx, n=size))
         whole = "whole" in payload.meta and payload_integer(payload, "whole", 0, 1, ctx) == 1
@@ -135,6 +139,7 @@ class Balanced(Eden):
             write_into(out, _decode, False, *opened)
 
 
+@lru_cache(maxsize=1024)
 def _sizes(rows: int, live: int, columns: int) -> tuple[int, int, int]:
     """Return where the row codes end, where the column codes end, and where EDEN's payload begins."""
     column_end = 1 + rows + (1 + columns if live >= least_live(rows, columns) else 0)
@@ -142,15 +147,17 @@ def _sizes(rows: int, live: int, columns: int) -> tuple[int, int, int]:
 
 
 def _decode(
-    add: bool, whole: bool, row_codes: Array, column_codes: Array, columns: int, first: int, size: int, *rest: Any
-) -> None:
-    """Decode `size` elements with EDEN and scale them back. `rest`: what `Eden.open` returned, then the target."""
-    *inner, out = rest
+    add: bool, whole: bool, row_codes: Array, column_codes: Array, columns: int, first: int, size: int,
+    scales: Array, codes: Array, stream: int, chunk: int, block: int, bits: int, out: Array,
+) -> None:  # fmt: skip
+    """Decode `size` elements with EDEN and scale them back. `Eden.open` returned the arguments `scales` to `bits`."""
     kernels = kernels_for("balanced", out)
     if hasattr(kernels, "decode"):  # fused with EDEN
-        kernels.decode(row_codes, column_codes, columns, first, size, *inner, add, out, whole)
+        kernels.decode(
+            row_codes, column_codes, columns, first, size, scales, codes, stream, chunk, block, bits, add, out, whole
+        )
         return
     y = np.empty_like(out, shape=(size,))
     if size:
-        kernels_for("eden", out).decode(*inner, False, y, whole)
+        kernels_for("eden", out).decode(scales, codes, stream, chunk, block, bits, False, y, whole)
     kernels.restore(y, row_codes, column_codes, columns, first, add, out)

@@ -16,7 +16,7 @@ Decoding gives the same bits everywhere, so equal copies stay equal when each ad
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, lru_cache
 from typing import Annotated, Any, ClassVar
 
 import msgspec
@@ -31,6 +31,9 @@ from kvstore.compression.kernels.reference.eden import LEAST_WIDTH, LEVELS, larg
 from kvstore.compression.payloads import add_into, payload_bytes, payload_error, payload_integer, write_into
 
 _LARGEST_BLOCK = 65536
+_MOST_BITS = max(LEVELS)
+_SCALE = np.dtype("<f4")
+_WORD = np.dtype("<u4")
 
 
 class DriveParams(Params, frozen=True, tag="drive"):
@@ -94,12 +97,12 @@ class Eden(Codec):
     def open(self, payload: Payload, ctx: Context) -> Opened:
         """Return scales, codes and the kernel's other arguments. All codes are valid, so they need no check."""
         stream = payload_integer(payload, "stream", 0, 2**64 - 1, ctx)
-        bits = payload_integer(payload, "bits", 1, max(LEVELS), ctx)
+        bits = payload_integer(payload, "bits", 1, _MOST_BITS, ctx)
         block = payload_integer(payload, "block", LEAST_WIDTH, _LARGEST_BLOCK, ctx)
         if block & (block - 1):
             raise payload_error(ctx, f"the payload is corrupt: invalid block size {block}")
         scales, codes = _split(payload_bytes(payload, _size(ctx.n, block, bits), ctx), ctx.n, block)
-        if scales.size and int(scales.view("<u4").max()) > _largest_bits(bits, block):  # as NaN's and -1's bits are
+        if scales.size and _largest_word(scales) > _largest_bits(bits, block):  # as NaN's and -1's bits are
             raise payload_error(ctx, "the payload is corrupt: a scale is negative, too large, or NaN")
         return scales, codes, stream, ctx.chunk, block, bits
 
@@ -125,10 +128,19 @@ def _largest_bits(bits: int, block: int) -> int:
     return int(np.float32(largest_scale(bits, block)).view(np.uint32))
 
 
+def _largest_word(scales: Array) -> int:
+    """Return the largest of the scales' bits as an integer."""
+    words = scales.view(_WORD)
+    if type(words) is np.ndarray:
+        return int(words.item(words.argmax()))  # `max` takes several times as long for a few elements
+    return int(words.max())
+
+
+@lru_cache(maxsize=1024)
 def _size(n: int, block: int, bits: int) -> int:
     return 4 * blocks_of(n, block) + bits * padded_size(n, block) // 8
 
 
 def _split(data: Array, n: int, block: int) -> tuple[Array, Array]:
     head = 4 * blocks_of(n, block)
-    return data[:head].view("<f4"), data[head:].view("<u4")
+    return data[:head].view(_SCALE), data[head:].view(_WORD)

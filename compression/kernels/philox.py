@@ -48,18 +48,22 @@ def splitmix64(x: int) -> int:
     return x ^ (x >> 31)
 
 
-@lru_cache(maxsize=65536, typed=True)
 def key_hash(key: str | int) -> int:
     """64-bit hash: first 8 bytes, little endian, of blake2b over b's' + utf-8 or b'i' + int64 little endian."""
     text = b"s" + key.encode("utf-8", "surrogatepass") if isinstance(key, str) else b"i" + struct.pack("<q", key)
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little")
 
 
-@lru_cache(maxsize=256, typed=True)  # all chunks of a key ask for the same
 def stream_key(seed: int, purpose: Purpose, rank: int, key: str | int, round: int) -> int:
     """The 64-bit key: h <- splitmix64(h ^ word) over the five words, from h = 0."""
+    return splitmix64(_hash_before_round(seed, purpose, rank, key) ^ (round & _LONG))
+
+
+@lru_cache(maxsize=65536, typed=True)
+def _hash_before_round(seed: int, purpose: Purpose, rank: int, key: str | int) -> int:
+    """Return the hash of a stream key's first four words, which are the same in every round."""
     h = 0
-    for word in (seed, int(purpose), rank, key_hash(key), round):
+    for word in (seed, int(purpose), rank, key_hash(key)):
         h = splitmix64(h ^ (word & _LONG))
     return h
 

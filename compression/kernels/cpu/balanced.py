@@ -2,6 +2,9 @@
 
 Scaling and EDEN are fused, block by block, so the scaled elements never leave the L1 cache. So this backend has
 `encode` and `decode` where the others have `balance` and `restore`.
+
+The encoder's loops over a row use unsigned indices into the whole array. Making a slice costs as much as the arithmetic
+of a short row, and a signed index gets a test for wraparound, which prevents vectorisation.
 """
 
 from __future__ import annotations
@@ -13,7 +16,16 @@ from numpy.typing import NDArray
 
 from kvstore.compression.kernels.cpu.eden import Doubles, decode_block, encode_block, masks_of
 from kvstore.compression.kernels.cpu.philox import words
-from kvstore.compression.kernels.cpu.pointers import AHEAD, add_in_any_order, float32, jit, prefetch, read, write
+from kvstore.compression.kernels.cpu.pointers import (
+    AHEAD,
+    add_in_any_order,
+    float32,
+    jit,
+    prefetch,
+    read,
+    uint64,
+    write,
+)
 from kvstore.compression.kernels.reference.balanced import (
     INVERSES,
     LAST,
@@ -56,8 +68,10 @@ def _codes_of(mean_squares: Doubles) -> Codes:
 @jit
 def _scales_of(codes: Codes, table: Floats) -> Floats:
     scales = np.empty(len(codes) - 1, np.float32)
+    base = uint64(codes[0])
     for i in range(len(scales)):
-        scales[i] = table[int(codes[0]) + int(codes[1 + i])] if codes[1 + i] else 0
+        code = uint64(codes[1 + i])
+        scales[i] = table[base + code] if code else float32(0)
     return scales
 
 
@@ -67,14 +81,16 @@ def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses:
     mean_squares, live, size = np.empty(rows), 0, 0
     for r in range(rows):
         start, stop, _ = _row(r, len(x), columns, first)
-        row, total = x[start:stop], 0.0
-        for line in range(stop, stop + min(len(row), 4 * AHEAD), 16):
+        length = stop - start
+        for line in range(stop, stop + min(length, 4 * AHEAD), 16):
             prefetch(x, line)
-        for j in range(len(row)):
-            total = add_in_any_order(total, np.float64(row[j]) * np.float64(row[j]))
-        mean_squares[r] = total / len(row)
+        total = 0.0
+        for j in range(length):
+            value = np.float64(x[uint64(start + j)])
+            total = add_in_any_order(total, value * value)
+        mean_squares[r] = total / length
         live += total > 0
-        size += len(row) if total > 0 else 0
+        size += length if total > 0 else 0
     row_codes = _codes_of(mean_squares)
     if live < least:
         return row_codes, np.empty(0, np.uint8), size
@@ -88,11 +104,9 @@ def _column_squares(x: Floats, row_factors: Floats, columns: int, first: int) ->
         factor = row_factors[r]
         if factor:
             start, stop, column = _row(r, len(x), columns, first)
-            row = x[start:stop]
-            target = sums[column:]
-            for j in range(len(row)):
-                value = np.float64(row[j] * factor)
-                target[j] += value * value
+            for j in range(stop - start):
+                value = np.float64(x[uint64(start + j)] * factor)
+                sums[uint64(column + j)] += value * value
     return sums
 
 
@@ -122,8 +136,10 @@ def _encode(
     padded, head = _padded(size, block), (len(row_codes) + len(column_codes) + 3) // 4 * 4
     split = head + 4 * ((size + block - 1) // block)
     data = np.zeros(split + bits * padded // 8, np.uint8)
-    for i in range(len(row_codes) + len(column_codes)):
-        data[i] = row_codes[i] if i < len(row_codes) else column_codes[i - len(row_codes)]
+    for i in range(len(row_codes)):
+        data[i] = row_codes[i]
+    for i in range(len(column_codes)):
+        data[len(row_codes) + i] = column_codes[i]
     scales, planes = data[head:split].view(np.float32), data[split:].view(np.uint32)
     row_factors = _scales_of(row_codes, inverses)
     column_factors = _column_scales(column_codes, inverses, min(columns, len(x)))
@@ -134,9 +150,8 @@ def _encode(
         factor, column = row_factors[r], column if len(column_codes) else 0
         while factor and start < stop:
             count = min(stop - start, block - filled)
-            source, target, factors = x[start : start + count], piece[filled:], column_factors[column:]
             for j in range(count):
-                target[j] = source[j] * factor * factors[j]
+                piece[uint64(filled + j)] = x[uint64(start + j)] * factor * column_factors[uint64(column + j)]
             start, column, filled = start + count, column + count, filled + count
             if filled == min(block, size - done):
                 word, rotated, ahead = done // 32, piece[: padded - done], x[start:]
@@ -188,10 +203,10 @@ def encode(
 ) -> Codes:
     """Return the codec's payload: what `balance` and `eden.encode` make in the other backends."""
     x, rows = read(x, np.float32, x.size), row_count(x.size, columns, first)
-    rule = levels_of(bits, whole), bits, scaled, largest_scale(bits, block)
     data: Codes = _encode(
-        x, rows, least_live(rows, columns), columns, first, INVERSES, np.uint64(key), chunk, block, *rule
-    )
+        x, rows, least_live(rows, columns), columns, first, INVERSES, np.uint64(key), chunk, block,
+        levels_of(bits, whole), bits, scaled, largest_scale(bits, block),
+    )  # fmt: skip
     return data
 
 

@@ -13,6 +13,7 @@ order. That can change a code only if a mean square lies within rounding error o
 from __future__ import annotations
 
 import math
+from functools import lru_cache
 
 import numpy as np
 
@@ -34,6 +35,7 @@ _ENOUGH_ROWS = 16
 _FEW_COLUMNS = 1024
 
 
+@lru_cache(maxsize=1024)
 def least_live(rows: int, columns: int) -> int:
     """Return how many of a chunk's rows must be live for it to have column scales.
 
@@ -54,8 +56,14 @@ def live_size(row_codes: Array, n: int, columns: int, first: int) -> tuple[int, 
     rows = int(np.count_nonzero(row_codes[1:]))
     if not rows:
         return 0, 0
-    missing_in_last = -(first + n) % columns
-    return rows, rows * columns - (first if row_codes[1] else 0) - (missing_in_last if row_codes[-1] else 0)
+
+    # The first and the last row may be partial.
+    size = rows * columns
+    if first and row_codes[1]:
+        size -= first
+    if (missing_in_last := -(first + n) % columns) and row_codes[-1]:
+        size -= missing_in_last
+    return rows, size
 
 
 def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:

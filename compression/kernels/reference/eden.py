@@ -11,7 +11,7 @@ workers add decoded payloads to copies of the same values, which must stay equal
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, lru_cache
 
 import numpy as np
 
@@ -61,6 +61,7 @@ def last_width(n: int, block: int) -> int:
     return max(LEAST_WIDTH, 1 << (rest - 1).bit_length())
 
 
+@lru_cache(maxsize=1024)
 def padded_size(n: int, block: int) -> int:
     """The widths of all blocks together."""
     return (n - 1) // block * block + last_width(n, block) if n else 0
