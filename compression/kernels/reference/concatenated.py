@@ -46,7 +46,7 @@ def sum_keys(codes: Sequence[Bytes], thresholds: NDArray[np.float64], elements: 
     total = np.zeros(sum(elements), np.float32)
     for key, (span, packed) in enumerate(_spans(elements)):
         for threshold in np.unique(thresholds[:, key]):
-            alike = [codes[rank][packed] for rank in np.flatnonzero(thresholds[:, key] == threshold)]
+            alike = [codes[rank][packed] for rank in np.flatnonzero(thresholds[:, key] == threshold).tolist()]
             for start in range(0, len(alike), MOST_SUMMED):
                 decode2(alike[start : start + MOST_SUMMED], threshold, total[span], True)
     return total
