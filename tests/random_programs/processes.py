@@ -1,4 +1,4 @@
-"""Runs a program with real processes under `gradkv launch`. As a script, this file is one of its workers."""
+"""Runs a program with real processes under `gradkv launch`. Run as a module, this file is a worker."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def run_in_processes(program: Program, folder: Path) -> list[Log]:
             if value := settings.pop(name, None):
                 options += [f"--{name.replace('_', '-')}", value]
         variables = {f"KVSTORE_{name.upper()}": str(value) for name, value in settings.items()}
-        command = [sys.executable, __file__, program.seed, numbers.start, numbers.stop, folder]
+        command = [sys.executable, "-m", __name__, program.seed, numbers.start, numbers.stop, folder]
         with Commands() as commands:
             commands.start_launcher(options, command, **variables).finish()
         for rank, log in enumerate(logs):
