@@ -13,8 +13,9 @@ bucket, or alone, at its next push.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -28,9 +29,10 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.payloads import shares_of_codes
 from kvstore.compression.plugins import is_built_in
 from kvstore.compression.registry import feedback_enabled, make_codec
-from kvstore.compression.sent_share import is_counted, is_watched, is_weighed
+from kvstore.compression.sent_share import SentShare, is_counted, is_watched, is_weighed
 from kvstore.validation import FLOAT32_MAX
 
+_SENT = attrgetter("sent")
 _RAW = "none"
 _TWO_BIT = "2bit"
 _FLOAT32 = np.dtype(np.float32)
@@ -117,7 +119,7 @@ class BucketEncoder:
         self.two_bit = self.codec if type(self.codec) is TwoBit else None
         self._warmup_rounds = 0 if self.codec is None else params.warmup_rounds
 
-        self._is_supported = (
+        self.is_supported = (
             encoders[0].dtype == _FLOAT32
             and not (has_arrays and params.momentum)
             and (self.codec is None or self._supports(self.codec))
@@ -143,7 +145,7 @@ class BucketEncoder:
         Returns:
             None if these pushes need `KeyEncoder.prepare`, which also raises the errors for wrong values.
         """
-        if not self._is_supported or type(flat) is not np.ndarray:
+        if not self.is_supported or type(flat) is not np.ndarray:
             return None
         if flat.dtype != _FLOAT32 or flat.shape != self._shape:
             return None
@@ -187,8 +189,7 @@ class BucketEncoder:
         else:
             payload = self._quantise(prepared, self.two_bit)
 
-        if any(map(is_counted, prepared.distinct_rounds)):
-            self._count(payload, prepared.rounds)
+        count_shares(payload, self.elements, prepared.rounds, map(_SENT, self.encoders))
         if any(map(is_weighed, prepared.distinct_rounds)):
             for encoder, gradient, round in zip(self.encoders, prepared.gradients(), prepared.rounds, strict=True):
                 encoder.sent.weigh(gradient, encoder.residual, round)
@@ -208,15 +209,25 @@ class BucketEncoder:
         codes, thresholds = kernels.quantise_keys(prepared.flat, residuals, self.elements, fixed, rounds)
         return BucketPayload(_TWO_BIT, codes, self._sizes, thresholds)
 
-    def _count(self, payload: BucketPayload, rounds: Sequence[int]) -> None:
-        """Tell each key's `SentShare` how much of the key the payload sends."""
-        if payload.codec == _TWO_BIT:
-            shares = shares_of_codes(payload.data, payload.sizes, self.elements)
-        else:
-            shares = [1.0] * len(self.encoders)
-        for encoder, share, round in zip(self.encoders, shares, rounds, strict=True):
-            if is_counted(round) and encoder.n:
-                encoder.sent.count_share(encoder.n, share, round)
+
+def count_shares(
+    payload: BucketPayload, elements: Sequence[int], rounds: Sequence[int], statistics: Iterable[SentShare]
+) -> None:
+    """Tell each key's `statistics` how much of the key a valid payload sends, if they sample the key's round."""
+    if not any(map(is_counted, set(rounds))):
+        return
+    shares = [1.0] * len(elements)
+    if payload.codec == _TWO_BIT:
+        shares = shares_of_codes(np.frombuffer(payload.data, np.uint8), payload.sizes, elements)
+    for sent, n, share, round in zip(statistics, elements, shares, rounds, strict=True):
+        if is_counted(round) and n:
+            sent.count_share(n, share, round)
+
+
+def joined_payload(codec: str, frames: Sequence[Any], metas: Sequence[Mapping[str, Any]]) -> BucketPayload:
+    """Return the received payloads of single keys as that of a bucket. It still has to pass `is_valid`."""
+    thresholds = [meta.get("threshold", math.nan) for meta in metas] if codec == _TWO_BIT else []
+    return BucketPayload(codec, b"".join(frames), [memoryview(frame).nbytes for frame in frames], thresholds)
 
 
 def _payload_sizes(codec: str, elements: Sequence[int]) -> list[int]:

@@ -129,6 +129,8 @@ def share_of_codes(data: Array, n: int) -> float:
 
 def shares_of_codes(data: Array, sizes: Sequence[int], elements: Sequence[int]) -> list[float]:
     """Return `share_of_codes` for each of several payloads that follow each other. They have `sizes` bytes, not 0."""
+    if len(sizes) == 1:
+        return [share_of_codes(data, elements[0])]
     starts = [0, *accumulate(sizes[:-1])]
     counts = np.add.reduceat(_SENT.take(data), starts, dtype=np.uint32).tolist()
 

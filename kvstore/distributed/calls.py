@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from kvstore.config import Config
-from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, Request, pushed_bytes
+from kvstore.distributed.operation import Answer, Operation, Part, Request, nothing, pushed_bytes
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.runtime.handle import Handle
@@ -26,6 +26,8 @@ log = logging.getLogger("kvstore")
 
 GRACE = 5.0
 """Seconds a caller waits beyond an operation's own deadline, which the worker's thread enforces."""
+MAX_LINGERING_BYTES = 1 << 20
+"""A larger push is sent at once, since it gains nothing from sharing a message."""
 WAVE = 8
 """Messages with values that are sent together, where keys are assigned, saved or loaded. Two waves are in flight."""
 
@@ -50,10 +52,6 @@ class Budget:
             fits = not self._used or self._used + size <= self._limit
             self._used += size if fits else 0
             return fits
-
-    def try_take_all(self, size: int) -> bool:
-        """Take room for several chunks, if they fit within the limit."""
-        return not size or (size <= self._limit and self.try_take(size))
 
     def add(self, size: int) -> None:
         """Take room, whether there is any or not."""
@@ -92,20 +90,6 @@ class CallLock:
         self.pushes = threading.RLock()
         """Held by every call that has to be alone, from its beginning to its end; taken before `calls`."""
         self.calls = threading.RLock()
-
-    @contextlib.contextmanager
-    def take(self, alone: bool) -> Iterator[bool]:
-        """Hold the lock for one call. With `alone`, also wait for the end of a push that is waiting for room.
-
-        Without `alone` the call may overtake such a push. Yields True if it is certain that none is in flight.
-        """
-        free = self.pushes.acquire(blocking=alone)
-        try:
-            with self.calls:
-                yield free
-        finally:
-            if free:
-                self.pushes.release()
 
     @contextlib.contextmanager
     def let_pass(self) -> Iterator[None]:
@@ -160,6 +144,8 @@ class Calls:
         """A call enters the context `waiting` while it waits for room."""
         self._config = config
         self._thread = thread
+        self.submit = thread.submit
+        """Hands over parts that need no room: all but pushes."""
         self._waiting = waiting
         self._budget = Budget(config.queue_bytes)
         self._give_room, self._on_settled = self._budget.give, self._settle  # bound once for all operations
@@ -172,16 +158,21 @@ class Calls:
         """Makes the last requests of a worker that leaves in good order. It raises no KVStoreError."""
         self._at_exit = AtExit(self._close_at_exit)
 
-    def begin(self, what: str, parts: int, longer: float = 0.0, **callbacks: Any) -> Operation:
+    def begin(
+        self,
+        what: str,
+        parts: int,
+        longer: float = 0.0,
+        finish: Callable[[], Any] = nothing,
+        failed: Callable[[KVStoreError], None] = nothing,
+    ) -> Operation:
         """Make an `Operation` of so many parts and with these callbacks, and the usual timeout.
 
         With `longer`, it has that many seconds more, for work on a server. Progress does not extend those.
         """
         now = time.monotonic()
         deadline = now + self._config.timeout + longer
-        operation = Operation(
-            what, deadline, parts, started=now, on_acknowledged=self._give_room, extends=not longer, **callbacks
-        )
+        operation = Operation(what, deadline, parts, now, finish, failed, self._give_room, not longer)
         operation.handle.interrupted = _Interruption(self, operation)
         return operation
 
@@ -190,13 +181,6 @@ class Calls:
         operation = self.begin(what, len(parts), longer, **callbacks)
         self._thread.submit(operation, parts)
         return operation.handle
-
-    def submit_single(self, operation: Operation, parts: list[Push | Pull], size: int) -> None:
-        """As `feed`, for the push or pull of one small key. `size` is that of the push."""
-        if not size or self._budget.try_take(size):
-            self._thread.submit_single(operation, parts)
-        else:
-            self.feed(operation, [parts])
 
     def check_room(self) -> None:
         """Wait until a push may begin: before anything is encoded, so that giving up changes nothing.
@@ -211,28 +195,23 @@ class Calls:
             if late is not None:
                 raise late
 
-    def feed(self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool = True) -> None:
-        """Submit batches as they are made; waits while too many pushed bytes are not acknowledged yet.
+    def feed(
+        self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool, may_linger: bool
+    ) -> KVStoreError | None:
+        """Submit batches as they are made, and wait while too many pushed bytes are not acknowledged yet.
 
-        Once a call has begun, its rounds are counted and all of it has to be delivered: after a timeout or Ctrl-C,
-        the rest is submitted regardless of the budget, and the error is raised at the end. Whatever this raises,
-        nothing writes to the caller's arrays afterwards. `holds_lock`: whether this thread has the store's lock.
+        Once a call has begun, its rounds are counted and all of it has to be delivered. So after a timeout or Ctrl-C,
+        the rest is submitted regardless of the budget.
+
+        Args:
+            holds_lock: whether this thread has the store's lock.
+            may_linger: see `WorkerThread.submit`.
+
+        Returns:
+            The error of a wait that has timed out, for the caller to raise.
         """
-        try:
-            late = self._feed(operation, batches, holds_lock)
-        except BaseException as error:
-            self.give_up(operation, KVStoreError(f"{operation.what} was interrupted: {type(error).__name__}"))
-            raise
-        if late is not None:
-            self.give_up(operation, late)
-            raise late
-
-    def _feed(self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool) -> KVStoreError | None:
         late: KVStoreError | None = None
         for batch in batches:
-            if self._budget.try_take_all(sum(map(pushed_bytes, batch))):
-                self._thread.submit(operation, batch)
-                continue
             ready: list[Part] = []
             for part in batch:
                 if (size := pushed_bytes(part)) and not self._budget.try_take(size):
@@ -243,7 +222,7 @@ class Calls:
                     )
                     self._budget.add(size)
                 ready.append(part)
-            self._thread.submit(operation, ready)
+            self._thread.submit(operation, ready, may_linger and sum(map(pushed_bytes, ready)) <= MAX_LINGERING_BYTES)
         return late
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
 
 import numpy as np
 from msgspec import structs
 
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Pull
-from kvstore.distributed.receiver import Receiver
-from kvstore.network.messages import ChunkEntry
-from kvstore.store import Keys
+from kvstore.distributed.operation import Pull, Push
+from kvstore.distributed.plan import Bucket
+from kvstore.distributed.receiver import Receiver, refused
+from kvstore.network.messages.data import ChunkEntry, PullBucket, ValueEntry
+from kvstore.network.wire import frame_bytes
+from kvstore.shared_types import Frame
 from kvstore.values.arrays import describe, memory_of
 from kvstore.values.cupy_batches import Writes
 from kvstore.values.dtypes import NDArray
-from kvstore.values.keys import mirrored
+
+_SERIALS = itertools.count()
+_NO_TARGET = np.empty(0, np.uint8)
 
 
 class Destination:
@@ -108,19 +112,95 @@ class NoDestination(Destination):
         pass
 
 
-def pull_parts(destinations: Sequence[Destination], priority: int) -> list[Pull]:
+class BucketDestination:
+    """Where the pulled values of a bucket go: straight into `flats`, the memory of the caller's arrays.
+
+    Only the uncompressed values of a synchronous store come in one frame. Compressed ones have a form for each key, and
+    asynchronous keys advance separately.
+    """
+
+    def __init__(self, bucket: Bucket, flats: list[NDArray]) -> None:
+        self.key = bucket
+        self.flats = flats
+        self.parts = 1 if type(bucket.keys[0].receiver) is Receiver and bucket.keys[0].sync else len(flats)
+
+    def pulls(self, priority: int) -> Sequence[Pull]:
+        """Return the parts that fill it."""
+        bucket = self.key
+        if self.parts == len(self.flats):
+            pulls = self.single_pulls([key.pull_entry(0) for key in bucket.keys], priority)
+        else:
+            rounds = [key.round if key.entered else 0 for key in bucket.keys]
+            epochs = [key.epoch for key in bucket.keys]
+            asked = PullBucket(next(_SERIALS), bucket.names, rounds, epochs, [key.reported for key in bucket.keys])
+            entry = ChunkEntry(bucket.names[0], 0, rounds[0], epochs[0], bucket=PullBucket(asked.serial))
+            receiver = bucket.keys[0].receiver
+            pulls = [
+                BucketPull(
+                    bucket.server,
+                    entry,
+                    _NO_TARGET,
+                    priority,
+                    receiver,
+                    keys=len(rounds),
+                    asked=asked,
+                    destination=self,
+                )
+            ]
+
+        for key in bucket.keys:
+            key.pulled_round = key.round
+        return pulls
+
+    def single_pulls(self, entries: Sequence[ChunkEntry], priority: int) -> list[Pull]:
+        """Return a part for each key."""
+        return [
+            Pull(self.key.server, entry, flat.view(np.uint8), priority, key.receiver, key.counters, key.contribution)
+            for key, entry, flat in zip(self.key.keys, entries, self.flats, strict=True)
+        ]
+
+
+class BucketPull(Pull, kw_only=True):
+    """The pull of the uncompressed values of a bucket. `blocked` has the pushes of later rounds that wait for it."""
+
+    asked: PullBucket
+    destination: BucketDestination
+    blocked: list[Push] = []  # noqa: RUF012  msgspec makes a new list for each instance
+
+    @property
+    def size(self) -> int:
+        return self.destination.key.nbytes
+
+    def ask(self) -> ChunkEntry:
+        return structs.replace(self.entry, bucket=self.asked)
+
+    def split(self) -> list[Pull]:
+        """Return a part for each key."""
+        return self.operation.split(self, self.destination.single_pulls(self.asked.split(), self.priority))
+
+    def take(self, value: ValueEntry, frame: Frame) -> None:
+        if frame_bytes(frame) != self.size:
+            raise refused(value, f"its bucket of {self.keys} keys has {frame_bytes(frame)} bytes, expected {self.size}")
+
+        values = np.frombuffer(frame, self.destination.flats[0].dtype)
+        stop = 0
+        for key, flat in zip(self.destination.key.keys, self.destination.flats, strict=True):
+            stop += key.elements
+            flat[...] = values[stop - key.elements : stop]
+            key.counters.pulled_bytes += key.nbytes
+
+
+Target: TypeAlias = Destination | BucketDestination
+
+
+def pull_parts(destinations: Sequence[Target], priority: int) -> list[Pull]:
     """Request the values of keys at the version that contains all pushes of this worker."""
     parts: list[Pull] = []
     for destination in destinations:
         parts += destination.pulls(priority)
-        destination.key.pulled_round = destination.key.round
+        if isinstance(destination, Destination):
+            destination.key.pulled_round = destination.key.round
     return parts
-
-
-def result_of_pull(names: Keys, out: Any, destinations: Sequence[Destination]) -> Any:
-    """Fill the outs of a finished pull, and return the call's result in the form of its `names`."""
-    results = finish_all(destinations)
-    return mirrored(names, results) if out is None else out
 
 
 def finish_all(destinations: Sequence[Destination]) -> list[Any]:
@@ -130,16 +210,14 @@ def finish_all(destinations: Sequence[Destination]) -> list[Any]:
     return results
 
 
-def avoid_overlap(destinations: Sequence[Destination], values: Sequence[Any]) -> None:
+def avoid_overlap(destinations: Sequence[Destination], values: Mapping[DistKey, Any]) -> None:
     """Pull into new arrays first if the pushed array or the `out` of one key overlaps that of another in memory.
 
     Values are encoded while others are pulled already. The same memory for the value and the out of one key is no
     trouble: a chunk is pulled after it was pushed.
     """
-    arrays = [*enumerate(values), *((number, pulled.flat) for number, pulled in enumerate(destinations))]
-    spans = sorted(
-        {(*_span(array), number) for number, array in arrays if isinstance(array, np.ndarray) and array.size}
-    )
+    arrays = [*values.items(), *((pulled.key, pulled.flat) for pulled in destinations)]
+    spans = sorted({(*_span(array), id(key)) for key, array in arrays if isinstance(array, np.ndarray) and array.size})
     if any(stop > start for (_, stop, _), (start, _, _) in itertools.pairwise(spans)):
         for destination in destinations:
             destination.detach()

@@ -23,60 +23,43 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from operator import attrgetter
+from typing import Any
 
 import msgspec
 
-from kvstore.compression.encoder import Prepared
 from kvstore.distributed.calls import Calls
-from kvstore.distributed.destination import Destination, pull_parts
+from kvstore.distributed.destination import Target
 from kvstore.distributed.key import DistKey, listed
-from kvstore.distributed.operation import Operation, Part, Pull, Push
-from kvstore.distributed.pushes import KeyPush, push_of, push_parts, refusals
-from kvstore.distributed.receiver import Receiver
-from kvstore.distributed.single import Single
-from kvstore.errors import KVStoreError, NonFiniteError
+from kvstore.distributed.operation import Operation, Part
+from kvstore.distributed.pushes import KeyPush, push_parts, refusals
+from kvstore.errors import KVStoreError, NonFiniteError, OperationTimeoutError
 from kvstore.runtime.handle import Handle
-from kvstore.runtime.trace import ENCODE, Trace
-from kvstore.shared_types import Key
+from kvstore.runtime.trace import Trace
 
 log = logging.getLogger("kvstore")
-
-SMALL_BATCH = 256
-"""So many small keys are handed to the sending thread at once, so that servers work while the next ones are encoded."""
-
-
-class _BegunPush(NamedTuple):
-    """The rounds of a push that is being made, and the `error` that keeps it from coming, if that is known."""
-
-    rounds: dict[DistKey, int]
-    priority: int
-    error: KVStoreError | None = None
+_PARTS = attrgetter("parts")
+_ROUND = attrgetter("round")
 
 
-class _NoteError(msgspec.Struct, frozen=True, gc=False):
-    """Records an error that has aborted the `rounds` of a call."""
+class _Call(msgspec.Struct, frozen=True, gc=False):
+    """The `keys` of a push or a pull, and the round of each. Calling it records an error that has aborted them."""
 
     owner: Rounds
-    rounds: dict[DistKey, int]
+    keys: Sequence[DistKey]
+    rounds: tuple[int, ...]
 
     def __call__(self, error: KVStoreError) -> None:
         if error.round is not None:
-            for key, number in self.rounds.items():
+            for key, number in zip(self.keys, self.rounds, strict=True):
                 key.aborts_raised_until = max(key.aborts_raised_until, number)
                 key.has_aborted_residual = True
             self.owner.aborts += 1
 
-
-class _CountWait(msgspec.Struct, frozen=True, gc=False):
-    """Counts the time in which the caller waits for some keys, not all that the call takes."""
-
-    keys: Collection[DistKey]
-
-    def __call__(self, seconds: float) -> None:
+    def count_wait(self, seconds: float) -> None:
+        """Count the time in which the caller waits for the keys, not all that the call takes."""
         for key in self.keys:
             key.counters.wait_seconds += seconds / len(self.keys)
 
@@ -93,127 +76,52 @@ class Rounds:
         """Grows whenever this worker learns of an aborted round."""
         self._calls = calls
         self._trace = trace
-        self._begun: _BegunPush | None = None
+        self._begun: tuple[_Call, int, KVStoreError | None] | None = None
+        """The push that is being made, its priority, and the error that keeps it from coming, if that is known."""
         self._encoder: threading.Thread | None = None
 
-    def pull(
-        self,
-        destinations: Sequence[Destination],
-        priority: int,
-        finish: Callable[[], Any],
-        receivers: Mapping[Key, Receiver] | None = None,
-    ) -> Handle:
-        """Start a pull. `receivers` take the place of the keys' own."""
-        parts = pull_parts(destinations, priority)
-        if receivers is not None:
-            for part in parts:
-                part.receiver = receivers.get(part.entry.key, part.receiver)
-        rounds = {destination.key: destination.key.round for destination in destinations}
-        operation = self._begin("pull", rounds, len(parts), finish)
-        self._calls.feed(operation, [parts])
+    def pull(self, keys: Sequence[DistKey], parts: Sequence[Part], finish: Callable[[], Any]) -> Handle:
+        """Start a pull of these keys."""
+        operation = self._begin("pull", _Call(self, keys, tuple(map(_ROUND, keys))), len(parts), finish)
+        self._calls.submit(operation, parts, may_linger=_may_linger(keys))
         return operation.handle
 
     def push(
         self,
+        keys: Sequence[DistKey],
         pushes: Sequence[KeyPush],
-        destinations: Sequence[Destination],
+        destinations: Sequence[Target],
         priority: int,
         finish: Callable[[], Any],
         in_background: bool = False,
         is_local_steps: bool = False,
     ) -> Handle:
-        """Submit the next round of keys as it is encoded; if that fails, the missing chunks abort the round.
+        """Submit the next round of `keys` as it is encoded; if that fails, the missing chunks abort the round.
 
         With `in_background`, this only counts the round, and a thread encodes it. Call `join` before any other method.
         With that or `is_local_steps`, an error of the encoding is logged, and the handle fails as on the other ranks.
         """
-        rounds = {push.key: push.round for push in pushes}
-        parts = sum(push.parts for push in pushes) + sum(pulled.parts for pulled in destinations)
-        operation = self._begin("pushpull" if destinations else "push", rounds, parts, finish)
+        call = self._next_rounds(keys)
+        parts = sum(map(_PARTS, [*pushes, *destinations]))
+        operation = self._begin("pushpull" if destinations else "push", call, parts, finish)
+        self._begun = call, priority, None
+        for key in keys:
+            key.round += 1
+            key.counters.pushes += 1
+
         batches = push_parts(pushes, destinations, priority, self._trace, starts_small=is_local_steps)
-        self._begun = _BegunPush(rounds, priority)
         if in_background:
-            for key, number in rounds.items():  # `batches` would count it only when the thread runs
-                key.round = number
-            self._start_encoder(operation, batches, list(rounds))
+            self._start_encoder(operation, batches, keys)
         elif is_local_steps:
-            self._feed_or_abort(operation, batches, list(rounds), holds_lock=True)
-        elif len(pushes) == 1 and pushes[0].may_linger and not destinations:
-            self._linger(operation, batches)
+            self._feed_or_abort(operation, batches, keys, holds_lock=True)
         else:
-            self._feed(operation, batches, holds_lock=True)
+            self._feed(operation, batches, holds_lock=True, may_linger=_may_linger(keys))
         return operation.handle
-
-    def pull_single(self, out: Single, priority: int) -> Handle:
-        operation = self._begin("pull", {out.key: out.key.round}, 1, out.finish)
-        self._calls.submit_single(operation, [_pull_of(out, priority)], 0)
-        return operation.handle
-
-    def pull_singles(self, outs: Sequence[Single], priority: int, result: Any) -> Handle:
-        rounds = {out.key: out.key.round for out in outs}
-        operation = self._begin("pull", rounds, len(outs), partial(_finish_all, outs, result))
-        self._calls.feed(operation, [[_pull_of(out, priority) for out in outs]])
-        return operation.handle
-
-    def push_singles(
-        self, keys: Sequence[DistKey], prepared: Sequence[Prepared], outs: Sequence[Single], priority: int, result: Any
-    ) -> Handle:
-        """As `push`, for a list of small keys. Their pulls follow the last push, so `outs` may overlap the values."""
-        rounds = {key: push.round for key, push in zip(keys, prepared, strict=True)}
-        finish = partial(_finish_all, outs, result)
-        operation = self._begin("pushpull" if outs else "push", rounds, len(keys) + len(outs), finish)
-
-        def batches() -> Iterator[list[Part]]:
-            batch: list[Part] = []
-            try:
-                for key, push in zip(keys, prepared, strict=True):
-                    batch.append(self._encode_single(key, push, priority))
-                    if len(batch) == SMALL_BATCH:
-                        full, batch = batch, []
-                        yield full
-            except GeneratorExit:
-                raise
-            except BaseException:  # the residuals count these pushes as sent
-                yield batch
-                raise
-            yield batch + [_pull_of(out, priority) for out in outs]
-
-        self._begun = _BegunPush(rounds, priority)
-        self._feed(operation, batches(), holds_lock=True)
-        return operation.handle
-
-    def push_single(self, key: DistKey, prepared: Prepared, out: Single | None, priority: int) -> Handle:
-        """As `push`, for a key of one chunk."""
-        rounds = {key: prepared.round}
-        self._begun = _BegunPush(rounds, priority)
-        try:
-            push = self._encode_single(key, prepared, priority)
-            if out is None:
-                operation = self._begin("push", rounds, 1, _nothing)
-                self._calls.submit_single(operation, [push], push.size)
-            else:
-                operation = self._begin("pushpull", rounds, 2, out.finish)
-                self._calls.submit_single(operation, [push, _pull_of(out, priority)], push.size)
-        except BaseException:
-            self.make_up()  # servers ignore this if the push itself has come
-            raise
-        self._begun = None
-        return operation.handle
-
-    def _encode_single(self, key: DistKey, prepared: Prepared, priority: int) -> Push:
-        started = time.perf_counter()
-        key.round = prepared.round
-        key.counters.pushes += 1
-        push = push_of(key, key.round, key.encoder.encode_single(prepared), priority)
-        key.counters.encode_seconds += time.perf_counter() - started
-        if self._trace is not None:
-            self._trace.add(ENCODE, key.key, key.round, started)
-        return push
 
     @property
-    def is_idle(self) -> bool:
-        """Whether neither `join` nor `make_up` has anything to do."""
-        return self._encoder is None and self._begun is None
+    def is_pushing(self) -> bool:
+        """Whether a push has begun, and has been neither submitted nor aborted."""
+        return self._begun is not None
 
     def join(self) -> None:
         """Wait until a push in the background is encoded and submitted, so that calls reach the servers in order."""
@@ -221,24 +129,27 @@ class Rounds:
             self._encoder.join()  # its waits for room have deadlines
             self._encoder = None
 
-    def _feed(self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool) -> None:
+    def _feed(
+        self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool, may_linger: bool = False
+    ) -> None:
+        """Submit all batches, or else abort the rest. After an exception, nothing writes to the caller's arrays."""
         try:
-            self._calls.feed(operation, self._until_all_are_taken(batches), holds_lock)
-        except BaseException:
-            self.make_up()
+            late = self._calls.feed(operation, batches, holds_lock, may_linger)
+            self._begun = None
+            if late is not None:
+                raise late
+        except BaseException as error:
+            text = f"{operation.what} was interrupted: {type(error).__name__}"
+            try:
+                self._calls.give_up(
+                    operation, error if isinstance(error, OperationTimeoutError) else KVStoreError(text)
+                )
+            finally:
+                self.make_up()
             raise
-
-    def _linger(self, operation: Operation, batches: Iterable[Sequence[Part]]) -> None:
-        try:
-            pushes = [part for batch in batches for part in batch if isinstance(part, Push)]
-            self._calls.submit_single(operation, [*pushes], sum(push.size for push in pushes))
-        except BaseException:
-            self.make_up()
-            raise
-        self._begun = None
 
     def _feed_or_abort(
-        self, operation: Operation, batches: Iterable[Sequence[Part]], keys: list[DistKey], holds_lock: bool
+        self, operation: Operation, batches: Iterable[Sequence[Part]], keys: Sequence[DistKey], holds_lock: bool
     ) -> None:
         def encoded() -> Iterator[Sequence[Part]]:
             try:
@@ -250,10 +161,10 @@ class Rounds:
                 self._calls.give_up(operation, KVStoreError(str(error), **error.facts | {"round": keys[0].round}))
                 raise
 
-        with contextlib.suppress(Exception):  # `Calls.feed` has failed the handle
+        with contextlib.suppress(Exception):  # `_feed` has failed the handle
             self._feed(operation, encoded(), holds_lock)
 
-    def _start_encoder(self, operation: Operation, batches: Iterable[Sequence[Part]], keys: list[DistKey]) -> None:
+    def _start_encoder(self, operation: Operation, batches: Iterable[Sequence[Part]], keys: Sequence[DistKey]) -> None:
         encode = partial(self._feed_or_abort, operation, batches, keys, holds_lock=False)
         encoder = threading.Thread(target=encode, name="kvstore-encoder", daemon=True)
         # The last result can arrive before the thread has updated that key's codec state, which the caller may read.
@@ -262,15 +173,13 @@ class Rounds:
         encoder.start()
         self._encoder = encoder
 
-    def _begin(self, what: str, rounds: dict[DistKey, int], parts: int, finish: Callable[[], Any]) -> Operation:
-        what = f"{what} of {listed([*rounds])}"
-        operation = self._calls.begin(what, parts, finish=finish, failed=_NoteError(self, rounds))
-        operation.handle.on_waited = _CountWait(rounds)
-        return operation
+    def _next_rounds(self, keys: Sequence[DistKey]) -> _Call:
+        return _Call(self, keys, tuple([key.round + 1 for key in keys]))
 
-    def _until_all_are_taken(self, batches: Iterable[Sequence[Part]]) -> Iterator[Sequence[Part]]:
-        yield from batches
-        self._begun = None  # `Calls.feed` asks for more, so it has handed over the last batch
+    def _begin(self, what: str, call: _Call, parts: int, finish: Callable[[], Any]) -> Operation:
+        operation = self._calls.begin(f"{what} of {listed(call.keys)}", parts, 0.0, finish, call)
+        operation.handle.on_waited = call.count_wait
+        return operation
 
     def refuse(self, keys: Sequence[DistKey], priority: int, error: NonFiniteError) -> NonFiniteError:
         """Abort the next round of `keys`, and return the error for all ranks to raise."""
@@ -293,38 +202,26 @@ class Rounds:
 
     def leave_out(self, keys: Sequence[DistKey], priority: int, error: KVStoreError) -> Handle | None:
         """Abort the next round of `keys` for this reason, without waiting for the servers to have it."""
-        self._begun = _BegunPush({key: key.round + 1 for key in keys}, priority, error)
+        self._begun = self._next_rounds(keys), priority, error
         return self.make_up()
 
     def make_up(self) -> Handle | None:
         """If a push was given up, notify the servers that the rest of it does not come."""
-        begun = self._begun
-        if begun is None or not begun.rounds:
+        if self._begun is None or not self._begun[0].keys:
             return None
-        for key, number in begun.rounds.items():
+        call, priority, error = self._begun
+        for key, number in zip(call.keys, call.rounds, strict=True):
             key.round = key.aborts_raised_until = number
         self.aborts += 1
-        keys = list(begun.rounds)
-        parts = refusals(keys, begun.priority, begun.error or _failed(keys))
+        parts = refusals(call.keys, priority, error or _failed(call.keys))
         handle = self._calls.start("the rest of a push that failed", parts)
         self._begun = None
         return handle
 
 
-def _pull_of(out: Single, priority: int) -> Pull:
-    pull = out.part(priority)
-    out.key.pulled_round = out.key.round
-    return pull
-
-
-def _finish_all(outs: Sequence[Single], result: Any) -> Any:
-    for out in outs:
-        out.finish()
-    return result
-
-
-def _nothing() -> None:
-    pass
+def _may_linger(keys: Sequence[DistKey]) -> bool:
+    """Return whether a call is for one small key or one table, so that the next call should share its message."""
+    return len(keys) == 1 and (keys[0].is_small or keys[0].template.row_sparse)
 
 
 def _failed(keys: Sequence[DistKey]) -> KVStoreError:

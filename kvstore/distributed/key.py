@@ -27,7 +27,7 @@ from kvstore.values.magnitude import LeftOut
 from kvstore.values.update_terms import UpdateTerms
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True, weakref_slot=True)
 class DistKey:
     """One key of one worker.
 
@@ -74,20 +74,26 @@ class DistKey:
     sent_as: Counter[str] = field(default_factory=Counter)
     receiver: Receiver = field(default_factory=Receiver)
     _params: tuple[CompressionPolicy | None, Params] = field(default=(None, RAW), init=False)
+    elements: int = field(init=False)
+    nbytes: int = field(init=False)
+    chunks: range = field(init=False)
+    is_small: bool = field(init=False)
+    encoder: KeyEncoder = field(init=False)
+    _parts: list[slice] = field(init=False)
 
     def __post_init__(self) -> None:
         self.elements = math.prod(self.template.shape)
         self.chunks = range(chunk_count(self.elements, self.chunk_elements))
         self._parts = [slice(*chunk_range(chunk, self.elements, self.chunk_elements)) for chunk in self.chunks]
+        self.nbytes = self.elements * self.dtype.itemsize
+        self.is_small = len(self.chunks) == 1 and not self.template.row_sparse
+        """Whether it is dense, and has a single chunk."""
         self.encoder = self.new_encoder()
 
-    @property
-    def is_small(self) -> bool:
-        """Whether it is dense, and has a single chunk."""
-        return len(self.chunks) == 1 and not self.template.row_sparse
-
-    def params(self, policy: CompressionPolicy) -> Params:
+    def params(self, policy: CompressionPolicy | None) -> Params:
         """Return the parameters of its pushes under this setting."""
+        if policy is None:
+            return RAW
         if self._params[0] is not policy:
             self._params = policy, policy.params_for(self.key, self.elements, self.dtype) if self.trainable else RAW
         return self._params[1]
@@ -118,7 +124,11 @@ class DistKey:
     def follow(self, policy: CompressionPolicy | None) -> None:
         """Choose the receiver for the pulls of this setting. One that still suits keeps its copy of the value."""
         policy = policy if self.trainable else None
-        if policy is not None and policy.pull_codec_for(self.key, self.elements, self.dtype) is not None:
+        codec = None if policy is None else policy.pull_codec_for(self.key, self.elements, self.dtype)
+        if codec is not None and not codec.compresses(self.template.shape):
+            self.receiver = Receiver()
+            self.receiver.credit = HeldCopy.credit  # it must not hold up the compressed pulls that are queued behind it
+        elif codec is not None:
             if not isinstance(self.receiver, HeldCopy):
                 self.receiver = HeldCopy(self.key, self.elements, self.dtype, self.chunk_elements)
         elif policy is not None and self._has_lossless_pulls(policy):
@@ -147,11 +157,7 @@ class DistKey:
 
     def chunk_bytes(self, chunk: int) -> int:
         part = self._parts[chunk]
-        return (part.stop - part.start) * self.dtype.itemsize
-
-    @property
-    def nbytes(self) -> int:
-        return self.elements * self.dtype.itemsize
+        return int(part.stop - part.start) * self.dtype.itemsize
 
     @property
     def raw_pulled_bytes(self) -> int:
@@ -193,13 +199,17 @@ class DistKey:
             trainable=self.trainable,
         )
 
-    def pull_entry(self, chunk: int) -> ChunkEntry:
-        """Return what a pull of this chunk asks for: the value after all pushes of this worker."""
+    @property
+    def reported(self) -> int:
+        """The last round whose abort a pull need not report."""
         # Earlier pulls have reported the aborted rounds up to theirs. A pull of the current round may have failed for
         # another reason, such as a timeout, so that round is reported again.
         reported = self.pulled_round if self.pulled_round < self.round else self.round - 1
-        report_aborts_after = reported if reported > self.aborts_raised_until else self.aborts_raised_until
-        return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, report_aborts_after)
+        return reported if reported > self.aborts_raised_until else self.aborts_raised_until
+
+    def pull_entry(self, chunk: int) -> ChunkEntry:
+        """Return what a pull of this chunk asks for: the value after all pushes of this worker."""
+        return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, self.reported)
 
     def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:
         """Return the flat sum of the arrays of several devices, in their order and the key's dtype.

@@ -1,6 +1,6 @@
 """What a caller waits for: an operation, and the parts that it is made of. `session` describes how they are used.
 
-A round of small keys has thousands of parts in flight. They, and the callbacks of an operation, are structs that the
+A round of small keys has thousands of parts in flight. They, the operations and their callbacks are structs that the
 garbage collector does not track, or else its full collections would take a fifth of the round. So an operation breaks
 its reference cycles itself when it ends.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 import numpy as np
@@ -31,14 +31,15 @@ Answer: TypeAlias = tuple[Any, Sequence[Frame]]
 """The message that a request was answered with, and its frames."""
 UNTIL_DEADLINE = math.inf
 """The `timeout` of a request that may wait on the other side for as long as its operation lasts."""
+_UNSUBMITTED: Any = None
+_P = TypeVar("_P", "Push", "Pull")
 
 
-def _nothing() -> None:
-    pass
+def nothing(*_: object) -> None:
+    """A callback that does nothing."""
 
 
-@dataclass(eq=False)
-class Operation:
+class Operation(msgspec.Struct, eq=False, gc=False):
     """Something that a caller waits for. `what` names it in errors ("pull of 'w'"); times are monotonic seconds.
 
     It belongs to the worker's thread from the first part that is handed over until it is done. So does the caller's
@@ -49,23 +50,26 @@ class Operation:
     what: str
     deadline: float
     parts: int
-    error: KVStoreError | None = None
-    done: bool = False
-    """Nothing is waited for any more, and nothing is written to the caller's memory."""
     started: float = 0.0
-    finish: Callable[[], Any] = _nothing
+    finish: Callable[[], Any] = nothing
     """Makes the result once all parts are done."""
-    failed: Callable[[KVStoreError], None] = lambda error: None
+    failed: Callable[[KVStoreError], None] = nothing
     """Receives the error that ends the operation, before the caller does."""
-    on_acknowledged: Callable[[int], None] = lambda size: None
+    on_acknowledged: Callable[[int], None] = nothing
     """Receives the size in bytes of pushed chunks that the server has, or that are given up."""
     extends: bool = True
     """Whether progress moves the deadline."""
+    error: KVStoreError | None = None
+    done: bool = False
+    """Nothing is waited for any more, and nothing is written to the caller's memory."""
     acknowledged_at: float | None = None
     """When a server last acknowledged one of its pushes."""
     has_values: bool = False
     pushed_bytes: int = 0
     pulled_bytes: int = 0
+    timeout: float = 0.0
+    all_parts: int = 0
+    handle: Handle = _UNSUBMITTED
 
     def __post_init__(self) -> None:
         self.timeout, self.all_parts = self.deadline - self.started, self.parts
@@ -77,6 +81,15 @@ class Operation:
         """Let the timeout run from the time of some progress."""
         if self.extends and progressed_at + self.timeout > self.deadline:
             self.deadline = progressed_at + self.timeout
+
+    def split(self, bucket: Push | Pull, parts: list[_P]) -> list[_P]:
+        """Count the parts of single keys in place of their bucket, and return them."""
+        self.parts += len(parts) - 1
+        self.all_parts += len(parts) - 1
+        for part in parts:
+            part.operation = self
+            part.departure = bucket.departure
+        return parts
 
     def note_value(self, size: int, now: float) -> None:
         """Note that a pulled value of so many bytes has arrived."""
@@ -110,14 +123,12 @@ class Operation:
 
     def _release_call(self) -> None:
         """Drop what refers to the caller's arrays, and the handle's reference to this operation, which is a cycle."""
-        self.finish = _nothing
+        self.finish = nothing
         self.handle.interrupted = None
 
     def release(self, *parts: Part) -> None:
         """Give back the room that pushes took: the server has them, or they will never be sent."""
-        for part in parts:
-            if isinstance(part, Push):
-                self.on_acknowledged(part.size)
+        self.on_acknowledged(sum(map(pushed_bytes, parts)))
 
     def refuse(self, parts: Iterable[Part], error: KVStoreError) -> None:
         """End with an error because no thread is there to take these parts."""
@@ -125,11 +136,8 @@ class Operation:
         self.release(*parts)
 
 
-_UNSUBMITTED: Any = None
-
-
 class Push(msgspec.Struct, eq=False, gc=False):
-    """An encoded chunk on its way to a server."""
+    """An encoded chunk, or a bucket of small keys, on its way to a server."""
 
     server: int
     entry: PushEntry
@@ -142,9 +150,16 @@ class Push(msgspec.Struct, eq=False, gc=False):
     size: int = 0
     """That of the frame."""
     departure: Departure = _UNSUBMITTED
+    keys: int = 1
+    """How many keys its entry names."""
 
     def __post_init__(self) -> None:
         self.size = frame_bytes(self.frame)
+
+    def split(self) -> list[Push]:
+        """Return a part for each key of its bucket."""
+        pushes = [Push(self.server, entry, frame, self.priority) for entry, frame in self.entry.split(self.frame)]
+        return self.operation.split(self, pushes)
 
 
 class Pull(msgspec.Struct, eq=False, gc=False):
@@ -165,6 +180,7 @@ class Pull(msgspec.Struct, eq=False, gc=False):
     operation: Operation = _UNSUBMITTED
     """What waits for the value; set when it is submitted."""
     departure: Departure = _UNSUBMITTED
+    keys: int = 1
 
     @property
     def size(self) -> int:

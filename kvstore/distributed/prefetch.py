@@ -1,138 +1,150 @@
-"""Spares a loop of blocking pulls its round trips, by fetching the values of its next keys along with the first.
+"""Spares a loop of blocking pulls its round trips, by fetching the values of its next keys ahead of time.
 
 A script may push all its keys, and then pull them one by one. On a synchronous store, the value of a key after a round
-does not depend on when it is fetched. So the first of those pulls also asks for every other small key that is pushed,
-and that a blocking call pulled by itself in its previous round. Keys that a worker never pulls are never fetched.
+does not depend on when it is fetched. So once the order of such pulls has repeated, a pull also starts the next ones.
 
-A pull waits briefly for its own prefetched value. If that does not come, it is an ordinary pull, with the usual
-deadline and errors. So a prefetch never fails a call, and no pull waits for another key.
+A *run* is a series of blocking pulls of single small keys. It ends at any other call, except at a push of keys that it
+does not pull later. These rules keep prefetching invisible:
 
-Another rank's `set_value` must show from this worker's next round on. So prefetched values are dropped when it asks for
-the result of a later push, and at any call other than a push or a pull.
+- A prefetched value is used only within its run. So a read never goes back to an older value.
+- `set_value` tells all workers to drop theirs, and to learn the order anew.
+- If a run ends before its prefetched values are used, nothing is ever prefetched across that point again. So a loop
+  does not download more than it pulls, except in the one round in which it changes its habit.
+- Only as much is prefetched as the link delivers in a tenth of the timeout, so no pull times out behind it.
+- A prefetch that has failed is repeated as an ordinary pull, which raises the usual errors.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
-import threading
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 import numpy as np
 
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.key import DistKey, listed
-from kvstore.distributed.operation import Operation, Pull
-from kvstore.distributed.single import Single
+from kvstore.distributed.operation import Pull
+from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import ValueEntry
-from kvstore.runtime.interrupts import interruptible
+from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Frame, Key
 
 log = logging.getLogger("kvstore")
 
 MANY_KEYS = 64
 """A script that waits for so many different keys in turn is told the faster way."""
-PATIENCE = 1.0
-"""Seconds that a pull waits for its prefetched value, before it asks again."""
+MAX_PREFETCH_BYTES = 1 << 20
+"""What is prefetched at once. That is the size of a chunk, so it delays other pulls no more than a large key does."""
 
 
-class _EarlyPull(Pull):
-    has_arrived: bool = False
-    awaited: threading.Event | None = None
+class Prefetch(Pull, kw_only=True):
+    """The pull of a key that the script has not asked for yet. Many share an operation, so each has its own handle."""
+
+    arrival: Handle
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
         Pull.take(self, value, frame)
-        self.has_arrived = True
-        if self.awaited is not None:
-            self.awaited.set()
+        self.arrival.resolve(None)
+
+    def wait(self, calls: Calls) -> bool:
+        """Wait for the value, and return whether it has arrived."""
+        started = time.perf_counter()
+        with contextlib.suppress(KVStoreError):
+            calls.wait(self.arrival)
+        self.counters.wait_seconds += time.perf_counter() - started
+        return self.arrival.succeeded()
 
 
 class Prefetcher:
-    """Callers hold the store's lock, except in `await_value`."""
+    """Learns the order of a script's blocking pulls, and starts them early. Callers hold the store's lock."""
 
-    def __init__(self, calls: Calls, keys: Mapping[Key, DistKey], enabled: bool) -> None:
-        self._calls, self._keys, self._enabled = calls, keys, enabled
-        self._pulled_at: dict[Key, int] = {}
-        """The round of each key's last blocking pull."""
-        self._expected: dict[Key, None] = {}
-        """The keys that are pushed, and to be prefetched."""
-        self._started: dict[DistKey, tuple[_EarlyPull, Operation]] = {}
-        self._has_pushed_since = False
+    def __init__(self, calls: Calls, thread: WorkerThread, keys: Mapping[Key, DistKey], timeout: float) -> None:
+        self._calls = calls
+        self._thread = thread
+        self._keys = keys
+        self._timeout = timeout
 
-    def note_push(self, keys: Sequence[DistKey], is_pulled: bool) -> None:
-        """Call it before the keys count their next round. `is_pulled`: the same call pulls them."""
-        self._has_pushed_since = True
-        if is_pulled:
-            self.note_request()
-        for key in keys if self._pulled_at else ():
-            if key in self._started:  # its unanswered pull would hold this push back
-                self._abandon(self._started.pop(key))
-            if not is_pulled and self._pulled_at.get(key.key) == key.round:
-                self._expected[key.key] = None
-            else:
-                self._expected.pop(key.key, None)
+        self._successors: dict[Key, tuple[Key | None, bool]] = {}
+        """By key, the one that its run pulled next, and whether the run before did the same."""
+        self._unreliable: set[Key | None] = set()
+        """The keys after which a run has ended with unused values."""
+        self._overwrites = 0
 
-    def note_request(self) -> None:
-        """Call it before any pull that goes to the servers."""
-        if self._has_pushed_since and self._started:
-            self.clear()
+        self._last: Key | None = None
+        """The key that the current run has pulled last."""
+        self._touched: set[DistKey] = set()
+        """The keys that were pushed or pulled since the run began."""
+        self._started: dict[DistKey, Prefetch] = {}
+        self._handle = Handle("prefetch")
 
-    def await_value(self, key: DistKey) -> None:
-        """If the key's prefetch is in flight, wait until its value has arrived or it has failed, or for `PATIENCE`."""
-        if (prefetch := self._started.get(key)) is None or prefetch[0].has_arrived:
+    def note_pull(self, key: DistKey) -> Prefetch | None:
+        """Note a blocking pull of a small key, and return its prefetch if there is one."""
+        if self._overwrites != (overwrites := self._thread.state_machine.overwrites):
+            self._overwrites = overwrites
+            self._last = None
+            self._successors.clear()
+            self.end_run()
+        if key in self._touched or (self._started and key not in self._started):
+            self.end_run()
+
+        self._link(key.key)
+        self._touched.add(key)
+        prefetch = self._started.pop(key, None)
+        return prefetch if prefetch and prefetch.entry.round == key.round else None
+
+    def note_push(self, keys: Sequence[DistKey]) -> None:
+        if self._started and not self._started.keys().isdisjoint(keys):
+            self.end_run()
+        self._touched.update(keys)
+
+    def start(self, key: DistKey, seconds: float, priority: int) -> None:
+        """Prefetch the keys that usually follow `key`, whose pull has just taken so many seconds."""
+        if self._last != key.key or self._started:  # another thread has made a call meanwhile
             return
-        (pull, operation), ended, started = prefetch, threading.Event(), time.perf_counter()
-        pull.awaited = ended
-        operation.handle.observe(lambda _: ended.set())
-        if not pull.has_arrived:
-            with interruptible():
-                ended.wait(PATIENCE)
-        key.counters.wait_seconds += time.perf_counter() - started
 
-    def fill(self, target: Single) -> bool:
-        """Note a blocking pull. If its value has arrived already, write it and return True."""
-        key = target.key
-        if not self._enabled:
-            return False
-        self._pulled_at[key.key] = key.round
-        self._expected.pop(key.key, None)
-        if (prefetch := self._started.get(key)) is None or not prefetch[0].has_arrived:
-            return False
-        pull, _ = self._started.pop(key)
-        if pull.entry.round != key.round:  # a round was aborted since
-            return False
-        target.flat.view(np.uint8)[:] = pull.target
-        return True
-
-    def start(self, priority: int) -> None:
-        """Ask for the expected keys, after a pull with this priority."""
-        expected, self._expected = [self._keys[name] for name in self._expected], {}
-        keys = [key for key in expected if key.pulled_round < key.round and key.is_small]
-        if not keys:
-            return
-        self._has_pushed_since = False
-        operation = self._calls.begin(f"prefetch of {listed(keys)}", len(keys))
-        operation.extends = False  # so that it is never reported as a wait for other workers
-        pulls = [
-            _EarlyPull(
-                key.server(0), key.pull_entry(0), np.empty(key.nbytes, np.uint8), priority, key.receiver, key.counters
+        room = min(key.nbytes * self._timeout / 10 / max(seconds, 1e-6), MAX_PREFETCH_BYTES)
+        name, has_repeated = self._successors.get(key.key, (None, False))
+        while name is not None and has_repeated and key.key not in self._unreliable:
+            key = self._keys[name]
+            room -= key.nbytes
+            is_new = key.pulled_round < key.round and key not in self._touched and key not in self._started
+            if room < 0 or not (is_new and key.is_small):
+                break
+            target = np.empty(key.nbytes, np.uint8)
+            self._started[key] = Prefetch(
+                key.server(0), key.pull_entry(0), target, priority, key.receiver, key.counters, arrival=Handle("pull")
             )
-            for key in keys
-        ]
-        self._started.update((key, (pull, operation)) for key, pull in zip(keys, pulls, strict=True))
-        self._calls.feed(operation, [pulls])
+            name, has_repeated = self._successors.get(name, (None, False))
 
-    def clear(self) -> None:
+        if self._started:
+            pulls = [*self._started.values()]
+            what = f"pull of {listed([*self._started])}"
+            self._handle = self._calls.start(what, pulls, failed=partial(_fail, [pull.arrival for pull in pulls]))
+
+    def end_run(self) -> None:
         """Drop all that was prefetched."""
-        started, self._started = self._started, {}
-        for prefetch in started.values():
-            self._abandon(prefetch)
+        if self._started:
+            self._unreliable.add(self._last)
+            self._started.clear()
+            self._handle.give_up()  # an unanswered pull would hold back the key's next push
+        self._link(None)
+        self._touched.clear()
 
-    def _abandon(self, prefetch: tuple[_EarlyPull, Operation]) -> None:
-        pull, operation = prefetch
-        if not (pull.has_arrived or operation.done):
-            self._calls.give_up(operation, KVStoreError("the prefetch is not needed any more"))
+    def _link(self, name: Key | None) -> None:
+        """Note the key that the run pulls next, or None if it ends."""
+        if self._last is not None:
+            expected, _ = self._successors.get(self._last, (None, False))
+            self._successors[self._last] = name, name == expected
+        self._last = name
+
+
+def _fail(arrivals: Sequence[Handle], error: KVStoreError) -> None:
+    for arrival in arrivals:
+        arrival.fail(error)
 
 
 class InTurnAdvice:

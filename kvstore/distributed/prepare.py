@@ -54,10 +54,6 @@ class Preparer:
     ) -> list[KeyPush]:
         """Sum over devices and check everything. Errors: as `KeyEncoder.prepare` and `check_whole`."""
         dense = {key: arrays for key, arrays in gradients if not key.template.row_sparse}
-        for key in dense:
-            if key.has_aborted_residual:  # the gradient of an aborted round is often a thousand times too large
-                key.encoder.forget_unsent()
-                key.has_aborted_residual = False
         contribution = _note_contribution(dense, policy)
         if contribution is not None and contribution.error is not None:
             exempt = {key: arrays for key, arrays in dense.items() if key.contribution is None}
@@ -148,7 +144,7 @@ def _classified(
     empty: dict[DistKey, KeyPush] = {}
     gradients: list[_Gradient] = []
     for key, arrays in dense.items():
-        params, value = RAW if policy is None else key.params(policy), arrays[0]
+        params, value = key.params(policy), arrays[0]
         if isinstance(value, PseudoGradient | DevicePseudoGradient):
             params = with_bits(params, value.bits)
         if isinstance(value, DevicePseudoGradient):

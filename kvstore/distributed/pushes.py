@@ -1,11 +1,10 @@
 """The kinds of push. Each produces the parts of one round of one key, and `push_parts` collects them into batches.
 
-The push of a row-sparse key is in `rows/parts.py`. `prepare.py` chooses the kind.
+The push of a row-sparse key is in `rows/parts.py`. `traffic.py` and `prepare.py` choose the kind.
 """
 
 from __future__ import annotations
 
-import itertools
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,16 +12,19 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from kvstore.compression.concatenated import PreparedBucket
 from kvstore.compression.encoder import EncodedChunk, Prepared
-from kvstore.distributed.destination import Destination, pull_parts
+from kvstore.distributed.destination import Destination, Target, pull_parts
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Part, Push
+from kvstore.distributed.plan import Bucket
 from kvstore.errors import KVStoreError, NonFiniteError, to_wire
 from kvstore.network.joined import LARGEST_MEAN
-from kvstore.network.messages import PushEntry
+from kvstore.network.messages.data import PushBucket, PushEntry
 from kvstore.runtime.trace import ENCODE, Trace
-from kvstore.shared_types import Failure
+from kvstore.shared_types import Failure, Frame
 from kvstore.values.arrays import is_cupy, steps_on
+from kvstore.values.dtypes import NDArray
 from kvstore.values.machine_sum import MachineSum
 from kvstore.values.magnitude import Magnitude
 from kvstore.values.work import Work
@@ -41,21 +43,22 @@ _NO_VALUES = np.empty(0)
 
 
 class KeyPush(ABC):
-    """One `round` of one `key`, validated but not encoded yet. It has so many `parts`, not counting pulls."""
+    """The next round of a `key`, or of a bucket that begins with it, validated but not encoded yet.
 
-    may_linger = False
-    """Whether it is so small that it may wait for a pull, to be sent with it (`direct`)."""
+    It has so many `parts`, not counting pulls. `flat` has the values that it reads while it is encoded.
+    """
 
     def __init__(self, key: DistKey, parts: int, flat: Any = _NO_VALUES) -> None:
         self.key = key
         self.round = key.round + 1
         self.parts = parts
         self.flat = flat
-        """The values that it reads while it is encoded."""
+        self.pulled: object = key
+        """The `key` of the destination that is pulled right after it. Other destinations follow the last push."""
 
     @abstractmethod
-    def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        """Yield the pushes as they are encoded. With a `destination`, also yield the pulls of the round's result."""
+    def produce(self, destination: Any, priority: int, trace: Trace | None) -> Iterator[Produced]:
+        """Yield the pushes as they are encoded. `destination` is where this key's result goes, if it is pulled."""
 
 
 class DensePush(KeyPush):
@@ -74,35 +77,97 @@ class DensePush(KeyPush):
         if prepared.done is not None and is_cupy(flat):  # its sample is fingerprinted, which needs no more launches
             flat = prepared.done.samples[0] if prepared.done.samples else _NO_VALUES
         super().__init__(key, prepared.parts, flat)
-        self._prepared = prepared
+        self.prepared = prepared
         self._workers = workers
         self._chunk_norms = tuple(chunk_norms)
         self._work = work
         self._bits = bits
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        key, prepared = self.key, self._prepared
+        key = self.key
+        prepared = self.prepared
         if prepared.done is not None:
             key.counters.encode_seconds += prepared.done.seconds
+
         started = time.perf_counter()
         chunks: Iterable[EncodedChunk]
         if len(key.chunks) == 1 and prepared.done is None and type(prepared.flat) is np.ndarray:
             chunks = (key.encoder.encode_single(prepared),)
         else:
             chunks = steps_on(prepared.flat, key.encoder.encode(prepared))
+
         for chunk in chunks:
+            size = chunk.nbytes
             key.counters.encode_seconds += time.perf_counter() - started
+            key.counters.raw_bytes += chunk.raw_nbytes
+            key.counters.sent_bytes += size
+            key.sent_as[chunk.codec] += size
             if trace is not None:
                 trace.add(ENCODE, key.key, self.round, started)
-            push = push_of(key, self.round, chunk, priority, self._workers, self._chunk_norms, self._work, self._bits)
+
+            push = self._part(chunk, priority)
             parts: list[Part] = [push]
             if destination is not None:  # a chunk's result can arrive while later chunks are still being encoded
-                for index in range(chunk.index, chunk.index + push.stands_for):
-                    parts.append(destination.pull(index, priority))
-            yield parts, max(chunk.nbytes, chunk.raw_nbytes // 3)
+                parts += [destination.pull(chunk.index + index, priority) for index in range(push.stands_for)]
+            yield parts, max(size, chunk.raw_nbytes // 3)
             started = time.perf_counter()
         if destination is not None:
             key.pulled_round = self.round
+
+    def _part(self, chunk: EncodedChunk, priority: int) -> Push:
+        key = self.key
+        norms = self._chunk_norms if chunk.whole else self._chunk_norms[chunk.index : chunk.index + 1]
+        entry = PushEntry(  # keywords would take several times as long
+            key.key, chunk.index, self.round, chunk.wire_name, dict(chunk.payload.meta), chunk.whole, None,
+            self._workers, _magnitude_of(key), norms, self._work, key.terms, self._bits,
+        )  # fmt: skip
+        frame = frame_of(chunk.payload.data)
+        return Push(key.server(chunk.index), entry, frame, priority, len(key.chunks) if chunk.whole else 1)
+
+
+class BucketPush(KeyPush):
+    """A bucket whose gradients are copied into one array, and encoded in one pass: uncompressed or with `2bit`."""
+
+    def __init__(self, bucket: Bucket, prepared: PreparedBucket) -> None:
+        super().__init__(bucket.keys[0], parts=1)
+        self.pulled = bucket  # it follows all gradients that are not copied, so its `out` may overlap any of them
+        self.prepared = prepared
+        self._bucket = bucket
+
+    @classmethod
+    def of(cls, bucket: Bucket, flats: Sequence[NDArray]) -> BucketPush | None:
+        """Copy and check the gradients of a bucket. Return None if its keys have to be encoded one by one."""
+        if not bucket.encoder.is_supported:
+            return None
+        terms = bucket.keys[0].terms
+        rounds = [key.round + 1 for key in bucket.keys if key.terms is terms]
+        flat = flats[0].copy() if len(flats) == 1 else np.concatenate(flats)
+        prepared = bucket.encoder.prepare(flat, rounds) if len(rounds) == len(flats) else None
+        return None if prepared is None else cls(bucket, prepared)
+
+    def produce(self, destination: Any, priority: int, trace: Trace | None) -> Iterator[Produced]:
+        bucket = self._bucket
+        started = time.perf_counter()
+        payload = bucket.encoder.encode(self.prepared)
+        seconds_per_key = (time.perf_counter() - started) / len(bucket.keys)
+        if trace is not None:  # each key is then a bucket of its own
+            trace.add(ENCODE, self.key.key, self.round, started)
+
+        for key, size in zip(bucket.keys, payload.sizes, strict=True):
+            counters = key.counters
+            counters.raw_bytes += key.nbytes
+            counters.sent_bytes += size
+            counters.encode_seconds += seconds_per_key
+            key.sent_as[payload.codec] += size
+
+        if len(bucket.keys) == 1:
+            meta: dict[str, Any] = {"threshold": payload.thresholds[0]} if payload.thresholds else {}
+            entry = PushEntry(self.key.key, 0, self.round, payload.codec, meta, terms=self.key.terms)
+        else:
+            pushed = PushBucket(bucket.names, list(self.prepared.rounds), payload.sizes, payload.thresholds)
+            entry = PushEntry(self.key.key, 0, self.round, payload.codec, terms=self.key.terms, bucket=pushed)
+        push = Push(bucket.server, entry, frame_of(payload.data), priority, keys=len(bucket.keys))
+        yield [push], max(push.size, bucket.nbytes // 3)
 
 
 class EmptyPush(KeyPush):
@@ -118,8 +183,6 @@ class EmptyPush(KeyPush):
         self._hand_over_residual()
         entries = [PushEntry(key.key, chunk, self.round, "none", workers=0, terms=key.terms) for chunk in key.chunks]
         yield [Push(key.server(entry.chunk), entry, b"", priority) for entry in entries], 0
-        if destination is not None:
-            yield pull_parts([destination], priority), 0
 
     def _hand_over_residual(self) -> None:
         """Move the key's error feedback to the caller, since no push of this worker would send it."""
@@ -141,77 +204,49 @@ class WithheldPush(KeyPush):
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         yield refusals([self.key], priority, self._error, _magnitude_of(self.key)), 0
-        if destination is not None:
-            yield pull_parts([destination], priority), 0
 
 
-def push_of(
-    key: DistKey,
-    round: int,
-    chunk: EncodedChunk,
-    priority: int,
-    workers: int = 1,
-    chunk_norms: tuple[float, ...] = (),
-    work: Work | None = None,
-    pull_bits: int | None = None,
-) -> Push:
-    """Count an encoded chunk of a dense key as sent, and return its part."""
-    size = chunk.nbytes
-    key.counters.raw_bytes += chunk.raw_nbytes
-    key.counters.sent_bytes += size
-    key.sent_as[chunk.codec] += size
-    entry = PushEntry(
-        key=key.key,
-        chunk=chunk.index,
-        round=round,
-        codec=chunk.wire_name,
-        meta=dict(chunk.payload.meta),
-        whole=chunk.whole,
-        workers=workers,
-        magnitude=_magnitude_of(key),
-        norms=chunk_norms if chunk.whole else chunk_norms[chunk.index : chunk.index + 1],
-        work=work,
-        terms=key.terms,
-        pull_bits=pull_bits,
-    )
-    stands_for = len(key.chunks) if chunk.whole else 1
-    view = memoryview(chunk.payload.data)
-    frame = view if size > LARGEST_MEAN else view.tobytes()  # the garbage collector would track the view
-    return Push(key.server(chunk.index), entry, frame, priority, stands_for)
+def frame_of(data: Any) -> Frame:
+    """Return a payload's bytes as a frame. A short one is copied, since the garbage collector would track a view."""
+    view = memoryview(data)
+    return view if view.nbytes > LARGEST_MEAN else view.tobytes()
 
 
 def push_parts(
     pushes: Sequence[KeyPush],
-    destinations: Sequence[Destination] | None,
+    destinations: Sequence[Target] | None,
     priority: int,
     trace: Trace | None = None,
     starts_small: bool = False,
 ) -> Iterator[list[Part]]:
     """Encode gradients, and request the new values where `destinations` are given; yields batches of parts.
 
-    Counts a round for each key first. If a codec fails, the chunks that it encoded before are still sent, because
+    The keys must have counted the round. If a codec fails, the chunks that it encoded before are still sent, because
     residuals and the state of codecs count them as sent. With `starts_small`, batches double up to their full size, so
     that the link does not wait for the first.
     """
-    for push in pushes:
-        push.key.round = push.round
+    unsent: dict[object, Target] = (
+        {destination.key: destination for destination in destinations} if destinations else {}
+    )
     batch: list[Part] = []
     batch_bytes, limit = 0, BATCH_BYTES // 4 if starts_small else BATCH_BYTES
     try:
-        for push, destination in itertools.zip_longest(pushes, destinations or ()):
-            push.key.counters.pushes += 1
+        for push in pushes:
+            destination = unsent.pop(push.pulled, None)
             for parts, size in push.produce(destination, priority, trace):
                 batch += parts
                 batch_bytes += size
                 if batch_bytes >= limit:
                     yield batch
                     batch, batch_bytes, limit = [], 0, min(2 * limit, BATCH_BYTES)
+            if destination is not None and not isinstance(push, DensePush):  # that pulls each chunk after its push
+                batch += pull_parts([destination], priority)
     except GeneratorExit:  # the consumer of the batches has failed
         raise
     except BaseException:
         yield batch
         raise
-    yield batch
+    yield [*batch, *pull_parts([*unsent.values()], priority)] if unsent else batch
 
 
 def refusals(

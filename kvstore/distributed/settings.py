@@ -15,6 +15,7 @@ from kvstore.network.messages import (
     AskStatus,
     Barrier,
     Message,
+    Overwritten,
     SetCompression,
     SetLearningRate,
     SetOptimizer,
@@ -108,6 +109,10 @@ class JobSettings:
         if in_force != (None if wanted is None else policy_to_json(wanted)):
             log.warning("rank %d is using the job's compression instead of its own: %s", self._rank, in_force or "none")
         self.compression = policy_from_json(in_force) if in_force else None
+
+    def announce_overwrite(self) -> None:
+        """Make the other workers drop their prefetched values. Each server tells them before it sends any other."""
+        self._calls.run("set_value", to_all_servers(self._num_servers, Overwritten(sequence=0, rank=self._rank)))
 
     def barrier(self) -> None:
         """Return once every rank has called it as often as this one."""

@@ -34,7 +34,7 @@ from kvstore.distributed.startup.assign import Assigner
 from kvstore.distributed.startup.broadcast import Comparer
 from kvstore.distributed.startup.catch_up import DistParticipation
 from kvstore.distributed.startup.definitions import Definitions, KeySettings
-from kvstore.distributed.traffic import StoreHooks, Traffic
+from kvstore.distributed.traffic import Traffic
 from kvstore.distributed.update_counts import UpdateCounts
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
@@ -82,8 +82,6 @@ class DistStore(KVStore):
         self._process = os.getpid()
         self._thread = WorkerThread(config)
         self._thread.start()
-        if self._sync:
-            self._thread.allow_direct_exchange()
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
@@ -92,7 +90,7 @@ class DistStore(KVStore):
         self._settings = JobSettings(self._calls, self._group, config.num_servers)
         self._traffic = Traffic(
             name, config, self._thread, self._lock, self._calls, self._rounds, self._keys, self._settings,
-            StoreHooks(self._check_open, self._before_push),
+            self._check_open, self._before_push,
         )  # fmt: skip
         self._assigner = Assigner(self._calls, config, self.rank, self._member.incarnation)
         self._comparer = Comparer(self._calls, self._group, config, self._member.servers)
@@ -217,6 +215,7 @@ class DistStore(KVStore):
         """Return what was pulled, by key. Unless the servers need them, keys that all ranks share are left out."""
         with self._opened():
             self._calls.flush()
+            self._traffic.plans.clear()
             destinations = self._definitions.broadcast(pairs, outs, self._rounds, priority, needed, trainable)
         return dict(zip([pulled.key.key for pulled in destinations], finish_all(destinations), strict=True))
 
@@ -238,6 +237,7 @@ class DistStore(KVStore):
             self._calls.flush()
             values = self._keys.with_values(pairs)
             set_values(self._calls, [(target, array) for target, (array,) in values], reset_optimizer)
+            self._settings.announce_overwrite()
             if reset_optimizer:
                 self._counts.forget(target.key for target, _ in values)
 
@@ -254,10 +254,10 @@ class DistStore(KVStore):
 
     def row_sparse_pull(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Any:
         with held():
-            return self._traffic.pull_rows_and_wait(key, out, row_ids, priority)
+            return self._calls.wait(self._traffic.pull(key, out, priority, row_ids))
 
     def row_sparse_pull_async(self, key: Keys, out: Array = None, row_ids: Array = None, priority: int = 0) -> Handle:
-        return lending(lambda: self._traffic.pull_rows(key, out, row_ids, priority))
+        return lending(lambda: self._traffic.pull(key, out, priority, row_ids))
 
     def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
         """Abort the next round of these keys on all ranks, whose pulls raise what this returns."""
@@ -278,6 +278,10 @@ class DistStore(KVStore):
         usual = None if self._rescale_grad is None else UpdateTerms(0, self._rescale_grad)
         for key in keys:
             key.terms = UpdateTerms(self._counts.largest, self._rescale_grad) if key in behind else usual
+            key.contribution = None
+            if key.has_aborted_residual:  # the gradient of an aborted round is often a thousand times too large
+                key.encoder.forget_unsent()
+                key.has_aborted_residual = False
 
     # --- updates and compression ----------------------------------------------------------------------------------
 
@@ -361,6 +365,7 @@ class DistStore(KVStore):
 
     def _set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
         self._calls.flush()  # rounds that were pushed before belong to the setting before
+        self._traffic.plans.clear()
         if self.replaces:
             self._settings.adopt_compression(policy)
         else:
@@ -411,6 +416,7 @@ class DistStore(KVStore):
     def load(self, path: str | PathLike[str]) -> None:
         with self._opened():
             self._counts.forget(self._keys)
+            self._traffic.plans.clear()
             checkpoint = self._checkpoints.load(path, values=True)
             self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
         self._checkpoints.registry.finish_load(checkpoint, os.fspath(path), self.rank)
@@ -422,6 +428,7 @@ class DistStore(KVStore):
     def load_optimizer_states(self, path: str | PathLike[str]) -> None:
         with self._opened():
             self._counts.forget(self._keys)
+            self._traffic.plans.clear()
             self._checkpoints.load(path, values=False)
 
     def keep(self, name: str, copy: Callable[[], Array], replicated: bool) -> Array:
@@ -444,6 +451,7 @@ class DistStore(KVStore):
             self._closed = True
             self._calls.close(leave=not failed)
             self._keys.clear()
+            self._traffic.plans.clear()
             self._checkpoints.finish_writing()
 
     # --- for the sum within a machine (`hierarchy/`) ------------------------------------------------------------------
@@ -487,7 +495,7 @@ class DistStore(KVStore):
     def fingerprint_gradients(self, gradients: Mapping[Key, Any]) -> None:
         """Show the check for identical batches this worker's own NumPy arrays, before it pushes a `MachineSum`."""
         self._check_open()
-        with self._lock.take(alone=True):
+        with self._lock.pushes, self._lock.calls:
             pushes = ((key, self._keys[key].round + 1, array.reshape(-1)) for key, array in gradients.items())
             self._traffic.first_pushes.observe(pushes)
 

@@ -1,8 +1,13 @@
 """The pushes and pulls of a distributed store, from the caller's arguments to the rounds that `exchange` starts.
 
-The calling thread checks, sums the arrays of its devices, and encodes; the worker's thread (`worker`) sends,
-receives and writes pulled chunks straight into their destination, so both go on at once. A snapshot of `LocalSteps` is
-encoded by a third thread, while the caller trains. Calls with small keys go a shorter way (`single`).
+Every call takes the same steps, however its keys and arrays are spelled:
+
+1. `plan` finds the keys and their buckets. A call with the same keys as an earlier one reuses its plan.
+2. The arrays are validated. Those of a bucket need only a quick look if they are plain host arrays.
+3. `exchange` encodes the gradients, and hands them to the worker's thread (`worker`) in batches.
+
+That thread sends them and writes the pulled values to their destination, while the caller still encodes. A snapshot of
+`LocalSteps` is encoded by a third thread, while the caller trains.
 """
 
 from __future__ import annotations
@@ -10,21 +15,21 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any
 
+from kvstore.compression.encoder import Prepared
 from kvstore.config import Config
 from kvstore.distributed.calls import CallLock, Calls
-from kvstore.distributed.destination import Destination, avoid_overlap, result_of_pull
+from kvstore.distributed.destination import avoid_overlap, pull_parts
 from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Pull
+from kvstore.distributed.operation import nothing
+from kvstore.distributed.outputs import Outputs, outputs_of_pull, outputs_of_rows
+from kvstore.distributed.plan import Bucket, PlanCache
 from kvstore.distributed.prefetch import InTurnAdvice, Prefetcher
 from kvstore.distributed.prepare import Preparer
-from kvstore.distributed.rows.key import RowKey
-from kvstore.distributed.rows.parts import ChosenRows, destination_of
+from kvstore.distributed.pushes import BucketPush, DensePush, KeyPush
 from kvstore.distributed.settings import JobSettings
-from kvstore.distributed.single import prepare_all, single, singles
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError, NonFiniteError
 from kvstore.group.fingerprints import FirstPushes
@@ -33,15 +38,12 @@ from kvstore.runtime.handle import Handle
 from kvstore.store import Array, Keys
 from kvstore.values.arrays import is_out_of_memory
 from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
-from kvstore.values.keys import KeyTable, check_priority, outs_in, pair_values
+from kvstore.values.dtypes import NDArray
+from kvstore.values.keys import KeyTable, check_priority, names_of, outs_in, per_device, values_of
 from kvstore.values.machine_sum import MachineSum
 
-
-class StoreHooks(NamedTuple):
-    """What `Traffic` needs of its store. `before_push` gets the keys and the name of a push that has been validated."""
-
-    check_open: Callable[[], None]
-    before_push: Callable[[Sequence[DistKey], str], None]
+_PSEUDO_GRADIENTS = frozenset({PseudoGradient, DevicePseudoGradient})
+_ALL_ROWS: Any = object()
 
 
 class Traffic:
@@ -57,120 +59,99 @@ class Traffic:
         rounds: Rounds,
         keys: KeyTable[DistKey],
         settings: JobSettings,
-        hooks: StoreHooks,
+        check_open: Callable[[], None],
+        before_push: Callable[[Sequence[DistKey], str], None],
     ) -> None:
-        """`name` is the store's type."""
+        """`name` is the store's type. `before_push` gets the keys and the name of each push that is validated."""
         self.first_pushes = FirstPushes(thread.state_machine.member.send_fingerprints)
         self.deliveries = Deliveries()
-        self._thread, self._lock, self._calls, self._rounds = thread, lock, calls, rounds
+        self.plans = PlanCache(config, keys, settings.group.rank)
+        self._lock, self._calls, self._rounds = lock, calls, rounds
         self._keys, self._settings = keys, settings
-        self._check_open, self._before_push = hooks
+        self._check_open, self._before_push = check_open, before_push
         self._preparer = Preparer("_device_" in name, config.limits.frame)
-        self._prefetcher = Prefetcher(calls, keys, enabled=name.endswith("_sync"))
+        self._prefetcher = Prefetcher(calls, thread, keys, config.timeout)
         self._advice = InTurnAdvice()
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
         """Let a call other than a push or a pull run alone. It may change values, so prefetched ones are dropped."""
-        with self._turn(alone=True):
-            self._prefetcher.clear()
-            yield
-
-    @contextlib.contextmanager
-    def _turn(self, alone: bool) -> Iterator[None]:
-        """Let one call run at a time. The process is checked first, since a fork may have copied a held lock."""
-        self._check_open()
-        with self._lock.take(alone) as free:
-            self._check_open()
-            self._rounds.join()
-            if free:
-                self._rounds.make_up()  # aborts the rest of an earlier push that failed midway
+        self._check_open()  # before the lock, since a fork may have copied a held one
+        with self._lock.pushes, self._lock.calls:
+            self._finish_earlier_push()
+            self._prefetcher.end_run()
             yield
         self.deliveries.write_arrived()
 
-    @property
-    def _allows_short_way(self) -> bool:
-        """Whether `_turn` would have nothing to do. The caller holds the lock."""
-        return self._rounds.is_idle and not self.deliveries.pending
+    def _finish_earlier_push(self) -> None:
+        """Wait for a push that is being encoded, or abort the rest of one that failed. The caller holds the lock."""
+        if not self._keys:  # closing empties them, and it may have happened during the wait for the lock
+            self._check_open()
+        self._rounds.join()
+
+        # If the lock is taken, the push has not failed: it waits for room, and lets pulls pass.
+        if self._rounds.is_pushing and self._lock.pushes.acquire(blocking=False):
+            try:
+                self._rounds.make_up()
+            finally:
+                self._lock.pushes.release()
+
+    def _only_key(self, names: Keys) -> DistKey | None:
+        return self._keys.get(names) if type(names) is int or type(names) is str else None
 
     # --- pulls --------------------------------------------------------------------------------------------------------
 
     def pull_and_wait(self, names: Keys, out: Array, priority: int) -> Any:
-        """Return the result of a blocking `pull`."""
+        """Return the result of a blocking `pull`. That of one small key may have been prefetched."""
+        priority = check_priority(priority)
+        key = self._only_key(names)
+        self._advice.note_wait(key)
+        if key is None or not (key.is_small and key.sync):
+            return self._calls.wait(self.pull(names, out, priority))
+
+        self._check_open()
+        with self._lock.calls:
+            self._finish_earlier_push()
+            self._calls.raise_deferred()
+            plan = self.plans.get((key.key,), self._settings.compression, "pull")
+            outputs = outputs_of_pull(self._keys, plan, names, out, "pull", {})
+            prefetched = self._prefetcher.note_pull(key)
+            handle = None if prefetched else self._start_pull(outputs, priority)
+        if prefetched and prefetched.wait(self._calls):
+            (pull,) = pull_parts(outputs.destinations, priority)
+            pull.target[:] = prefetched.target
+            return outputs.finish()
+
+        started = time.monotonic()
+        result = self._calls.wait(handle or self.pull(names, out, priority))
+        with self._lock.calls:
+            self._prefetcher.start(key, time.monotonic() - started, priority)
+        self.deliveries.write_arrived()
+        return result
+
+    def pull(self, names: Keys, out: Array, priority: int, row_ids: Array = _ALL_ROWS) -> Handle:
+        """Start a `pull`, or with `row_ids` a `row_sparse_pull`."""
+        out = outs_in(names, out)
         priority = check_priority(priority)
         self._check_open()
-        self._advice.note_wait(key := self._only_key(names))
-        if key is not None:
-            self._prefetcher.await_value(key)
         with self._lock.calls:
-            target = single(self._keys, names, out, may_allocate=True) if self._allows_short_way else None
-            if target is not None:
-                self._calls.raise_deferred()
-                if not (is_done := self._prefetcher.fill(target)):
-                    self._prefetcher.note_request()
-                    is_done = self._pull_directly(target.key, [target.part(priority)])
-                if is_done:
-                    target.key.pulled_round = target.key.round
-                    return target.finish()
-                handle = self._rounds.pull_single(target, priority)
-                self._prefetcher.start(priority)
-        return self._calls.wait(self.pull(names, out, priority) if target is None else handle)
-
-    def _only_key(self, names: Keys) -> DistKey | None:
-        return self._keys.get(names) if isinstance(names, int | str) else None
-
-    def _pull_directly(self, key: DistKey, pulls: Sequence[Pull]) -> bool:
-        started = time.perf_counter()
-        is_done = self._thread.exchange_directly(pulls)
-        key.counters.wait_seconds += time.perf_counter() - started
-        return is_done
-
-    def pull(self, names: Keys, out: Array, priority: int) -> Handle:
-        out, priority = outs_in(names, out), check_priority(priority)
-        self._check_open()
-        with self._lock.calls:
-            self._prefetcher.note_request()
-            if self._allows_short_way:
-                if (target := single(self._keys, names, out)) is not None:
-                    self._calls.raise_deferred()
-                    return self._rounds.pull_single(target, priority)
-                if targets := singles(self._keys, names, out):
-                    self._calls.raise_deferred()
-                    return self._rounds.pull_singles(targets, priority, out)
-        with self._turn(alone=False):
+            self._finish_earlier_push()
             self._calls.raise_deferred()
-            destinations = [destination_of(*pair) for pair in self._keys.with_outs(names, out, "pull")]
-            return self._start_pull(names, out, destinations, priority)
+            self._prefetcher.end_run()
+            if row_ids is _ALL_ROWS:
+                plan = self.plans.get(names_of(names), self._settings.compression, "pull")
+                outputs = outputs_of_pull(self._keys, plan, names, out, "pull", {})
+            else:
+                outputs = outputs_of_rows(self._keys, names, out, row_ids)
+            handle = self._start_pull(outputs, priority)
+        self.deliveries.write_arrived()
+        return handle
 
-    def pull_rows_and_wait(self, names: Keys, out: Array, row_ids: Array, priority: int) -> Any:
-        """Return the result of a blocking `row_sparse_pull`."""
-        out, priority = outs_in(names, out), check_priority(priority)
-        with self._turn(alone=False):
-            destinations = self._chosen_rows(names, out, row_ids)
-            if len(destinations) == 1 and self._allows_short_way:
-                key = destinations[0].key
-                if self._pull_directly(key, destinations[0].pulls(priority)):
-                    key.pulled_round = key.round
-                    return result_of_pull(names, out, destinations)
-            handle = self._start_pull(names, out, destinations, priority)
-        return self._calls.wait(handle)
-
-    def pull_rows(self, names: Keys, out: Array, row_ids: Array, priority: int) -> Handle:
-        out, priority = outs_in(names, out), check_priority(priority)
-        with self._turn(alone=False):
-            return self._start_pull(names, out, self._chosen_rows(names, out, row_ids), priority)
-
-    def _chosen_rows(self, names: Keys, out: Array, row_ids: Array) -> list[ChosenRows]:
-        self._calls.raise_deferred()
-        self._prefetcher.note_request()
-        asked = self._keys.with_row_ids(names, out, row_ids)
-        return [ChosenRows(cast(RowKey, table), outs, ids) for table, outs, ids in asked]
-
-    def _start_pull(self, names: Keys, out: Array, destinations: Sequence[Destination], priority: int) -> Handle:
-        finish = partial(result_of_pull, names, out, destinations)
-        if any(destination.on_device for destination in destinations):
-            return self.deliveries.add(self._rounds.pull(destinations, priority, lambda: None), finish)
-        return self._rounds.pull(destinations, priority, finish)
+    def _start_pull(self, outputs: Outputs, priority: int) -> Handle:
+        parts = pull_parts(outputs.destinations, priority)
+        if outputs.on_device:
+            return self.deliveries.add(self._rounds.pull(outputs.keys, parts, nothing), outputs.finish)
+        return self._rounds.pull(outputs.keys, parts, outputs.finish)
 
     # --- pushes -------------------------------------------------------------------------------------------------------
 
@@ -178,78 +159,83 @@ class Traffic:
         self, names: Keys, value: Array, priority: int, *, pull: bool = False, out: Array = None, deferred: bool = False
     ) -> Handle:
         """Start a push, and with `pull` the pull of its result. For `deferred` see `Calls.leave_behind`."""
+        what = "pushpull" if pull else "push"
         priority = check_priority(priority)
         self._check_open()
         with self._lock.pushes, self._lock.calls:
-            handle = self._push_short_way(names, value, priority, pull, out) if self._allows_short_way else None
-        if handle is None:
-            return self._push(names, value, priority, pull, out, deferred)
+            self._finish_earlier_push()
+            if pull:
+                self._calls.raise_deferred()
+                self._prefetcher.end_run()
+
+            # Pseudo-gradients carry norms and are judged together, which a bucket cannot express.
+            plan = self.plans.get(names_of(names), self._settings.compression, what)
+            values = values_of(names, plan.names, value, what)
+            is_local_steps = not _PSEUDO_GRADIENTS.isdisjoint(map(type, values))
+            views, others = plan.divide(None if is_local_steps else values)
+
+            # Nothing changes until all arrays are validated.
+            given = {plan.names[at]: per_device(plan.names[at], values[at], what) for at in others} if others else {}
+            gradients = self._keys.with_gradients([*given.items()], what) if given else []
+            outputs = outputs_of_pull(self._keys, plan, names, out, what, given, is_local_steps) if pull else None
+
+            self._before_push(plan.keys, what)
+            self._prefetcher.note_push(plan.keys)
+            self._advice.note_push(plan.keys)
+            try:
+                pushes = self._prepare(views, gradients, outputs)
+            except NonFiniteError as error:
+                raise self._rounds.refuse(plan.keys, priority, error) from None
+            except Exception as error:
+                if isinstance(error, KVStoreError) or not is_local_steps:
+                    raise  # nothing has changed, so the caller may repeat the call. LocalSteps does not
+                if is_out_of_memory(error) and DevicePseudoGradient in map(type, values):
+                    raise  # except in this case, in which it repeats the call with host arrays
+                raise self._rounds.skip(plan.keys, f"failed to encode its update ({error!r})") from error
+
+            destinations = outputs.destinations if outputs else ()
+            finish = outputs.finish if outputs and not outputs.on_device else nothing
+            is_snapshot = is_local_steps and any(type(one) is PseudoGradient and one.is_snapshot for one in values)
+            handle = self._rounds.push(plan.keys, pushes, destinations, priority, finish, is_snapshot, is_local_steps)
+        self.deliveries.write_arrived()
         self._calls.leave_behind(handle, deferred)
-        return handle
+        return self.deliveries.add(handle, outputs.finish) if outputs and outputs.on_device else handle
+
+    def _prepare(
+        self, views: dict[Bucket, list[NDArray]], gradients: list[tuple[DistKey, list[Any]]], outputs: Outputs | None
+    ) -> list[KeyPush]:
+        """Check the values of all gradients, and return their pushes in the order of sending."""
+        policy = self._settings.compression
+        single: list[KeyPush] = []
+        concatenated: list[KeyPush] = []
+        watched: list[Prepared] = []
+        for bucket, flats in views.items():
+            if push := BucketPush.of(bucket, flats):
+                concatenated.append(push)
+                watched += push.prepared.watched()
+                continue
+            for key, flat in zip(bucket.keys, flats, strict=True):
+                watched.append(key.encoder.prepare(flat, bucket.params, key.round + 1))
+                single.append(DensePush(key, watched[-1]))
+
+        # This may encode on a GPU, so it comes after all that can refuse the call.
+        general = self._preparer.prepare_round(gradients, policy) if gradients else []
+        if policy is not None:
+            policy.watch.look(watched)  # warns of ill-suited settings
+        if self.first_pushes.is_active:  # for a `MachineSum`, see `DistStore.fingerprint_gradients`
+            own = [
+                (key, push.flat)
+                for push, (key, arrays) in zip(general, gradients, strict=True)
+                if not key.template.row_sparse and not isinstance(arrays[0], MachineSum)
+            ]
+            own += [pair for bucket, flats in views.items() for pair in zip(bucket.keys, flats, strict=True)]
+            self.first_pushes.observe((key.key, key.round + 1, flat) for key, flat in own)
+
+        if outputs and outputs.single:
+            avoid_overlap(outputs.single, {push.key: push.flat for push in general + single})
+        return general + single + concatenated
 
     def wait_for_pushpull(self, names: Keys, handle: Handle) -> Any:
         """Return the result of a blocking `pushpull`."""
         self._advice.note_wait(self._only_key(names))
         return self._calls.wait(handle)
-
-    def _push_short_way(self, names: Keys, value: Array, priority: int, pull: bool, out: Array) -> Handle | None:
-        """Return None, with nothing changed, if the call has to go the general way."""
-        gradients = singles(self._keys, names, value)
-        targets = singles(self._keys, names, out) if pull and gradients else []
-        if not gradients or (pull and not targets):
-            return None
-        if pull:
-            self._calls.raise_deferred()
-        keys = [gradient.key for gradient in gradients]
-        self._begin_push(keys, pull)
-        try:
-            prepared = prepare_all(gradients, self._settings.compression)
-        except NonFiniteError as error:
-            raise self._rounds.refuse(keys, priority, error) from None
-        self.first_pushes.observe((push.encoder.key, push.round, push.flat) for push in prepared)
-        if len(keys) == 1 and keys[0].key == names:
-            return self._rounds.push_single(keys[0], prepared[0], targets[0] if pull else None, priority)
-        return self._rounds.push_singles(keys, prepared, targets, priority, out)
-
-    def _begin_push(self, keys: Sequence[DistKey], pull: bool) -> None:
-        self._before_push(keys, "pushpull" if pull else "push")
-        self._prefetcher.note_push(keys, is_pulled=pull)
-        self._advice.note_push(keys)
-
-    def _push(self, names: Keys, value: Array, priority: int, pull: bool, out: Array, deferred: bool) -> Handle:
-        what = "pushpull" if pull else "push"
-        with self._turn(alone=True):
-            if pull:
-                self._calls.raise_deferred()
-            pairs = pair_values(names, value, what)
-            gradients = self._keys.with_gradients(pairs, what)
-            outs = self._keys.with_outs(names, out, what) if pull else []
-            destinations = [destination_of(*pair, given) for pair, (_, given) in zip(outs, pairs, strict=False)]
-            keys = [key for key, _ in gradients]
-            self._begin_push(keys, pull)
-            values = [arrays[0] for _, arrays in gradients]
-            is_local_steps = any(isinstance(value, (PseudoGradient, DevicePseudoGradient)) for value in values)
-            try:
-                prepared = self._preparer.prepare_round(gradients, self._settings.compression)
-            except NonFiniteError as error:
-                raise self._rounds.refuse(keys, priority, error) from None
-            except Exception as error:
-                if isinstance(error, KVStoreError) or not is_local_steps:
-                    raise  # nothing has changed, so the caller may repeat the call. LocalSteps does not
-                if is_out_of_memory(error) and any(isinstance(value, DevicePseudoGradient) for value in values):
-                    raise  # except in this case, in which it repeats the call with host arrays
-                raise self._rounds.skip(keys, f"failed to encode its update ({error!r})") from error
-            if pull:
-                avoid_overlap(destinations, [gradient.flat for gradient in prepared])
-            finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
-            on_device = any(destination.on_device for destination in destinations)
-            self.first_pushes.observe(
-                (key.key, push.round, push.flat)
-                for (key, arrays), push in zip(gradients, prepared, strict=True)
-                if not key.template.row_sparse and not isinstance(arrays[0], MachineSum)  # see `fingerprint_gradients`
-            )
-            in_background = any(isinstance(value, PseudoGradient) and value.is_snapshot for value in values)
-            on_arrival = (lambda: None) if on_device else finish
-            handle = self._rounds.push(prepared, destinations, priority, on_arrival, in_background, is_local_steps)
-        self._calls.leave_behind(handle, deferred)
-        return self.deliveries.add(handle, finish) if on_device else handle

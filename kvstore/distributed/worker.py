@@ -10,15 +10,12 @@ import math
 import os
 import socket
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-from typing import cast
 
 import msgspec
 
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.config import Config
-from kvstore.distributed.direct import MOST_BYTES, MOST_ROW_BYTES, DirectLine, Done
-from kvstore.distributed.operation import Operation, Part, Pull, Push
+from kvstore.distributed.operation import Operation, Part, Push
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
 from kvstore.network.addresses import scheduler_endpoint
@@ -29,6 +26,7 @@ from kvstore.network.messages import (
     Failed,
     Gone,
     Message,
+    Overwritten,
     Progress,
     Start,
     Values,
@@ -40,7 +38,7 @@ from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.member import Member, MemberState, MemberStateMachine
 from kvstore.runtime.state_machine import SCHEDULER, Action, Connect, server_address
-from kvstore.runtime.thread import StateMachineThread, Task
+from kvstore.runtime.thread import StateMachineThread
 from kvstore.runtime.trace import Timer, Trace
 from kvstore.runtime.transfer import Transfer
 from kvstore.shared_types import Failure, Frame, Role
@@ -61,6 +59,8 @@ class WorkerStateMachine(MemberStateMachine):
         """The rounds of the last few snapshots that were announced. The announcing worker may be several ahead."""
         self.on_other_stops: Callable[[WriteSnapshot | None], None] = lambda request: None
         """Called with the request of another worker that is told to stop, or with None if one has left the job."""
+        self.overwrites = 0
+        """Grows whenever another worker may have called `set_value`, so that prefetched values are outdated."""
         self._config = config
         self.announced: tuple[Transfer, int, int] | None = None
         """A transfer of many operations that a caller makes: `Session.covered` at its start, and its size."""
@@ -105,6 +105,9 @@ class WorkerStateMachine(MemberStateMachine):
             if message.round not in self.snapshot_rounds:  # each server tells of it
                 self.snapshot_rounds = (*self.snapshot_rounds[-3:], message.round)
             return []
+        if isinstance(message, Overwritten):
+            self.overwrites += 1
+            return []
         if isinstance(message, WriteSnapshot):
             self.on_other_stops(message)
             return []
@@ -116,6 +119,7 @@ class WorkerStateMachine(MemberStateMachine):
 
     def unreachable(self, to: str, now: float) -> list[Action]:
         """A connection broke. Before the start, what was lost comes again with the next heartbeat."""
+        self.overwrites += 1  # the notice may have been lost
         return self.session.unreachable(to, now) if self.session else []
 
     def tick(self, now: float) -> list[Action]:
@@ -159,24 +163,20 @@ def _server_lost(gone: Gone) -> PeerLostError:
     )  # fmt: skip
 
 
-class _Lingering(msgspec.Struct, frozen=True, gc=False):
-    """The task of queueing some parts."""
+class _Submission(msgspec.Struct, frozen=True, gc=False):
+    """The task of submitting some parts. If it `lingers`, they are sent after the last such task in a row."""
 
     state_machine: WorkerStateMachine
     operation: Operation
-    parts: list[Push | Pull]
+    parts: Sequence[Part]
+    lingers: bool
 
     def __call__(self, now: float) -> list[Action]:
-        return self.state_machine.queue(self.operation, self.parts, now)
+        submit = self.state_machine.queue if self.lingers else self.state_machine.submit
+        return submit(self.operation, self.parts, now)
 
-
-class _Refusal(msgspec.Struct, frozen=True, gc=False):
-    """What becomes of a task that no thread takes."""
-
-    task: _Lingering
-
-    def __call__(self, error: KVStoreError) -> None:
-        self.task.operation.refuse(self.task.parts, error)
+    def refuse(self, error: KVStoreError) -> None:
+        self.operation.refuse(self.parts, error)
 
 
 class WorkerThread(StateMachineThread[WorkerStateMachine]):
@@ -188,7 +188,6 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
             scheduler=scheduler_endpoint(config),
         )  # fmt: skip
         self._far_servers: set[str] = set()
-        self._direct: DirectLine | None = None
         self._single_connection: set[str] = set()
         self._hurry = self.hurry  # bound once for all handles
         self.trace = Trace(config.trace) if config.trace else None
@@ -203,64 +202,19 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
 
     def close(self, leave: bool = True) -> None:
         """Leave the job, end the thread, and write the trace."""
-        if self._direct is not None:
-            self._direct.close()
         super().close(leave)
         if self.trace is not None:
             self.trace.write(self.state_machine.member.job, Role.WORKER, self.state_machine.member.rank or 0)
 
-    def submit(self, operation: Operation, parts: Iterable[Part]) -> None:
-        """Hand parts of an operation over; errors end the operation."""
-        handed = list(parts)
-        self.post(partial(self.state_machine.submit, operation, handed), partial(operation.refuse, handed))
+    def submit(self, operation: Operation, parts: Iterable[Part], may_linger: bool = False) -> None:
+        """Hand parts of an operation to the thread. Errors end the operation.
 
-    def submit_single(self, operation: Operation, parts: list[Push | Pull]) -> None:
-        """As `submit`, for the push or pull of one small key. They linger, so that calls in a row share messages."""
-        operation.handle.before_blocking = self._hurry
-        task = _Lingering(self.state_machine, operation, parts)
-        self.post(task, _Refusal(task), may_linger=True)
-
-    def allow_direct_exchange(self) -> None:
-        """Call it after `start`, for a synchronous store. It has no effect where a second connection would not do."""
-        config, member = self._config, self.state_machine.member
-        # Servers know an elastic job's workers by their connections, and announce checkpoints in order with values.
-        if member.min_workers or config.snapshot_dir or config.gateway or config.rate_limit or config.trace:
-            return
-        endpoints = {server_address(number): endpoint for number, endpoint in enumerate(member.servers)}
-        self._direct = DirectLine(config, member.job, member.rank or 0, endpoints)
-
-    def exchange_directly(self, pulls: Sequence[Pull]) -> bool:
-        """If only the push of these small chunks of a key lingers, try to complete both in this thread; see `direct`.
-
-        Returns whether that has worked. Otherwise the pulls are still to be submitted, and the push may linger again.
-        No other thread may submit pushes or pulls meanwhile.
+        Parts that `may_linger` wait a moment for those of the next calls, to share messages with them. They are sent at
+        once when the caller waits for them.
         """
-        servers = {server_address(pull.server): pull for pull in pulls}
-        most = MOST_BYTES if pulls[0].entry.rows is None else MOST_ROW_BYTES
-        is_small = len(servers) == len(pulls) and all(pull.size <= most for pull in pulls)
-        if self._direct is None or not is_small or not self._far_servers.isdisjoint(servers):
-            return False
-        task, done = None, Done.NOTHING
-        try:
-            if (task := self.take_back(partial(self._as_lone_push, pulls))) is not None:
-                pairs = zip(cast(list[Push], task.parts), pulls, strict=True)
-                done = self._direct.exchange(dict(zip(servers, pairs, strict=True)))
-        finally:
-            if task is not None and done is not Done.NOTHING:
-                task.operation.release(*task.parts)
-                task.operation.part_done(len(task.parts))
-            elif task is not None:
-                self.submit_single(task.operation, task.parts)
-        return done is Done.BOTH
-
-    def _as_lone_push(self, pulls: Sequence[Pull], task: Task) -> _Lingering | None:
-        """Return the task if it is only the push before these pulls, and nothing else is in flight."""
-        session, member = self.state_machine.session, self.state_machine.member
-        if type(task) is not _Lingering or session is None or not session.is_idle:
-            return None
-        pushed = [(part.entry.key, part.entry.chunk) if type(part) is Push else None for part in task.parts]
-        is_lone = pushed == [(pull.entry.key, pull.entry.chunk) for pull in pulls]
-        return task if is_lone and member.trains and member.error is None else None
+        task = _Submission(self.state_machine, operation, list(parts), may_linger)
+        operation.handle.before_blocking = self._hurry
+        self.post(task, task.refuse, may_linger)
 
     def after_lingering(self, now: float) -> list[Action]:
         return self.state_machine.send_queued(now)

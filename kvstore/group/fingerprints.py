@@ -61,6 +61,11 @@ class FirstPushes:
         self._elements = 0
         self._device: Any = None
 
+    @property
+    def is_active(self) -> bool:
+        """Whether it still takes fingerprints."""
+        return self._attempts > 0
+
     def stop(self) -> None:
         """Publish nothing, because this worker is meant to push the same values as another."""
         self._attempts = 0

@@ -79,7 +79,6 @@ class ZmqTransport:
         self._links = Links(config, may_move=watch)
         self._gateway_fd = -1
         self._names: dict[object, str] = {}
-        self._timeouts: dict[zmq.Socket[bytes], float] = {}
         self._watch = watch
         self._monitors: dict[zmq.Socket[bytes], str] = {}
         """Sockets on which ZeroMQ tells that a dealer's connection stands or broke."""
@@ -183,22 +182,6 @@ class ZmqTransport:
             if (timeout := deadline - time.monotonic()) <= 0:
                 break
         return arrived
-
-    def receive_from(self, name: str, timeout: float) -> list[Frame]:
-        """Wait for one message from a name given to `connect`, and attend to nothing else. Returns [] if none comes."""
-        self._check_usable()
-        dealer = self._dealers[name]
-        if self._timeouts.get(dealer) != timeout:
-            dealer.rcvtimeo, self._timeouts[dealer] = _milliseconds(timeout), timeout
-        self._poller.used(dealer)
-        try:
-            first = dealer.recv(copy=False)
-        except zmq.Again:
-            return []
-        frames: list[Frame] = [first.bytes]
-        if first.more:
-            self._take_rest(dealer, name, frames)
-        return [] if frames[0] == HEARTBEAT else separated(frames, self._frame_limit)
 
     def _poll(self, timeout: float, arrived: list[tuple[str, list[Frame]]]) -> bool:
         """Handle one batch of events. Return whether there were any and none was a wake: then waiting may go on."""
@@ -352,7 +335,6 @@ class ZmqTransport:
     def _drop(self, name: str) -> None:
         dealer = self._dealers.pop(name)
         del self._names[dealer]
-        self._timeouts.pop(dealer, None)
         self._poller.unregister(dealer)
         for monitor in [socket for socket, watched in self._monitors.items() if watched == name]:
             self._poller.unregister(monitor)

@@ -43,7 +43,6 @@ FLUSH = 2.0
 
 Task = Callable[[float], Iterable[Action]]
 OnFailure = Callable[[KVStoreError], None]  # what to do with a task that cannot be carried out
-T = TypeVar("T")
 M = TypeVar("M", bound=MemberStateMachine)
 
 
@@ -61,9 +60,6 @@ class StateMachineThread(Generic[M]):
         self._handover = threading.Lock()
         self._is_attentive = False
         """Whether the thread will look for tasks within `LINGER` seconds, even if it is not woken."""
-        self._is_working = False
-        self._has_taken_back = False
-        """Whether `take_back` has returned tasks since the thread last decided whether to stay attentive."""
         self._ended = True
         """The thread takes no tasks. `Thread.is_alive` cannot be used for this: if Ctrl-C interrupts that call, a
         running thread counts as ended from then on (CPython 3.11 and 3.12)."""
@@ -143,15 +139,6 @@ class StateMachineThread(Generic[M]):
         if self._tasks:
             self._wake()
 
-    def take_back(self, wanted: Callable[[Task], T | None]) -> T | None:
-        """If one task waits and the thread runs none, show it to `wanted`. Unless that returns None, it is removed."""
-        with self._handover:
-            taken = wanted(self._tasks[0][0]) if len(self._tasks) == 1 and not self._is_working else None
-            if taken is not None:
-                self._tasks.clear()
-                self._has_taken_back = True
-            return taken
-
     def after_lingering(self, now: float) -> Iterable[Action]:
         """Return what a group of tasks that lingered has left to be sent together. The thread calls this."""
         return ()
@@ -221,19 +208,14 @@ class StateMachineThread(Generic[M]):
             is_active = loop.step(LINGER if self._is_attentive else CHECK_EVERY) or bool(self._tasks)
             if not self._settled.is_set() and (member.joined or member.error is not None):
                 self._settled.set()
-            with self._handover:
-                self._is_working = True
             self._work(loop)
             with self._handover:
-                self._is_attentive = is_active or self._has_taken_back or bool(self._tasks)
-                self._is_working = self._has_taken_back = False
+                self._is_attentive = is_active or bool(self._tasks)
             if (now := time.monotonic()) >= next_look:
                 next_look = now + CHECK_EVERY
                 display.show(self.state_machine.transfer(), member.name, now)
                 if self.network is not None:
                     self.check_links(self.network)
-        with self._handover:
-            self._is_working = True
         self._work(loop)
         display.show(None, member.name, time.monotonic())
 

@@ -6,10 +6,12 @@ are not known by name come in by `__array_interface__`, `__array__`, `__cuda_arr
 
 from __future__ import annotations
 
+import ctypes
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import cache, lru_cache
 from importlib import import_module
 from typing import Any, TypeVar
 
@@ -189,14 +191,37 @@ def memory_of(out: Any, key: Key) -> NDArray | None:
 
 def flat_memory(array: Any, template: Template) -> NDArray | None:
     """Return a flat, writable view of a NumPy array or CPU tensor that has exactly this shape and dtype, else None."""
-    if type(array) is not np.ndarray:
-        if not _is_plain_tensor(array) or array.device.type != "cpu" or array.is_neg():
-            return None
-        try:
-            array = _torch_host(array)
-        except _FAILURES:
-            return None
-    return array.ravel() if _is_exactly(array, template) and array.flags.carray else None
+    if type(array) is np.ndarray:
+        fits = array.shape == template.shape and array.dtype == template.dtype and array.flags.carray
+        return array.ravel() if fits else None
+    if not _is_plain_tensor(array) or not array.is_cpu or array.is_nested or array.is_neg():
+        return None
+    dtype = template.dtype
+    if array.shape != template.shape or _dtype_of_tensor(array.dtype) is not dtype or not array.is_contiguous():
+        return None
+
+    # A view by address takes a fraction of the time of `_torch_host`. A tracer's tensor has no memory to view, nor has
+    # one whose storage was freed.
+    try:
+        address, storage = array.data_ptr(), array.untyped_storage()
+    except RuntimeError:
+        return None
+    if not address or address % dtype.itemsize or not storage.nbytes():
+        return None
+    memory = _memory_type(array.nbytes).from_address(address)
+    memory.storage = storage  # it lives as long as the view, even if the tensor gets another one
+    return np.frombuffer(memory, dtype)
+
+
+@lru_cache(maxsize=1024)
+def _memory_type(nbytes: int) -> Any:
+    """Return a ctypes array of this size that can refer to its `storage`."""
+    return type("Memory", (ctypes.c_char * nbytes,), {"__slots__": ("storage",)})
+
+
+@cache
+def _dtype_of_tensor(dtype: Any) -> DType | None:
+    return DTYPES.get(str(dtype).removeprefix("torch."))
 
 
 def write_into(out: Any, values: Any, key: Key, copy: Callable[[NDArray, NDArray], None] | None = None) -> None:

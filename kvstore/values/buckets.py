@@ -7,7 +7,6 @@ is that of a few buckets. Without room for one, its tensors move one by one.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
@@ -16,6 +15,7 @@ import torch
 from torch import Tensor
 
 from kvstore.values.arrays import is_out_of_memory
+from kvstore.values.chunks import group_by_size
 
 T = TypeVar("T")
 
@@ -26,18 +26,7 @@ _ALIGNMENT = 64
 
 def buckets(items: Iterable[tuple[T, Hashable, int]]) -> Iterator[list[T]]:
     """Group triples of an item, its kind and its bytes by kind. An item is alone if it is large, or of kind None."""
-    filling: dict[Hashable, list[T]] = {}
-    sizes: Counter[Hashable] = Counter()
-    for item, kind, size in items:
-        if kind is None or size >= BUCKET_BYTES:
-            yield [item]
-            continue
-        if sizes[kind] + size > BUCKET_BYTES:
-            yield filling.pop(kind)
-            sizes[kind] = 0
-        filling.setdefault(kind, []).append(item)
-        sizes[kind] += size
-    yield from filling.values()
+    return group_by_size(items, BUCKET_BYTES)
 
 
 def scratch(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:

@@ -6,10 +6,14 @@ the other ranks ask for it. Chunks do not depend on S: results are equal for any
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from typing import TypeVar
 
 from kvstore.compression.codec import chunk_length
 from kvstore.shared_types import Key
+
+T = TypeVar("T")
 
 
 def chunk_count(elements: int, chunk_elements: int) -> int:
@@ -21,6 +25,22 @@ def chunk_range(chunk: int, elements: int, chunk_elements: int) -> tuple[int, in
     """Return the first element of the chunk and the one after its last."""
     length = chunk_length(elements, chunk_elements)
     return chunk * length, min((chunk + 1) * length, elements)
+
+
+def group_by_size(items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> Iterator[list[T]]:
+    """Group triples of an item, its kind and its bytes by kind. An item is alone if it is large, or of kind None."""
+    filling: dict[Hashable, list[T]] = {}
+    sizes: Counter[Hashable] = Counter()
+    for item, kind, size in items:
+        if kind is None or size >= max_bytes:
+            yield [item]
+            continue
+        if sizes[kind] + size > max_bytes:
+            yield filling.pop(kind)
+            sizes[kind] = 0
+        filling.setdefault(kind, []).append(item)
+        sizes[kind] += size
+    yield from filling.values()
 
 
 class Placement:

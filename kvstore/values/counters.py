@@ -10,7 +10,7 @@ from kvstore.compression.sent_share import SentShare, share_of
 from kvstore.shared_types import Key
 
 
-@dataclass
+@dataclass(slots=True)
 class Counters:
     """What was counted of one key since `create`. The names are those of `KVStore.stats`."""
 
@@ -30,7 +30,7 @@ def stats_of(keys: Iterable[tuple[Key, Counters, Sequence[SentShare]]]) -> dict[
     total: dict[str, Any] = asdict(Counters())
     shares: list[SentShare] = []
     for key, counters, sent in keys:
-        row = vars(counters).copy()  # `asdict` is far slower
+        row = {name: getattr(counters, name) for name in total}  # `asdict` is far slower
         for name, count in row.items():
             total[name] += count
         by_key[key] = row | {"sent_share": share_of(sent)}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, KeysView, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, cast
 
 import numpy as np
 
@@ -27,6 +27,7 @@ SHOWN = 60
 MOST_GROUPS = 12
 """Reports and traces show a model's keys in at most this many groups."""
 NAME_THEM = "give each mapping in a list a name, for example with dict(enumerate(parameters))"
+_PLAIN_KEYS = frozenset({int, str})
 _LEAST, _GREATEST = -(2**63), 2**63 - 1
 
 
@@ -64,7 +65,7 @@ def keys_of(key: object) -> list[Key]:
     if isinstance(key, Mapping):
         keys = [name for name, _ in _leaves(key)]
     else:
-        keys = [check_key(name) for name in key] if isinstance(key, list | tuple | KeysView) else [check_key(key)]
+        keys = [check_key(name) for name in cast(Iterable[object], key)] if _is_several(key) else [check_key(key)]
     if len(set(keys)) < len(keys):
         twice = next(name for name in keys if keys.count(name) > 1)
         text = (
@@ -74,20 +75,44 @@ def keys_of(key: object) -> list[Key]:
     return keys
 
 
+def names_of(key: Any) -> tuple[Key, ...]:
+    """Return the keys that a `key` argument names, quickly. Plain integers and strings are not checked."""
+    if type(key) in _PLAIN_KEYS:
+        return (key,)
+    is_plain = isinstance(key, list | tuple | range | KeysView) and _PLAIN_KEYS.issuperset(map(type, key))
+    return tuple(key if is_plain or _is_flat(key) else keys_of(key))
+
+
+def values_of(key: object, keys: Sequence[Key], value: Any, what: str) -> Sequence[Any]:
+    """Return the value of each of the `keys` that `key` names, as the user gave it. Raises ArrayError."""
+    if not isinstance(key, Mapping):
+        return _one_per_key(key, keys, value, what)
+    if value is not None:
+        raise ArrayError(
+            f"{what}: a mapping of keys already contains the values; do not pass a separate value argument"
+        )
+    return list(key.values()) if _is_flat(key) else [leaf for _, leaf in _leaves(key)]
+
+
+def outs_of(key: object, keys: Sequence[Key], out: Any, what: str) -> Sequence[Any]:
+    """Return the `out` of each of the `keys` that `key` names. It is given like values, or as a mapping."""
+    if not isinstance(out, Mapping):
+        return _one_per_key(key, keys, out, what)
+    is_flat = _is_flat(out)
+    found = out if is_flat else dict(_leaves(out))
+    if len(out if is_flat else keys_of(out)) != len(keys) or not all(map(found.__contains__, keys)):
+        raise ArrayError(f"{what}: out has the keys {keys_of(out)!r}, but the call has {keys!r}: they must be the same")
+    return list(map(found.__getitem__, keys))
+
+
 def pair_values(key: object, value: Any, what: str) -> list[tuple[Key, list[Any]]]:
     """Return (key, arrays, one per device) for each key, from `key` and `value` as the user gave them.
 
     `what` is the call, for messages. Raises ParameterError about a key, and ArrayError about its values.
     """
     keys = keys_of(key)
-    if isinstance(key, Mapping):
-        if value is not None:
-            raise ArrayError(
-                f"{what}: a mapping of keys already contains the values; do not pass a separate value argument"
-            )
-        value = [leaf for _, leaf in _leaves(key)]
-    values = _one_per_key(key, keys, value, what)
-    return [(name, _per_device(name, arrays, what)) for name, arrays in zip(keys, values, strict=True)]
+    values = values_of(key, keys, value, what)
+    return [(name, per_device(name, arrays, what)) for name, arrays in zip(keys, values, strict=True)]
 
 
 def single_values(key: object, value: Any, what: str) -> list[tuple[Key, Any]]:
@@ -107,16 +132,8 @@ def pair_outs(key: object, out: Any, what: str) -> list[tuple[Key, list[Any]]]:
     keys = keys_of(key)
     if out is None:
         return [(name, []) for name in keys]
-    if isinstance(out, Mapping):
-        if set(keys_of(out)) != set(keys):
-            raise ArrayError(
-                f"{what}: out has the keys {keys_of(out)!r}, but the call has {keys!r}: they must be the same"
-            )
-        found = dict(_leaves(out))
-        outs: Sequence[Any] = [found[name] for name in keys]
-    else:
-        outs = _one_per_key(key, keys, out, what)
-    return [(name, _per_device(name, arrays, what)) for name, arrays in zip(keys, outs, strict=True)]
+    outs = outs_of(key, keys, out, what)
+    return [(name, per_device(name, arrays, what)) for name, arrays in zip(keys, outs, strict=True)]
 
 
 def outs_in(key: object, out: Any) -> Any:
@@ -130,7 +147,21 @@ def mirrored(key: object, results: Sequence[Any]) -> Any:
     """Give results, one per key, the form of `key`: one, a list, or a dict, nested where `key` is."""
     if isinstance(key, Mapping):
         return _nested(key, iter(results))
-    return list(results) if isinstance(key, list | tuple | KeysView) else results[0]
+    return list(results) if _is_several(key) else results[0]
+
+
+def _is_several(key: object) -> bool:
+    """Return whether a `key` argument is a sequence of keys, which may be a one-dimensional array of integers."""
+    if isinstance(key, np.ndarray):
+        return key.ndim == 1 and key.dtype.kind in "iu"
+    return isinstance(key, list | tuple | range | KeysView)
+
+
+def _is_flat(tree: object) -> bool:
+    """Return whether this is a mapping of plain keys that holds no other mapping."""
+    if not isinstance(tree, Mapping) or not _PLAIN_KEYS.issuperset(map(type, tree)):
+        return False
+    return not any(issubclass(kind, Mapping) for kind in set(map(type, tree.values())))
 
 
 def _leaves(tree: Mapping[Any, Any], path: str = "") -> Iterator[tuple[Key, Any]]:
@@ -150,8 +181,8 @@ def _nested(tree: Mapping[Any, Any], results: Iterator[Any]) -> dict[Any, Any]:
     }
 
 
-def _one_per_key(key: object, keys: list[Key], value: Any, what: str) -> Sequence[Any]:
-    if not isinstance(key, list | tuple | Mapping | KeysView):
+def _one_per_key(key: object, keys: Sequence[Key], value: Any, what: str) -> Sequence[Any]:
+    if type(key) in _PLAIN_KEYS or not (_is_several(key) or isinstance(key, Mapping)):
         return [value]
     if not isinstance(value, list | tuple):
         raise ArrayError(f"{what}: {len(keys)} keys need a list of {len(keys)} values, not a {type(value).__name__}")
@@ -160,7 +191,7 @@ def _one_per_key(key: object, keys: list[Key], value: Any, what: str) -> Sequenc
     return value
 
 
-def _per_device(key: Key, value: Any, what: str) -> list[Any]:
+def per_device(key: Key, value: Any, what: str) -> list[Any]:
     """A list of arrays is one array per device; a list of numbers is one array."""
     if value is None:
         raise ArrayError(f"{what}: no value was given for key {key!r}", key=key)

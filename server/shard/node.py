@@ -111,13 +111,14 @@ class ServerStateMachine(MemberStateMachine):
         if not self.member.joined:
             self._early.append((sender, message, frames))
             return []
-        self.shard.release_held()
         passed_on: list[Action] = []
-        if isinstance(message, messages.AnnounceSnapshot | WriteSnapshot):
+        if isinstance(message, messages.AnnounceSnapshot | WriteSnapshot | messages.Overwritten):
             passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
         match message:
             case messages.AnnounceSnapshot():
                 self._announcements.append(message)
+                return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
+            case messages.Overwritten():
                 return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
             case messages.Declare(incarnation=0) if sender not in self.shard.addresses.all():
                 # A joiner gets none, since it has no part in the rounds before it.

@@ -74,8 +74,9 @@ def publish(
     `master` is the optimizer's value, or with `is_sum` the sum of a round, which replaces the value before.
     `feedback` is the optimizer's `pull_feedback`. `bits` replace the codec's, unless they are 0.
     """
-    if stored.pull_codec is None and chunk.unsent is None and master.dtype == chunk.dtype:
-        chunk.set_value(master)
+    is_raw = stored.pull_codec is None or not stored.pull_codec.compresses(stored.shape)
+    if is_raw and chunk.unsent is None and master.dtype == chunk.dtype:
+        chunk.set_value(master, master)
     else:
         _convert(stored, chunk, master, is_sum, feedback, bits)
 

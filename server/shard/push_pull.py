@@ -10,16 +10,17 @@ import numpy as np
 from msgspec import structs
 
 from kvstore.compression.codec import BLOCK
-from kvstore.compression.kernels.threads import RunTasks
+from kvstore.compression.kernels.threads import RunTasks, in_order
 from kvstore.config import Config
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.network import messages
-from kvstore.network.messages import ChunkEntry, PushEntry
+from kvstore.network.messages import ChunkEntry, PushEntry, ValueEntry
+from kvstore.network.messages.data import PullBucket
 from kvstore.network.messages.rows import ROWS
 from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.addresses import WorkerAddresses
+from kvstore.server.shard.buckets import HeldBucket, HeldBuckets, apply_together
 from kvstore.server.shard.declarations import require_rank_0
-from kvstore.server.shard.fusion import LEAST_KEYS, Fusion
 from kvstore.server.shard.keys import KeyTable
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.rows.requests import with_ids
@@ -31,9 +32,6 @@ from kvstore.shared_types import Frame
 
 NEAR = 8
 """A push is acknowledged on receipt if its round is at most this many beyond the last complete one."""
-
-LONGEST_HOLD = 1.0
-"""Seconds for which `fusion` waits for the other workers' pushes."""
 
 
 class PushPull:
@@ -55,56 +53,54 @@ class PushPull:
         self._waiting = waiting
         self._out = out
         self._run = run
-        self._fusion = Fusion(keys, config.num_workers)
-        self._may_hold = not config.trace  # a trace times each key's sum
+        self._buckets = HeldBuckets(keys, quorum, waiting, is_traced=bool(config.trace))
 
     @np.errstate(all="ignore")  # whether infinity may come here is decided where gradients enter
     def push(self, sender: str, message: messages.Push, frames: Sequence[Frame], now: float) -> None:
         if len(frames) != len(message.entries):
             raise ProtocolError(f"push of {len(message.entries)} chunks arrived with {len(frames)} frames")
-        if len(frames) > 1 and self._are_independent(message.entries):
-            distances = self._push_in_parallel(sender, message, frames)
+
+        pushes, ended = self._buckets.hold_pushes(sender, message, frames, now)
+        self._end_holds(ended)
+        if max(self._push_each(sender, message, pushes), default=0) > NEAR:
+            self._acknowledge(sender, message.sequence, [entry for entry, _ in pushes])
         else:
-            distances = self._push_in_order(sender, message, frames, now)
-        is_near = max(distances, default=0) <= NEAR or max(map(self._ahead, message.entries)) <= NEAR
-        if message.pull is None and is_near:
             self._out.done(sender, message.sequence)
-        elif message.pull is None:
-            self._acknowledge(sender, message)
-        elif not is_near:  # only the usual way holds a worker back
-            self._out.add(Send(sender, messages.Again(sequence=message.sequence)))
 
-    def _push_in_parallel(self, sender: str, message: messages.Push, frames: Sequence[Frame]) -> list[int]:
-        """Take the pushes of a message, and return how many rounds each was ahead."""
-        pushes = zip(message.entries, frames, strict=True)
-        distances = self._run([partial(self._push_chunk, sender, message, *push) for push in pushes])
-        for entry in message.entries:
-            self._retry_after(entry)
-        return distances
+    def _push_each(self, sender: str, message: messages.Push, pushes: Sequence[tuple[PushEntry, Frame]]) -> list[int]:
+        """Add pushes of single keys to their rounds, and return how many rounds each was ahead."""
+        if overlapping := self._buckets.of([entry.key for entry, _ in pushes]):
+            self._end_holds(overlapping)
 
-    def _push_in_order(self, sender: str, message: messages.Push, frames: Sequence[Frame], now: float) -> list[int]:
-        """As `_push_in_parallel`. Those that `fusion` holds are not ahead."""
-        may_begin = len(frames) >= LEAST_KEYS and self._may_hold and self._quorum.awaits_all
-        distances = []
-        for entry, frame in zip(message.entries, frames, strict=True):
-            if not self._fusion.hold(message.rank, entry, frame, now, may_begin):
-                distances.append(self._push_chunk(sender, message, entry, frame))
-                self._retry_after(entry)
-        for chunk in self._fusion.apply_complete():
+        run = self._run if len(pushes) > 1 and self._are_independent([entry for entry, _ in pushes]) else in_order
+        return run([partial(self._push_chunk, sender, message, *push) for push in pushes])
+
+    def _end_holds(self, holds: Sequence[HeldBucket]) -> None:
+        """Add held pushes to the rounds of their keys, and serve the pulls that have waited for them."""
+        self._buckets.remove(holds)
+        to_split = apply_together(holds)
+        for held in holds:
+            if held in to_split:
+                for push in held.pushes.values():
+                    self._push_each(push.sender, push.message, push.entry.split(push.frame))
+            elif len(held.keys) > 1:
+                self._buckets.renew(held)
+
             self._waiting.job_changed = True
-            self._waiting.retry((chunk.key, chunk.index))
-        return distances
+            for key in () if self._waiting.is_empty else held.keys:
+                self._waiting.retry((key, 0))
+            for serve in held.pulls:
+                serve()
 
     @np.errstate(all="ignore")
-    def release_held(self) -> None:
-        """Add the pushes that `fusion` holds to their rounds. Call it before anything reads or changes open rounds."""
-        self._fusion.release_all()
+    def split_buckets(self, now: float = math.inf) -> None:
+        """Split the buckets that have been held for too long at this time. By default, split all."""
+        self._end_holds(self._buckets.expired(now))
 
     def tick(self, now: float) -> None:
         """Tell workers which pulls wait for them. If they are waiting too, their error can then say why."""
+        self.split_buckets(now)
         late = self._waiting.take_late_pulls(now)
-        if late or now - self._fusion.held_since > LONGEST_HOLD:
-            self.release_held()
         awaited = {(missing, rank): entry.key for rank, entry in reversed(late) for missing in self._missing(entry)}
         for (missing, rank), key in awaited.items():
             if (address := self._addresses.of(missing)) is not None:
@@ -118,24 +114,19 @@ class PushPull:
         return []
 
     def _push_chunk(self, sender: str, message: messages.Push, entry: PushEntry, frame: Frame) -> int:
-        """Take one push, and return how many rounds it is ahead."""
-        self._fusion.release(entry.key)
+        """Take one push, retry the requests that wait for its chunks, and return how many rounds it is ahead."""
         try:
             updates, chunk = self._keys.find(entry.key, entry.chunk)
             updates.push(chunk, message.rank, entry, frame)
         except KVStoreError as error:
             self._out.failed(sender, message.sequence, error, ChunkEntry(entry.key, entry.chunk, entry.round, 0))
-            return self._ahead(entry)
-        return updates.rounds_until(chunk, entry.round)
 
-    def _retry_after(self, entry: PushEntry) -> None:
-        """Retry the requests for the chunks whose round a push may have completed."""
+        # The push may have completed a round, or aborted it.
         self._waiting.job_changed = True
-        if self._waiting.is_empty:
-            return
         stored = self._keys.stored.get(entry.key)
         for index in stored.chunks if stored is not None and (stored.on_one_server or entry.whole) else (entry.chunk,):
             self._waiting.retry((entry.key, index))
+        return self._ahead(entry)
 
     def _are_independent(self, entries: Sequence[PushEntry]) -> bool:
         """Return whether each push concerns one chunk of its own, and some are large and need decoding."""
@@ -147,25 +138,25 @@ class PushPull:
         distinct = len({(entry.key, entry.chunk) for entry in entries}) == len(entries)
         return distinct and any(entry.codec not in ("none", ROWS) for entry in entries)
 
-    def _acknowledge(self, sender: str, push: messages.Push, near: int = NEAR) -> None:
+    def _acknowledge(self, sender: str, sequence: int, entries: Sequence[PushEntry], near: int = NEAR) -> None:
         """Acknowledge a push, or delay that to slow a worker that is far ahead: it limits its unacknowledged pushes.
 
         The answer waits until the push is at most `near` rounds ahead. A push beyond `MAX_ROUNDS_AHEAD` was not kept;
         `near` then becomes that limit, and the answer is `Again` instead of `Ack`.
         """
-        distances = list(map(self._ahead, push.entries))
+        distances = list(map(self._ahead, entries))
         most = max(distances, default=0)
         if most > MAX_ROUNDS_AHEAD:
             near = MAX_ROUNDS_AHEAD
         if most <= near:
             if near == NEAR:
-                self._out.done(sender, push.sequence)
+                self._out.done(sender, sequence)
             else:
-                self._out.add(Send(sender, messages.Again(sequence=push.sequence)))
+                self._out.add(Send(sender, messages.Again(sequence=sequence)))
             return
-        far = push.entries[distances.index(most)]
-        attempt = partial(self._acknowledge, sender, push, near)  # which may let it wait again, for another chunk
-        self._waiting.keep((far.key, far.chunk), Waiter(sender, push.sequence, math.inf, attempt))
+        far = entries[distances.index(most)]
+        attempt = partial(self._acknowledge, sender, sequence, entries, near)  # it may wait again, for another chunk
+        self._waiting.keep((far.key, far.chunk), Waiter(sender, sequence, math.inf, attempt))
 
     def _ahead(self, entry: PushEntry) -> int:
         found = self._keys.get(entry.key, entry.chunk)
@@ -175,23 +166,33 @@ class PushPull:
         return updates.rounds_until(chunk, entry.round)
 
     def pull(self, sender: str, message: messages.Pull, frames: Sequence[Frame], now: float) -> None:
-        if message.withdraws:
-            for entry in message.entries:
-                if self._waiting.withdraw((entry.key, entry.chunk), sender, message.sequence, entry):
-                    self._out.done(sender, message.sequence)
-            return
-        pusher: int | None = message.rank
-        if self._quorum.roster.worker(message.rank).incarnation:
-            pusher = None  # the round may have its predecessor's push
-        timeout = message.timeout
         for entry, ids in with_ids(message.entries, frames):
-            attempt = partial(self._try_pull, sender, message, entry, ids, pusher)
-            waiter = Waiter(sender, message.sequence, now + timeout, attempt, entry, timeout=timeout, rank=message.rank)
-            self._waiting.serve((entry.key, entry.chunk), waiter)
+            if entry.bucket is None:
+                self._pull_chunk(sender, message, entry, ids, now)
+                continue
+            serve = partial(self._pull_bucket, sender, message, entry, entry.bucket, now)
+            if not self._buckets.hold_pull(entry.bucket, serve, now, message.timeout):
+                serve()
 
-    def _try_pull(
-        self, sender: str, message: messages.Pull, entry: ChunkEntry, ids: bytes | None, pusher: int | None
-    ) -> OnTimeout | None:
+    def _pull_bucket(
+        self, sender: str, message: messages.Pull, entry: ChunkEntry, bucket: PullBucket, arrived: float
+    ) -> None:
+        """Answer a bucket in one frame, or else say that each of its keys is answered by itself."""
+        version, frame = self._buckets.values(bucket, message.rank)
+        self._out.value(sender, ValueEntry(structs.replace(entry, bucket=PullBucket(bucket.serial)), version), frame)
+        for member in () if version else bucket.split():
+            self._pull_chunk(sender, message, member, None, arrived)
+
+    def _pull_chunk(
+        self, sender: str, message: messages.Pull, entry: ChunkEntry, ids: bytes | None, arrived: float
+    ) -> None:
+        """Answer the pull of one chunk, or let it wait."""
+        timeout = message.timeout
+        attempt = partial(self._try_pull, sender, message, entry, ids)
+        waiter = Waiter(sender, message.sequence, arrived + timeout, attempt, entry, None, timeout, 0.0, message.rank)
+        self._waiting.serve((entry.key, entry.chunk), waiter)
+
+    def _try_pull(self, sender: str, message: messages.Pull, entry: ChunkEntry, ids: bytes | None) -> OnTimeout | None:
         rank = message.rank
         found = self._with_value(entry)
         if found is None:
@@ -206,6 +207,8 @@ class PushPull:
         chunk.seen[rank] = chunk.step
         late = self._quorum.is_late(rank, entry.key)
         left_out = rank in chunk.left_out.get(entry.round, ())
+        # The round of a replacement may have its predecessor's push.
+        pusher = None if entry.rows is None or self._quorum.roster.worker(rank).incarnation else rank
         for value, frame in chunk.answer(entry, ids, updates.owner(rank), pusher):
             if value.missed:  # a worker that is catching up asks for the same differences again after a reconnection
                 chunk.history.note(rank, entry.held)

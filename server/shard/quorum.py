@@ -28,7 +28,7 @@ agree on outliers, because every chunk of a round carries the same magnitudes.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from kvstore.errors import KVStoreError
@@ -74,10 +74,11 @@ class Quorum:
         """The fewest workers with which rounds continue."""
         return max(self.min_workers, 1)
 
-    @property
-    def awaits_all(self) -> bool:
-        """Whether every round needs every worker, and all of them are in the job."""
-        return not self.min_workers and self.deadline is None and self.roster.is_unchanged
+    def completeness(self, keys: Sequence[Key], numbers: Sequence[int], ranks: Collection[int]) -> set[bool]:
+        """Return whether these rounds are complete with the pushes of `ranks`. It has both answers if they differ."""
+        if len(ranks) == self.num_workers or not any(map(self._entry_rounds.get, keys)):
+            return {len(ranks) == self.num_workers}
+        return {not self.awaited(key, number, ranks) for key, number in zip(keys, numbers, strict=True)}
 
     def is_complete(self, key: Key, number: int, attendance: Attendance | None) -> bool:
         """Return whether a round awaits nobody. Counting is enough while all workers take part."""
@@ -166,6 +167,10 @@ class Quorum:
         if entry_rounds is not None and entry_rounds.get(rank) != NOT_ENTERED:
             entry_rounds[rank] = NOT_ENTERED
             self._late.setdefault(key, set()).add(rank)
+
+    @property
+    def has_late_workers(self) -> bool:
+        return any(self._late.values())
 
     def is_late(self, rank: int, key: Key) -> bool:
         return rank in self._late.get(key, ())

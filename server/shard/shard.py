@@ -3,7 +3,7 @@
     `assignments.py`     values from `init` and `broadcast`
     `declarations.py`    each rank's view of a key, and entering its rounds
     `push_pull.py`       pushes and pulls; `quorum.py` decides when a round is complete, and `updates.py` applies it
-    `fusion.py`          lists of small keys, which are summed together
+    `buckets.py`         buckets of small keys, which are summed together
     this file            optimizers, compression, checkpoint state, and changes of the roster
 
 A chunk belongs to one shard and a shard to one thread, so nothing is locked. A request that cannot be answered at once
@@ -97,18 +97,17 @@ class Shard:
         return self._declarations.arriving_chunks
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
-        if not isinstance(message, (messages.Push, messages.Pull)):
-            self.release_held()
+        if not isinstance(message, (messages.Push, messages.Pull, messages.SetLearningRate)):  # these come in each step
+            self._push_pull.split_buckets()
         if isinstance(message, messages.Declare) and self.addresses.note(sender, message):
             self._admit_replacement(message.rank)
         if self.quorum.min_workers:  # in other jobs the loss of a worker ends the rounds
             self.addresses.check(sender, message)
         match message:
-            case messages.Push(pull=None):
-                self._push_pull.push(sender, message, frames, now)
-            case messages.Push(entries=entries, pull=messages.Pull() as pull):
-                self._push_pull.push(sender, message, frames[: len(entries)], now)
-                self._push_pull.pull(sender, pull, frames[len(entries) :], now)
+            case messages.Push(entries=entries, pull=pull):
+                self._push_pull.push(sender, message, frames if pull is None else frames[: len(entries)], now)
+                if pull is not None:
+                    self._push_pull.pull(sender, pull, frames[len(entries) :], now)
             case messages.Pull():
                 self._push_pull.pull(sender, message, frames, now)
             case messages.Assign():
@@ -147,10 +146,6 @@ class Shard:
         self._waiting.retry_for_job()
         return self._out.take()
 
-    def release_held(self) -> None:
-        """See `PushPull.release_held`."""
-        self._push_pull.release_held()
-
     def progressed(self, notice: messages.Progress, now: float) -> list[Action]:
         """Extend the deadlines of requests, since a transfer in the job has made progress, and notify their senders."""
         return [Send(sender, notice) for sender in self._waiting.extend(now)]
@@ -172,7 +167,7 @@ class Shard:
 
     def peer_gone(self, gone: Gone) -> list[Action]:
         """React to a departure that the roster has just recorded."""
-        self.release_held()
+        self._push_pull.split_buckets()
         if gone.role == Role.WORKER:
             self._vacate(gone.rank)
         return self._out.take()

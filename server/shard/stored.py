@@ -197,7 +197,7 @@ class StoredChunk(ABC):
         """Restore the chunk. Raises CheckpointError before anything changes."""
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class StoredKey:
     """A key and the chunks of it that lie here.
 

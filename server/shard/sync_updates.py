@@ -16,6 +16,7 @@ from kvstore.optimizer.replay import is_replayable
 from kvstore.optimizer.spec import Optimizer
 from kvstore.server.shard.aggregate import Aggregate, Array, widest_integer
 from kvstore.server.shard.lossless import CodedSum
+from kvstore.server.shard.publish import publish
 from kvstore.server.shard.stored import INTEGERS, JOINT, StoredChunk, StoredKey
 from kvstore.server.shard.updates import Updates, finish_round
 from kvstore.shared_types import Role
@@ -77,9 +78,18 @@ class SyncUpdates(Updates):
         return self._gradient(chunk, complete, total, grid, rule)
 
     def apply_sum(self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid | None) -> None:
-        """Apply the next round of a chunk that was summed with others (`fusion`). `total` is its part of `complete`."""
-        chunk.open[JOINT, chunk.done[JOINT] + 1], complete.coded = complete, None
-        gradient = self._gradient(chunk, complete, total, grid, self._rule())
+        """Apply the next round of a chunk of a bucket. `total` is its part of the sum of `complete`."""
+        stored = self.stored
+        rule = self._rule()
+        if rule is None and not (chunk.lossless_wanted or stored.average or stored.extrapolated):
+            publish(stored, chunk, total, is_sum=True)  # as below, in a third of the time
+            chunk.step += stored.trainable
+            finish_round(chunk, JOINT, None)
+            return
+
+        complete.coded = None
+        chunk.open[JOINT, chunk.done[JOINT] + 1] = complete
+        gradient = self._gradient(chunk, complete, total, grid, rule)
         finish_round(chunk, JOINT, self._update([chunk], gradient, JOINT))
 
     def _gradient(

@@ -57,6 +57,10 @@ class Waiting:
     def is_empty(self) -> bool:
         return not self._by_subject
 
+    @property
+    def has_job_requests(self) -> bool:
+        return _JOB in self._by_subject
+
     def serve_for_job(
         self, sender: str, message: PatientRequest | ReadState, now: float, attempt: Callable[[], OnTimeout | None]
     ) -> None:
@@ -80,10 +84,6 @@ class Waiting:
         same = waiter.sender, waiter.sequence, waiter.entry
         waiters.pop(same, None)
         waiters[same] = waiter
-
-    def withdraw(self, subject: object, sender: str, sequence: int, entry: ChunkEntry) -> bool:
-        """Forget a request. Returns whether it was waiting."""
-        return self._by_subject.get(subject, {}).pop((sender, sequence, entry), None) is not None
 
     def retry(self, subject: object) -> None:
         """Let the requests that wait for a subject try again, in order of arrival."""

@@ -19,7 +19,6 @@ from pathlib import Path
 from tests.random_programs.checks import report
 from tests.random_programs.generator import generate
 from tests.random_programs.running import PLACES, findings_of, run_program
-from tests.random_programs.unmended import without_unmended
 
 
 def main() -> int:
@@ -44,7 +43,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as folder:
             try:
                 run = run_program(program, Path(folder), arguments.place, arguments.torch)
-                findings = without_unmended(findings_of(run))
+                findings = findings_of(run)
                 failure = report(program, findings) if findings else ""
             except Exception:
                 failure = f"{program}\nseed {seed} has raised:\n{traceback.format_exc()}"

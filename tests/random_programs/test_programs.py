@@ -10,7 +10,6 @@ import pytest
 from tests.random_programs.checks import report
 from tests.random_programs.generator import generate
 from tests.random_programs.running import findings_of, run_program
-from tests.random_programs.unmended import without_unmended
 
 IN_THREADS = range(13)
 
@@ -22,7 +21,7 @@ def cases(quick, slow):
 
 def assert_passes(seed, folder, place, uses_torch=False):
     program = generate(seed)
-    findings = without_unmended(findings_of(run_program(program, folder, place, uses_torch)))
+    findings = findings_of(run_program(program, folder, place, uses_torch))
     if findings:
         pytest.fail(report(program, findings), pytrace=False)
 

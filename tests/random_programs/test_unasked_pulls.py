@@ -14,7 +14,6 @@ from tests.random_programs.generator import generate
 from tests.random_programs.running import run_program
 from tests.random_programs.simulated import SimulatedJobs
 from tests.random_programs.threads import serve_over_tcp
-from tests.random_programs.unmended import fails_until_mended
 from tests.simulator.network import Faults
 
 ONE = np.ones(4, np.float32)
@@ -35,7 +34,6 @@ def two_stores():
             yield writer, reader
 
 
-@fails_until_mended
 def test_a_read_does_not_go_back_to_the_value_before_another_ranks_set_value(two_stores):
     writer, reader = two_stores
     reads = []
@@ -70,7 +68,6 @@ def pull_then_push_with_one_large_key(kv, arrays):
         kv.push(key, arrays[key])
 
 
-@fails_until_mended
 @pytest.mark.parametrize("loop", [metric_between_the_pulls, pull_then_push_with_one_large_key])
 def test_a_loop_downloads_each_value_once(loop):
     arrays = {key: np.ones(2000, np.float32) for key in range(12)}
@@ -83,7 +80,6 @@ def test_a_loop_downloads_each_value_once(loop):
     assert [counters[key]["pulled_bytes"] for key in range(12)] == [10 * 8000] * 12
 
 
-@fails_until_mended
 @pytest.mark.real_clock
 def test_a_pull_does_not_time_out_behind_values_that_nobody_asked_for():
     """A key takes 0.05 s on the link, and the timeout is 2 s. All 100 keys would take 5 s."""
@@ -113,7 +109,6 @@ def test_a_pull_does_not_time_out_behind_values_that_nobody_asked_for():
     assert second_round == [1.0] * 4
 
 
-@fails_until_mended
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [Fault.OLDER_VALUE, Fault.EXTRA_DOWNLOAD])
 def test_a_random_program_that_invites_a_fault_is_free_of_it(fault, tmp_path):

@@ -79,9 +79,9 @@ def _threshold_for(x: Floats, residual: Floats, round: int, sample: int, scratch
 
 
 @jit
-def _quantise_keys(
-    gradients: Floats, addresses: Longs, elements: Longs, fixed: float, rounds: Longs, sample: int
-) -> tuple[Bytes, Doubles]:
+def _quantise_keys(gradients: Floats, table: Longs, fixed: float, sample: int) -> tuple[Bytes, Doubles]:
+    """The rows of `table` have each key's address of its residual, its size, and its round."""
+    addresses, elements, rounds = table[0], table[1], table[2]
     codes = np.empty(_total_packed_size(elements), np.uint8)
     thresholds = np.empty(len(elements), np.float64)
     scratch = np.empty(0 if fixed else len(gradients), np.float32)  # only the longest key's part is ever touched
@@ -148,9 +148,8 @@ def quantise_keys(
         raise ArrayError(f"kernel input must have a round and a contiguous float32 residual for {len(elements)} keys")
 
     gradients = read(gradients, np.float32, sum(elements))
-    codes, thresholds = _quantise_keys(
-        gradients, _longs(addresses), _longs(elements), float(fixed), _longs(rounds), SAMPLE
-    )
+    table = np.array([addresses, elements, rounds or elements], np.int64)  # one conversion is quicker than three
+    codes, thresholds = _quantise_keys(gradients, table, float(fixed), SAMPLE)
     return codes, thresholds.tolist()
 
 

@@ -210,7 +210,7 @@ def read(array: NDArray[Any], dtype: Any, size: int) -> NDArray[Any]:
     usable = flags.c_contiguous and flags.aligned
     if not usable or flags.writeable:
         array = array.view() if usable else array.copy()
-        array.setflags(False)  # `write=False`, in a third of the time
+        array.setflags(write=False)
     return array
 
 

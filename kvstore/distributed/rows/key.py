@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 
 import numpy as np
 
@@ -18,11 +17,11 @@ class RowKey(DistKey):
     """A key with one chunk per server, or a single one if it is `on_one_server`. Its encoder never encodes."""
 
     def __post_init__(self) -> None:
-        self.elements, self.width = math.prod(self.template.shape), width_of(self.template.shape)
+        super().__post_init__()
+        self.width = width_of(self.template.shape)
         self.frame_rows = rows_per_frame(self.template, self.chunk_elements)
         self.serials = itertools.count(1)
         """Numbers the queries of pulls, so that each answer finds its query."""
-        self.encoder = self.new_encoder()
         self.place(self.first, self.on_one_server)
 
     def place(self, first: int, on_one_server: bool) -> None:

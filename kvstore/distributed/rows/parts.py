@@ -8,8 +8,7 @@ from typing import Any
 import numpy as np
 from msgspec import field, structs
 
-from kvstore.distributed.destination import Destination, NoDestination, pull_parts
-from kvstore.distributed.direct import MOST_ROW_BYTES
+from kvstore.distributed.destination import Destination, NoDestination
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Pull, Push
 from kvstore.distributed.pushes import KeyPush, Produced
@@ -37,7 +36,6 @@ class RowPush(KeyPush):
     def __init__(self, key: RowKey, rows: Rows) -> None:
         self._pieces = key.split(rows.ids)
         super().__init__(key, sum(map(len, self._pieces)), rows.values)
-        self.may_linger = self.parts == len(key.chunks) and rows.nbytes <= MOST_ROW_BYTES * self.parts
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         key = self.key
@@ -54,8 +52,6 @@ class RowPush(KeyPush):
                 meta: dict[str, Any] = {"piece": piece, "pieces": len(pieces)} if len(pieces) > 1 else {}
                 entry = PushEntry(key.key, chunk, self.round, ROWS, meta, terms=key.terms)
                 yield [Push(key.server(chunk), entry, frame, priority)], len(frame)
-        if destination is not None:
-            yield pull_parts([destination], priority), 0
 
 
 class _RowPull(Pull):

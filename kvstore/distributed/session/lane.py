@@ -1,22 +1,23 @@
 """What one worker has queued for one other process, and what is on its way there.
 
-A part is the push or pull of a chunk. The credit is the number of bytes that may be in flight: sending a part uses some
-of it, and the answer gives that back. Unless the user has set it, it grows with the link's bandwidth-delay product.
-`distributed/session` describes the whole exchange.
+A part is the push or pull of a chunk, or of a bucket. The credit is the number of bytes that may be in flight: sending
+a part uses some of it, and the answer gives that back. Unless the user has set it, it grows with the link's
+bandwidth-delay product. `distributed/session` describes the whole exchange.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import repeat
 from typing import Generic, TypeVar
 
 import msgspec
 
 from kvstore.config import DEFAULT_CREDIT, Config
+from kvstore.distributed.destination import BucketPull
 from kvstore.distributed.operation import Operation, Pull, Push, Request, receiver_timeout
 from kvstore.errors import KVStoreError
 from kvstore.network import messages
@@ -38,6 +39,8 @@ LEAST_FAR_BYTES, LEAST_FAR_SECONDS = 4 << 10, 0.01
 """What such a message takes of the link at least, so that its header and its handling cost little."""
 FAR_PULL_CREDIT = 4
 """On a far link, pulls have this many times the credit: one that waits for credit is sent behind all queued pushes."""
+MAX_CARRIED = MAX_ENTRIES // 2
+"""A push carries the pull of so many keys at most. Longer headers might exceed the limit together."""
 PAUSE = 0.2
 """Least seconds between two reconnections: a peer that refuses our messages closes each new connection too."""
 
@@ -76,9 +79,11 @@ class _Window(Generic[P]):
             self._is_sorted = True
         parts: dict[P, int] = {}
         credit, size, least = find_credit(), 0, max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
-        for _, _, part in itertools.islice(self.queue, MAX_ENTRIES):
+        keys = 0
+        for _, _, part in self.queue:
             more = part.size
-            if parts and size + more > message_bytes:
+            keys += part.keys
+            if parts and (size + more > message_bytes or keys > MAX_ENTRIES):
                 break
             # Each chunk has a push and a pull.
             if is_far and size >= least and len(parts) >= part.operation.all_parts / 2 / FAR_MESSAGES:
@@ -172,10 +177,20 @@ class Lane:
         self._pulls: _Window[Pull] = _Window()
         self._stretched = 1
         self._order: defaultdict[tuple[Key, int], _ChunkOrder] = defaultdict(_ChunkOrder)
+        self._bucket_pulls: dict[Key, BucketPull] = {}
+        """The unanswered pulls of buckets, under each of their keys. `_order` has them only under the first."""
         self._reconnected_at = -math.inf
 
     def queue_push(self, push: Push, first: int = 0) -> None:
         """Queue a push, unless an unanswered pull of one of its chunks, from `first` on, has to come before it."""
+        if push.entry.bucket is not None and self._is_pulling(push.entry.bucket.keys):
+            for part in push.split():  # the keys that need not wait must not, since other workers may wait for them
+                self.queue_push(part)
+            return
+        if (bucket := self._bucket_pulls.get(push.entry.key)) is not None:
+            bucket.blocked.append(push)
+            return
+
         for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.stands_for) if self._order else ():
             order = self._order.get((push.entry.key, chunk))
             if order is not None and (order.blocked or order.holds(push)):
@@ -184,8 +199,22 @@ class Lane:
         self._pushes.put(push)
 
     def queue_pull(self, pull: Pull) -> None:
+        """Queue a pull. A bucket is split if one of its keys has an unanswered pull already."""
+        if isinstance(pull, BucketPull):
+            if self._is_pulling(pull.asked.keys):
+                for part in pull.split():
+                    self.queue_pull(part)
+                return
+            self._bucket_pulls.update(dict.fromkeys(pull.asked.keys, pull))
+
         self._order[pull.entry.key, pull.entry.chunk].pulls[pull] = None
         self._pulls.put(pull)
+
+    def _is_pulling(self, keys: Sequence[Key]) -> bool:
+        """Return whether one of these keys, which have one chunk each, has an unanswered pull."""
+        if not self._order:
+            return False
+        return not (self._order.keys().isdisjoint(zip(keys, repeat(0))) and self._bucket_pulls.keys().isdisjoint(keys))
 
     def send_request(self, request: Request, now: float) -> Send:
         sequence = next(self._numbers)
@@ -201,31 +230,26 @@ class Lane:
             actions += [Reconnect(self.address), *self.repeat(now)]
         if not (self._pushes.queue or self._pulls.queue):
             return actions
-        if self.is_far:  # the server can then answer each chunk at once, while later pushes are still arriving
-            return actions + self._send_pulls(now) + self._send_pushes(now)
-        return actions + self._send_pushes(now) + self._send_pulls(now)
-
-    def _send_pushes(self, now: float) -> list[Action]:
-        actions: list[Action] = []
-        while self._pushes.queue and (
-            pushes := self._pushes.batch(self._push_credit, self._config.message_bytes, self.is_far)
-        ):
+        pushes, pulls = [], []
+        limit = self._config.message_bytes
+        while self._pushes.queue and (parts := self._pushes.batch(self._push_credit, limit, self.is_far)):
             sequence = next(self._numbers)
-            self._pushes.launch(sequence, pushes, now)
-            actions.append(self._push_message(sequence, pushes))
-        return actions
-
-    def _send_pulls(self, now: float) -> list[Action]:
-        actions: list[Action] = []
-        while self._pulls.queue and (
-            pulls := self._pulls.batch(self._pull_credit, self._config.message_bytes * PULL_BATCH)
-        ):
+            self._pushes.launch(sequence, parts, now)
+            pushes.append(self._push_message(sequence, parts))
+        while self._pulls.queue and (asked := self._pulls.batch(self._pull_credit, limit * PULL_BATCH)):
             sequence = next(self._numbers)
-            self._pulls.launch(sequence, pulls, now)
-            for part in pulls:
+            self._pulls.launch(sequence, asked, now)
+            for part in asked:
                 self._order[part.entry.key, part.entry.chunk].pulls[part] = sequence
-            actions.append(self._pull_message(sequence, pulls, now))
-        return actions
+            pulls.append(self._pull_message(sequence, asked, now))
+
+        if self.is_far:  # the server can then answer each chunk at once, while later pushes are still arriving
+            return [*actions, *pulls, *pushes]
+        if len(pushes) == len(pulls) == 1 and len(self._order) + len(self._bucket_pulls) <= MAX_CARRIED:
+            # For a few small keys, each message is a large part of the round.
+            message = msgspec.structs.replace(pushes[0].message, pull=pulls[0].message)
+            return [*actions, Send(self.address, message, [*pushes[0].frames, *pulls[0].frames])]
+        return [*actions, *pushes, *pulls]
 
     def _credit(self, link: LinkEstimate, factor: int = 1) -> int:
         least = self._config.credit_bytes * factor
@@ -315,6 +339,19 @@ class Lane:
                 answered.append(pull)
         return answered
 
+    def split_pull(self, entry: ChunkEntry) -> None:
+        """Expect a separate answer for each key of the bucket that was pulled with this entry."""
+        bucket = self.sent_pull(entry)
+        if not isinstance(bucket, BucketPull):
+            return
+        sequence = self._order[entry.key, 0].pulls[bucket]
+        flight = self._pulls.flights[sequence or 0]
+        del flight[bucket]
+        for pull in bucket.split():
+            flight[pull] = pull.size
+            self._order[pull.entry.key, 0].pulls[pull] = sequence
+        self.end_pull(bucket)
+
     def operations_of(self, sequence: int, entries: Sequence[ChunkEntry]) -> set[Operation]:
         """Return the operations that wait for a message, or for those of its parts that `entries` name."""
         if sequence in self.requests:
@@ -324,12 +361,13 @@ class Lane:
         return {
             part.operation
             for part in flight
-            if not named or (part.entry.key, part.entry.chunk, part.entry.round) in named
+            if not named or part.entry.bucket or (part.entry.key, part.entry.chunk, part.entry.round) in named
         }
 
     def operations(self) -> set[Operation]:
         """Return the operations that have a part here."""
-        blocked = (push for order in self._order.values() for push in order.blocked)
+        holders: list[_ChunkOrder | BucketPull] = [*self._order.values(), *set(self._bucket_pulls.values())]
+        blocked = (push for holder in holders for push in holder.blocked)
         groups = self._pushes.parts(), self._pulls.parts(), blocked, self.requests.values()
         return {part.operation for parts in groups for part in parts}
 
@@ -351,6 +389,12 @@ class Lane:
             self.queue_push(push, first=chunk + 1)
         if not order.pulls:
             del self._order[key, chunk]
+
+        if isinstance(pull, BucketPull):
+            for key in pull.asked.keys:
+                del self._bucket_pulls[key]
+            for push in pull.blocked:
+                self.queue_push(push)
 
     def _push_message(self, sequence: int, parts: Iterable[Push]) -> Send:
         entries, frames = [], []

@@ -1,7 +1,7 @@
 """How a worker keeps track of what it has asked of the servers and the scheduler.
 
 The session has no socket, thread or clock. The worker's thread tells it of three things: that a caller wants something
-(`submit`), that a message has arrived (`receive`), and that time has passed (`tick`). Each time it returns the messages
+(`queue`), that a message has arrived (`receive`), and that time has passed (`tick`). Each time it returns the messages
 to send. It has one `Lane` for each process that it talks to, which holds all that is queued or unanswered there.
 
 An `Operation` is what a caller waits for, such as a push, a pull or a barrier. It has a deadline and a number of parts,
@@ -13,7 +13,7 @@ and it ends when its last part is done, or with the first error. There are three
 
 A push. Say that a worker pushes round 7 of key 'w', which has two chunks on two servers. The caller's thread encodes
 one chunk after the other (`exchange`) and hands them over, a few megabytes at a time, to the worker's thread,
-which calls `submit` here. So some chunks are sent while others are encoded. The session puts each chunk into the `Lane`
+which calls `queue` here. So some chunks are sent while others are encoded. The session puts each chunk into the `Lane`
 of its server. A lane limits the bytes that are in flight, so a chunk may have to wait there for credit, and small
 chunks share a message. The server acknowledges the message by its sequence number when it has it, whether or not the
 other workers have pushed round 7, as long as they are not far behind. The acknowledgement returns the credit, and the
@@ -24,7 +24,8 @@ have credit of their own. The server answers once round 7 is complete (`server/s
 was asked for; by that the session finds the part that waits, and copies the value to where the caller wants it. When
 the last chunk is there, the operation ends, and the caller's `Handle` has the result.
 
-Small keys. `single` and `direct` describe a shorter way for calls with one small key.
+Buckets. One push or pull may stand for many small keys (`plan`). It is split into their own parts if one of these keys
+has to wait and another has not.
 
 Order. Messages between two processes arrive in the order in which they were sent. On top of that, a push of a chunk
 waits until every pull of that chunk at an earlier round is answered, so that a pull sees exactly the rounds that
@@ -95,7 +96,7 @@ _PULLING = attrgetter("pulling")
 
 
 class Session:
-    """One worker's requests. `submit`, `receive` and `tick` return what to send."""
+    """One worker's requests. `send_queued`, `receive` and `tick` return what to send."""
 
     def __init__(
         self, config: Config, rank: int, num_servers: int, timer: Timer | None = None, run: RunTasks = in_order
@@ -136,17 +137,15 @@ class Session:
         self._awaited: dict[int, Key] = {}
         """By rank, a key whose pull waits for a push of this worker, which has pushed nothing since."""
 
-    def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
-        """Queue parts of an operation (which may be submitted in several batches) and send what credits allow."""
-        return self.queue(operation, parts, now) + self.send_queued(now)
-
     def queue(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
-        """As `submit`, but pushes and pulls wait for `send_queued`, so those of several operations share messages."""
+        """Queue parts of an operation, which may come in several batches, and return the requests among them.
+
+        Pushes and pulls wait for `send_queued`, so that those of several operations share messages.
+        """
         actions: list[Action] = []
         if not operation.done:
             self._operations.add(operation)
-        push_departure = self._uplink.depart(now, idle=not self._pushing)
-        pull_departure = self._downlink.depart(now, idle=not any(map(_PULLING, self._lanes.values())))
+        push_departure = pull_departure = None
         for part in parts:
             part.operation = operation
             lane = self._lanes[part_address(part)]
@@ -157,11 +156,14 @@ class Session:
             self._unsent[lane] = None
             if isinstance(part, Push):
                 self._awaited.clear()
-                part.departure = push_departure
+                part.departure = push_departure = push_departure or self._uplink.depart(now, idle=not self._pushing)
                 lane.queue_push(part)
             elif operation.done:
                 continue
             elif isinstance(part, Pull):
+                pull_departure = pull_departure or self._downlink.depart(
+                    now, not any(map(_PULLING, self._lanes.values()))
+                )
                 part.departure = pull_departure
                 lane.queue_pull(part)
             else:
@@ -214,11 +216,6 @@ class Session:
         for lane in self._lanes.values():
             lane.stretch()
         return self._pump(self._lanes.values(), now)
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether no operation is in flight. Any thread may ask."""
-        return not self._operations
 
     @property
     def peak_bandwidth(self) -> float:
@@ -293,6 +290,9 @@ class Session:
             raise ProtocolError(f"{len(entries)} values but {len(frames)} frames from {lane.address}")
         fills: list[tuple[Pull, ValueEntry, Frame]] = []
         for value, frame in zip(entries, frames, strict=True):
+            if value.asked.bucket is not None and not value.version:
+                lane.split_pull(value.asked)
+                continue
             waiting = None if value.asked.rows is None else lane.sent_pull(value.asked)
             if waiting is not None and not waiting.gather(value, frame):
                 self._progressed(waiting.operation, now)
@@ -308,7 +308,7 @@ class Session:
         if fills and (first := fills[0][0]).operation.pushed_bytes:
             self._downlink.deliver(first.departure, sum(map(frame_bytes, frames)), now)
         try:
-            errors = [self._fill(*fills[0])] if len(fills) == 1 else self._fill_all(fills)
+            errors = self._fill_all(fills)
         except Exception:  # of a user's codec; the other workers still need this worker's later pushes
             for pull, _, _ in fills:
                 lane.end_pull(pull)
@@ -351,13 +351,15 @@ class Session:
             if request.size or request.frames or answer[1]:
                 self._progressed(request.operation, now)
             self._part_done(request.operation, now)
-        for operation, group in itertools.groupby(lane.acknowledge(sequence, now), _OPERATION):
+        if acknowledged := lane.acknowledge(sequence, now):
+            size = sum(map(_SIZE, acknowledged))
+            self._uplink.deliver(acknowledged[0].departure, size, now)
+            self.link_seconds += self._uplink.seconds_for(size)
+        for operation, group in itertools.groupby(acknowledged, _OPERATION):
             pushes = list(group)
             self._progressed(operation, now)
             operation.acknowledged_at = now
             operation.pushed_bytes += (size := sum(map(_SIZE, pushes)))
-            self._uplink.deliver(pushes[0].departure, size, now)
-            self.link_seconds += self._uplink.seconds_for(size)
             operation.on_acknowledged(size)
             if self._timer is not None:
                 for push in pushes:

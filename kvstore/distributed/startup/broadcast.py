@@ -22,7 +22,7 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.distributed.calls import Calls
-from kvstore.distributed.destination import Destination, avoid_overlap
+from kvstore.distributed.destination import Destination, avoid_overlap, pull_parts
 from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Request
@@ -152,13 +152,15 @@ class Comparer:
     ) -> list[Destination]:
         """Pull the keys that have an entry in `outs`, unless they are shared, and return where they have arrived."""
         keys = [key for key in values if key.key in outs and key not in comparison.shared]
-        keys.sort(key=lambda key: key.template.row_sparse)  # `avoid_overlap` pairs flats and destinations by position
         flats = {key: flat_value(key, values[key]) for key in keys if not key.template.row_sparse}
         destinations = [destination_of(key, outs[key.key]) for key in keys]
-        avoid_overlap(destinations, list(flats.values()))
+        avoid_overlap(destinations, flats)
         own = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
+        parts = pull_parts(destinations, priority)
+        for part in parts:
+            part.receiver = own.get(part.entry.key, part.receiver)
         with self._calls.showing("receiving values", sum(key.nbytes for key in keys)):
-            self._calls.wait(rounds.pull(destinations, priority, lambda: None, own))
+            self._calls.wait(rounds.pull(keys, parts, lambda: None))
         return destinations
 
 

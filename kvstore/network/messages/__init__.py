@@ -21,6 +21,7 @@ from kvstore.network.messages.data import (
     Declared,
     DeclaredEntry,
     KeyEntry,
+    Overwritten,
     Pull,
     Push,
     PushEntry,
@@ -59,14 +60,14 @@ __all__ = [
     "PROTOCOL_VERSION", "WITHOUT_JOB", "Ack", "Again", "AllGather", "AllGathered", "AnnounceSnapshot", "AskStatus",
     "Assign", "AssignEntry", "Awaited", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
     "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "JoinAssignment", "JoinHeartbeat", "KeyEntry",
-    "LauncherHeartbeat", "Leave", "Message", "Piece", "Probe",
+    "LauncherHeartbeat", "Leave", "Message", "Overwritten", "Piece", "Probe",
     "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Replacement",
     "Roster",
     "SetCompression", "SetLearningRate", "SetOptimizer", "Start", "State", "Status", "TakeSnapshot", "ValueEntry",
     "Values", "Waiting", "WriteFinal", "WriteSnapshot", "WriteState",
 ]  # fmt: skip
 
-PROTOCOL_VERSION = 22
+PROTOCOL_VERSION = 23
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress
@@ -74,7 +75,7 @@ Message: TypeAlias = (
     | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
     | WriteSnapshot | WriteFinal | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
-    | Awaited
+    | Awaited | Overwritten
 )  # fmt: skip
 
 WITHOUT_JOB: tuple[type, ...] = (Register, AskStatus, Status, Failed, Waiting, Start)

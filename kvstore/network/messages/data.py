@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import accumulate, repeat
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -13,6 +14,7 @@ from kvstore.shared_types import (
     Count,
     Entry,
     Failure,
+    Frame,
     Key,
     Number,
     OnStale,
@@ -28,6 +30,35 @@ from kvstore.values.update_terms import UpdateTerms
 from kvstore.values.work import Work
 
 
+class PushBucket(Entry, frozen=True):
+    """The `keys` whose payloads follow each other in one frame (`kvstore/distributed/plan.py`).
+
+    The other lists have each key's round, the bytes of its payload and, with `2bit`, its threshold.
+    """
+
+    keys: list[Key]
+    rounds: list[Count]
+    sizes: list[Count]
+    thresholds: list[float]
+
+
+class PullBucket(Entry, frozen=True):
+    """The `keys` whose uncompressed values are asked for in one frame, each with the fields of its `ChunkEntry`.
+
+    The answer repeats only the `serial`, which distinguishes a worker's buckets.
+    """
+
+    serial: Count
+    keys: list[Key] = []
+    rounds: list[Count] = []
+    epochs: list[Count] = []
+    report_aborts_after: list[Count] = []
+
+    def split(self) -> list[ChunkEntry]:
+        """Return the entry of each key."""
+        return list(map(ChunkEntry, self.keys, repeat(0), self.rounds, self.epochs, self.report_aborts_after))
+
+
 class PushEntry(Entry, frozen=True):
     """One encoded chunk: the `round`-th push of this key by this worker. `meta`: numbers of the codec.
     `whole`: the payload is the whole key, pushed as its chunk 0, and stands for a push of every chunk.
@@ -37,7 +68,8 @@ class PushEntry(Entry, frozen=True):
     `norms`: of a pseudo-gradient before compression, for each chunk that the push stands for.
     `work`: the steps that it holds.
     `terms`: for the store's optimizer.
-    `pull_bits`: asks for a result with so many bits, in place of the codec's."""
+    `pull_bits`: asks for a result with so many bits, in place of the codec's.
+    `bucket`: the entry stands for the pushes of these keys, which share its codec and terms. `key` is the first."""
 
     key: Key
     chunk: Count
@@ -52,6 +84,18 @@ class PushEntry(Entry, frozen=True):
     work: Work | None = None
     terms: UpdateTerms | None = None
     pull_bits: Annotated[int, Meta(ge=2, le=4)] | None = None
+    bucket: PushBucket | None = None
+
+    def split(self, frame: Frame) -> list[tuple[PushEntry, Frame]]:
+        """Return the entry and the frame of each key that this entry stands for."""
+        if (bucket := self.bucket) is None:
+            return [(self, frame)]
+        metas: list[dict[str, Number | str]] = [{"threshold": threshold} for threshold in bucket.thresholds]
+        columns = bucket.keys, bucket.rounds, metas or [{} for _ in bucket.keys], bucket.sizes, accumulate(bucket.sizes)
+        return [
+            (PushEntry(key, 0, number, self.codec, meta, terms=self.terms), memoryview(frame)[end - size : end])
+            for key, number, meta, size, end in zip(*columns, strict=False)
+        ]
 
 
 class ChunkEntry(Entry, frozen=True):
@@ -60,7 +104,8 @@ class ChunkEntry(Entry, frozen=True):
     `held`: the version of the chunk that the worker has, 0 for none yet; -1: it keeps none, and takes raw values.
     `digest`: of bytes that the worker has, and need not be sent (`kvstore/values/digests`).
     `empty`: the worker only waits for the round, and the answer has no payload.
-    `lossless`: unless it is -1, the answer may have a `LosslessEntry`, with at most so many arrays of state."""
+    `lossless`: unless it is -1, the answer may have a `LosslessEntry`, with at most so many arrays of state.
+    `bucket`: the entry stands for the pulls of these keys. `key` is the first."""
 
     key: Key
     chunk: Count
@@ -72,6 +117,7 @@ class ChunkEntry(Entry, frozen=True):
     rows: RowQuery | None = None
     empty: bool = False
     lossless: Bound = -1
+    bucket: PullBucket | None = None
 
 
 class MissedEntry(Entry, frozen=True):
@@ -112,7 +158,8 @@ class ValueEntry(Entry, frozen=True):
     `base`: the version to which the decoded payload is added; 0: it is the whole value.
     `missed`: differences to add before that payload, which follows them in the frame.
     `late`: the key's rounds do not wait for this worker any more.
-    Without a payload if the worker holds that version, or if `digest` stands for it: the one asked with, or zeros."""
+    Without a payload if the worker holds that version, or if `digest` stands for it: the one asked with, or zeros.
+    A bucket's `version` is the sum of its keys'. With 0 there is no payload, and each key gets an answer of its own."""
 
     asked: ChunkEntry
     version: Count
@@ -166,21 +213,16 @@ class DeclaredEntry(Entry, frozen=True):
 
 
 class Pull(PatientRequest, frozen=True, kw_only=True, omit_defaults=True, tag="pull"):
-    """Asks for chunks; answered by one or more `Values`, or Failed. `timeout`: seconds the server may wait.
-
-    With `withdraws`, it takes back the same pull. The answer is Ack if that still waited, and otherwise there is none.
-    """
+    """Asks for chunks; answered by one or more `Values`, or Failed. `timeout`: seconds the server may wait."""
 
     entries: list[ChunkEntry]
-    withdraws: bool = False
 
 
 class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):
     """Encoded chunks, one frame each; answered by Ack on receipt, or once the others are nearly as far.
 
     Chunks that cannot be accepted are named by a Failed before the Ack.
-    A `pull` of the same chunks is handled next, and its answer takes the place of the Ack (`distributed/direct`).
-    Its frames follow those of the push.
+    A `pull` is handled next, as if it were the next message. Its frames follow those of the push.
     """
 
     entries: list[PushEntry]
@@ -191,6 +233,10 @@ class Values(Tagged, frozen=True, kw_only=True, tag="values"):
     """Values of chunks, one frame per entry: raw little-endian, or as their entry says."""
 
     entries: list[ValueEntry]
+
+
+class Overwritten(WorkerRequest, frozen=True, kw_only=True, tag="overwritten"):
+    """This worker has called `set_value`. A server passes this on to the other workers, and answers by Ack."""
 
 
 class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):

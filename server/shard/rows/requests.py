@@ -25,8 +25,6 @@ from kvstore.values.state import VALUE
 
 def with_ids(entries: Sequence[ChunkEntry], frames: Sequence[Frame]) -> list[tuple[ChunkEntry, bytes | None]]:
     """Pair the entries of a pull with copies of their row numbers, if they have any. Raises ProtocolError."""
-    if len(entries) == 1 and entries[0].rows is None and not frames:
-        return [(entries[0], None)]
     by_ids = [entry.rows is not None and entry.rows.by_ids for entry in entries]
     if sum(by_ids) != len(frames):
         raise ProtocolError(f"a pull with {sum(by_ids)} lists of row numbers arrived with {len(frames)} frames")

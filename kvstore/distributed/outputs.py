@@ -1,0 +1,88 @@
+"""Matches the `out` argument of a pull with destinations, and builds the call's result once the values have arrived."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, cast
+
+import msgspec
+
+from kvstore.distributed.destination import BucketDestination, Destination, Target, finish_all
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.plan import Plan
+from kvstore.distributed.rows.key import RowKey
+from kvstore.distributed.rows.parts import ChosenRows, destination_of
+from kvstore.shared_types import Key
+from kvstore.store import Array, Keys
+from kvstore.values.keys import KeyTable, mirrored, outs_of
+
+
+class Outputs(msgspec.Struct, gc=False):
+    """Where the values of one call go.
+
+    Attributes:
+        destinations: those of the buckets, and those in `single`.
+        finish: fills the arrays that were not written directly, and returns the call's result.
+        single: the destinations of the keys that are in no bucket, or whose `out` is no plain host array.
+    """
+
+    keys: Sequence[DistKey]
+    destinations: Sequence[Target]
+    finish: Callable[[], Any]
+    single: Sequence[Destination] = ()
+
+    @property
+    def on_device(self) -> bool:
+        """Whether `finish` writes to a device, which only a caller's thread may do."""
+        return bool(self.single) and any(destination.on_device for destination in self.single)
+
+
+class _CountPulls(msgspec.Struct, gc=False):
+    """Counts a pull of these `keys`, and returns the `result`. A loop has thousands, so they are not collected."""
+
+    keys: Sequence[DistKey]
+    result: Any
+
+    def __call__(self) -> Any:
+        for key in self.keys:
+            key.counters.pulls += 1
+        return self.result
+
+
+def outputs_of_pull(
+    table: KeyTable[DistKey],
+    plan: Plan,
+    names: Keys,
+    out: Array,
+    what: str,
+    pushed: Mapping[Key, Sequence[Any]],
+    is_local_steps: bool = False,
+) -> Outputs:
+    """Validate the `out` of a `pull`, or of a `pushpull` that has `pushed` these values outside of buckets."""
+    arrays = plan.new_arrays() if out is None else outs_of(names, plan.names, out, what)
+    views, others = plan.divide(None if is_local_steps else arrays)
+    buckets = list(map(BucketDestination, views, views.values()))
+    if not others:
+        return Outputs(plan.keys, buckets, _CountPulls(plan.keys, mirrored(names, arrays) if out is None else out))
+
+    given = None if out is None else [arrays[position] for position in others]
+    outs = table.with_outs([plan.names[position] for position in others], given, what)
+    single = [destination_of(key, targets, pushed.get(key.key)) for key, targets in outs]
+    count = _CountPulls([key for bucket in views for key in bucket.keys], arrays)
+    return Outputs(plan.keys, [*single, *buckets], partial(_finish, names, out, count, others, single), single)
+
+
+def outputs_of_rows(table: KeyTable[DistKey], names: Keys, out: Array, row_ids: Array) -> Outputs:
+    """Validate the arguments of a `row_sparse_pull`."""
+    chosen = [ChosenRows(cast(RowKey, key), outs, ids) for key, outs, ids in table.with_row_ids(names, out, row_ids)]
+    finish = partial(_finish, names, out, lambda: chosen, range(len(chosen)), chosen)
+    return Outputs([rows.key for rows in chosen], chosen, finish, chosen)
+
+
+def _finish(
+    names: Keys, out: Array, finish_buckets: Callable[[], Any], positions: Sequence[int], single: Sequence[Destination]
+) -> Any:
+    """`finish_buckets` returns a result for each key of the call. Those at the `positions` are replaced."""
+    results = dict(enumerate(finish_buckets())) | dict(zip(positions, finish_all(single), strict=True))
+    return mirrored(names, [*results.values()]) if out is None else out

@@ -1,0 +1,139 @@
+"""Divides the keys of a call into buckets, and caches that plan for later calls with the same keys.
+
+A small key costs far more in bookkeeping than in bytes. So the small keys of a call that lie on one server, and are
+encoded alike, form *buckets*. A bucket is queued, sent, summed and answered as a unit.
+
+A bucket is only a compact way to write its keys' own pushes or pulls. All state stays with the single keys, so a worker
+or a server can split a bucket at any time. They do so whenever ranks group their keys differently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from kvstore.compression.codec import LEAST_CHUNK
+from kvstore.compression.concatenated import BucketEncoder, is_compressed
+from kvstore.compression.policy import CompressionPolicy
+from kvstore.config import Config
+from kvstore.distributed.key import DistKey
+from kvstore.shared_types import MAX_ENTRIES, Key
+from kvstore.values.arrays import flat_memory
+from kvstore.values.chunks import group_by_size
+from kvstore.values.dtypes import NDArray
+from kvstore.values.keys import KeyTable, keys_of, known
+
+MAX_BUCKET_BYTES = 1 << 20
+"""The uncompressed size of a bucket. Larger ones save little more time, and delay the first result on a slow link."""
+CACHED_PLANS_PER_KEY = 4
+"""The cache is emptied when its plans hold this many times as many keys as the store has."""
+
+
+class Bucket:
+    """Small dense keys of one call, with the same server, dtype and compression parameters.
+
+    Attributes:
+        templates: the shape and dtype of each key, by its position in the call.
+        names: the name of each key.
+        encoder: encodes all keys in one pass, if their codec allows that.
+    """
+
+    def __init__(self, members: Sequence[tuple[int, DistKey]], policy: CompressionPolicy | None) -> None:
+        self.templates = {position: key.template for position, key in members}
+        self.keys = [key for _, key in members]
+        self.names = [key.key for key in self.keys]
+        self.server = self.keys[0].server(0)
+        self.nbytes = sum(key.nbytes for key in self.keys)
+        self.params = self.keys[0].params(policy)
+        self.encoder = BucketEncoder([key.encoder for key in self.keys], self.params)
+
+
+class Plan:
+    """The `keys` of a call in its order, their `names`, and the `buckets` that the small ones form."""
+
+    def __init__(self, keys: list[DistKey], policy: CompressionPolicy | None, max_bytes: int) -> None:
+        self.keys = keys
+        self.names = [key.key for key in keys]
+
+        self._unbucketed = [position for position, key in enumerate(keys) if not _fits_bucket(key)]
+
+        # The keys are sorted, so that ranks agree on the buckets even if they list the keys in different orders.
+        # Each counts with a least size, which keeps a bucket within `MAX_ENTRIES` keys.
+        small = sorted((pair for pair in enumerate(keys) if _fits_bucket(pair[1])), key=lambda pair: str(pair[1].key))
+        sized = [((at, key), _kind(key, policy), max(key.nbytes, max_bytes // MAX_ENTRIES + 1)) for at, key in small]
+        self.buckets = [Bucket(members, policy) for members in group_by_size(sized, max_bytes)]
+
+    def divide(self, arrays: Sequence[Any] | None) -> tuple[dict[Bucket, list[NDArray]], list[int]]:
+        """Return flat views of the arrays of each bucket, and the positions of all other keys.
+
+        `arrays` has the value or the `out` of each key. A bucket gets views only if each of its arrays is contiguous
+        host memory of the key's shape and dtype. Anything else has to be validated, and perhaps converted, by itself.
+        With None, no bucket gets views.
+        """
+        if arrays is None:
+            return {}, list(range(len(self.keys)))
+
+        views = {}
+        others = self._unbucketed
+        for bucket in self.buckets:
+            flats = []
+            for position, template in bucket.templates.items():
+                if (flat := flat_memory(arrays[position], template)) is None:
+                    others = sorted([*others, *bucket.templates])
+                    break
+                flats.append(flat)
+            else:
+                views[bucket] = flats
+        return views, others
+
+    def new_arrays(self) -> list[Any]:
+        """Return an empty array for each small key that was initialized with NumPy, and None for the other keys."""
+        return [
+            np.empty(key.template.shape, key.dtype) if key.is_small and key.template.kind == "numpy" else None
+            for key in self.keys
+        ]
+
+
+def _fits_bucket(key: DistKey) -> bool:
+    return key.is_small and key.elements < LEAST_CHUNK
+
+
+def _kind(key: DistKey, policy: CompressionPolicy | None) -> tuple[object, ...]:
+    """Return what the keys of a bucket have in common."""
+    params = key.params(policy)
+    return key.server(0), key.dtype, params, is_compressed(key.encoder, params), type(key.receiver)
+
+
+class PlanCache:
+    """The plans of a store's recent calls. Callers hold the store's lock."""
+
+    def __init__(self, config: Config, keys: KeyTable[DistKey], rank: int) -> None:
+        self._keys = keys
+        self._rank = rank
+        self._plans: dict[tuple[Key, ...], Plan] = {}
+        self._cached_keys = 0
+        # A trace has the times of single keys, so each key is then a bucket of its own.
+        self._max_bytes = 0 if config.trace else min(MAX_BUCKET_BYTES, config.message_bytes, config.credit_bytes)
+
+    def get(self, names: tuple[Key, ...], policy: CompressionPolicy | None, what: str) -> Plan:
+        """Return the plan for these keys. `what` names the call in errors.
+
+        Raises:
+            ParameterError: a name is no valid key, or occurs twice.
+            KeyNotInitializedError: the store has no such key.
+        """
+        plan = self._plans.get(names)
+        if plan is None:
+            if self._cached_keys > CACHED_PLANS_PER_KEY * len(self._keys):
+                self.clear()
+            keys = known(self._keys, keys_of(names), what, self._rank)
+            plan = self._plans[names] = Plan(keys, policy, self._max_bytes)
+            self._cached_keys += len(keys)
+        return plan
+
+    def clear(self) -> None:
+        """Forget all plans. Call it when keys are redefined or loaded, and when the compression changes."""
+        self._plans.clear()
+        self._cached_keys = 0

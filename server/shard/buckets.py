@@ -1,0 +1,250 @@
+"""Holds the pushes and pulls of a bucket of small keys until all workers have pushed it, and sums it at once. Pure.
+
+A worker sends the small keys of a call in buckets (`kvstore/distributed/plan.py`). As long as all workers send the same
+bucket, the server only *holds* their messages. The last push completes the next round of all its keys together.
+
+Values, optimizer state and round counts stay with the single keys. So a hold can end at any time: its messages are then
+*split*, and served key by key as if they had just arrived. That happens if a worker pushes one of the keys in another
+way, before anything else looks at open rounds, and after `MAX_HOLD_SECONDS`.
+
+After its round, a hold stays for the next one, since workers usually send the same bucket again.
+
+A loop with a call for each key sends many small pushes in a message too, but each worker cuts its messages elsewhere.
+Each such push is held as a bucket of one key, and those that a message completes are summed together.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+
+import msgspec
+import numpy as np
+
+from kvstore.compression.concatenated import BucketPayload, count_shares, is_valid, joined_payload, sum_payloads
+from kvstore.compression.levels import grid_of
+from kvstore.network.messages import Push, PushEntry
+from kvstore.network.messages.data import PullBucket
+from kvstore.server.shard.aggregate import Aggregate
+from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.quorum import Quorum
+from kvstore.server.shard.stored import JOINT, StoredChunk
+from kvstore.server.shard.sync_updates import SyncUpdates
+from kvstore.server.shard.waiting import Waiting
+from kvstore.shared_types import Frame, Key
+
+MAX_HOLD_SECONDS = 1.0
+"""Beside a longer wait, single keys cost little. Only they have deadlines, and errors that name a missing rank."""
+MIN_SINGLE_PUSHES = 8
+"""In a message with fewer, the push of a single key begins no hold: there would be too few to sum together."""
+_grid_of = lru_cache(maxsize=256)(grid_of)
+
+
+class HeldPush(msgspec.Struct, gc=False):
+    """One worker's push of a bucket or of a single key, and the `message` in which it came."""
+
+    sender: str
+    message: Push
+    entry: PushEntry
+    frame: Frame
+
+
+class HeldBucket(msgspec.Struct, eq=False, gc=False):
+    """The next `rounds` of some `keys`, which every push so far has brought together.
+
+    Attributes:
+        members: the server's state of each key.
+        until: when the bucket is split at the latest.
+        pushes: by rank.
+        pulls: the functions that serve the pulls of the bucket.
+        is_complete: whether none of the rounds awaits another worker.
+        answer: what the last pull of these keys asked for and got, for the next worker that asks the same.
+    """
+
+    keys: list[Key]
+    rounds: list[int]
+    members: list[tuple[SyncUpdates, StoredChunk]]
+    until: float = math.inf
+    pushes: dict[int, HeldPush] = {}
+    pulls: list[Callable[[], None]] = []
+    is_complete: bool = False
+    answer: tuple[PullBucket, int, Frame] | None = None
+
+
+class HeldBuckets:
+    """The buckets that one server holds. A key is in at most one, and then has no other open round."""
+
+    def __init__(self, keys: KeyTable, quorum: Quorum, waiting: Waiting, is_traced: bool) -> None:
+        self._keys = keys
+        self._quorum = quorum
+        self._waiting = waiting
+        self._is_traced = is_traced
+        self._by_key: dict[Key, HeldBucket] = {}
+
+    def hold_pushes(
+        self, sender: str, message: Push, frames: Sequence[Frame], now: float
+    ) -> tuple[list[tuple[PushEntry, Frame]], list[HeldBucket]]:
+        """Hold what can be held of a message. Return the other pushes, key by key, and the holds that must end."""
+        others: list[tuple[PushEntry, Frame]] = []
+        ended: dict[HeldBucket, None] = {}
+        for entry, frame in zip(message.entries, frames, strict=True):
+            held = None
+            if entry.bucket is not None:
+                held = self._find(entry.bucket.keys, entry.bucket.rounds)
+            elif (len(frames) >= MIN_SINGLE_PUSHES or entry.key in self._by_key) and _is_plain(entry):
+                held = self._find([entry.key], [entry.round])
+
+            if held is None or message.rank >= self._quorum.num_workers:
+                others += entry.split(frame)
+                continue
+            held.pushes.setdefault(message.rank, HeldPush(sender, message, entry, frame))  # a repeat is ignored
+            held.until = min(held.until, now + MAX_HOLD_SECONDS)
+            completeness = self._quorum.completeness(held.keys, held.rounds, held.pushes)
+            if True in completeness:
+                held.is_complete = False not in completeness
+                ended[held] = None
+        return others, list(ended)
+
+    def hold_pull(self, bucket: PullBucket, serve: Callable[[], None], now: float, timeout: float) -> bool:
+        """Let the pull of a bucket wait for the next round of all its keys. Return False if it cannot."""
+        held = self._find(bucket.keys, bucket.rounds)
+        if held is not None:
+            held.pulls.append(serve)
+            held.until = min(held.until, now + MAX_HOLD_SECONDS, now + timeout / 4)
+        return held is not None
+
+    def renew(self, held: HeldBucket) -> None:
+        """Hold the next rounds of a bucket whose rounds have just been applied."""
+        renewed = HeldBucket(held.keys, [number + 1 for number in held.rounds], held.members)
+        self._by_key.update(dict.fromkeys(held.keys, renewed))
+
+    def of(self, keys: Iterable[Key]) -> list[HeldBucket]:
+        """Return the holds of these keys."""
+        return list(dict.fromkeys(filter(None, map(self._by_key.get, keys))))
+
+    def expired(self, now: float) -> list[HeldBucket]:
+        return [held for held in self.of(self._by_key) if held.until <= now]
+
+    def remove(self, holds: Iterable[HeldBucket]) -> None:
+        for held in holds:
+            for key in held.keys:
+                del self._by_key[key]
+
+    def _find(self, keys: list[Key], rounds: list[int]) -> HeldBucket | None:
+        """Return the hold of exactly these rounds. Begin one if they come next, and have no push yet."""
+        if keys and (held := self._by_key.get(keys[0])) is not None and held.keys == keys:
+            return held if held.rounds == rounds else None
+
+        # Round deadlines, lost workers, waiting requests and traces all need to see each key's open round.
+        quorum = self._quorum
+        if quorum.deadline is not None or quorum.gone_for_good() or self._waiting.has_job_requests or self._is_traced:
+            return None
+
+        members = {}
+        for key, number in zip(keys, rounds, strict=False):
+            updates = self._keys.updates.get(key)
+            if type(updates) is not SyncUpdates or updates.stored.row_sparse:
+                return None
+            if (held := self._by_key.get(key)) is not None and (held.pushes or held.pulls):
+                return None
+            chunk = updates.stored.chunks.get(0)
+            if chunk is None or chunk.open or chunk.done[JOINT] + 1 != number or chunk.size < updates.stored.elements:
+                return None
+            members[key] = updates, chunk
+        if not 0 < len(members) == len(keys) == len(rounds):
+            return None
+
+        self.remove(self.of(keys))  # they are renewed ones that nobody has used
+        held = HeldBucket(keys, rounds, list(members.values()))
+        self._by_key.update(dict.fromkeys(keys, held))
+        return held
+
+    def values(self, bucket: PullBucket, rank: int) -> tuple[int, Frame]:
+        """Count the pull of a bucket, and return the sum of its keys' versions and their values in one frame.
+
+        The version is 0 if one of the keys has to wait, or has more to tell than its value.
+        """
+        if not bucket.keys or self._quorum.gone_for_good() or self._quorum.has_late_workers:
+            return 0, b""
+
+        asked = msgspec.structs.replace(bucket, serial=0)
+        held = self._by_key.get(bucket.keys[0])
+        if held is not None and held.answer is not None and held.answer[0] == asked:
+            for member, only_chunk in held.members:
+                member.stored.pulled_bytes += only_chunk.size * only_chunk.dtype.itemsize
+            return held.answer[1:]
+
+        found = []
+        columns = zip(bucket.keys, bucket.rounds, bucket.epochs, bucket.report_aborts_after, strict=False)
+        for key, number, epoch, reported in columns:
+            updates = self._keys.updates.get(key)
+            chunk = updates.stored.chunks.get(0) if type(updates) is SyncUpdates else None
+            if updates is None or chunk is None or chunk.done[JOINT] < number or chunk.epoch < epoch:
+                return 0, b""
+            if (chunk.failures and updates.why_aborted(chunk, rank, reported, number)) or number in chunk.left_out:
+                return 0, b""
+            found.append((updates.stored, chunk))
+
+        for stored, chunk in found:
+            stored.pulled_bytes += chunk.size * chunk.dtype.itemsize
+        version = sum([chunk.version for _, chunk in found])
+        frame = np.concatenate([chunk.value for _, chunk in found]).view(np.uint8).data
+        if held is not None and held.keys == bucket.keys:
+            held.answer = asked, version, frame
+        return version, frame
+
+
+def _is_plain(entry: PushEntry) -> bool:
+    """Return whether the push of a single key says no more than that of a key in a bucket."""
+    plain = PushEntry(entry.key, 0, entry.round, entry.codec, entry.meta, terms=entry.terms)
+    return entry.codec in ("none", "2bit") and entry == plain
+
+
+def apply_together(holds: Sequence[HeldBucket]) -> set[HeldBucket]:
+    """Sum and apply complete holds, as many as possible in one pass. Return those that have to be split instead."""
+    alike = defaultdict(list)
+    for held in holds:
+        ways = [(rank, push.entry.codec, push.entry.terms) for rank, push in held.pushes.items()]
+        alike[held.is_complete, held if len(held.keys) > 1 else held.members[0][1].dtype, *ways].append(held)
+    return {held for group in alike.values() if not (group[0].is_complete and _apply(group)) for held in group}
+
+
+def _apply(holds: Sequence[HeldBucket]) -> bool:
+    """Apply one bucket, or single keys that were pushed in the same way. Return False if their payloads do not suit."""
+    members = [member for held in holds for member in held.members]
+    entries = {rank: push.entry for rank, push in sorted(holds[0].pushes.items())}
+    payloads = [_payload([held.pushes[rank] for held in holds]) for rank in entries]
+
+    # No payload is valid for a size of -1.
+    elements = [-1 if chunk.increments or chunk.dtype.char != "f" else chunk.size for _, chunk in members]
+    if not all(payload.codec == payloads[0].codec and is_valid(payload, elements) for payload in payloads):
+        return False
+
+    rounds = [number for held in holds for number in held.rounds]
+    for payload in payloads:
+        count_shares(payload, elements, rounds, (updates.stored.sent for updates, _ in members))
+    total = sum_payloads(payloads, elements)
+    complete = Aggregate(total.dtype)
+    complete.ranks.update(entries)
+    complete.terms = {rank: entry.terms for rank, entry in entries.items() if entry.terms is not None}
+
+    # Only sums of `2bit` pushes lie on a grid, which allows lossless pulls.
+    thresholds = zip(*(payload.thresholds for payload in payloads), strict=True)
+    grids = list(map(_grid_of, thresholds)) or [None] * len(members)
+    stop = 0
+    for (updates, chunk), size, grid in zip(members, payloads[0].sizes, grids, strict=True):
+        updates.stored.raw_bytes += 4 * chunk.size * len(payloads)
+        updates.stored.received_bytes += size * len(payloads)
+        stop += chunk.size
+        updates.apply_sum(chunk, complete, total[stop - chunk.size : stop].copy(), grid)  # a view would keep it all
+    return True
+
+
+def _payload(pushes: Sequence[HeldPush]) -> BucketPayload:
+    """Return one worker's push of a bucket, or its pushes of single keys, as one payload."""
+    entry = pushes[0].entry
+    if entry.bucket is not None:
+        return BucketPayload(entry.codec, pushes[0].frame, entry.bucket.sizes, entry.bucket.thresholds)
+    return joined_payload(entry.codec, [push.frame for push in pushes], [push.entry.meta for push in pushes])
