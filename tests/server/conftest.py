@@ -173,7 +173,10 @@ class Worker:
     def push(self, key: Key, gradient: Any, priority: int = 0, **codec: Any) -> Operation:
         dist_key = self.keys[key]
         prepared = dist_key.encoder.prepare(gradient, parse_params(codec) if codec else RAW, dist_key.round + 1)
-        parts = [part for batch in push_parts([DensePush(dist_key, prepared)], None, priority) for part in batch]
+        push = DensePush(dist_key, prepared)
+        dist_key.round = push.round
+        dist_key.counters.pushes += 1
+        parts = [part for batch in push_parts([push], None, priority) for part in batch]
         return self.submit(f"push of {key!r}", parts)
 
     def refuse(self, key: Key, priority: int = 0) -> Operation:

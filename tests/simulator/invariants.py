@@ -9,6 +9,7 @@ import math
 from functools import singledispatch
 from typing import Any
 
+from kvstore.distributed.destination import BucketPull
 from kvstore.distributed.session.lane import Lane
 from kvstore.distributed.session.session import Session
 from kvstore.distributed.worker import WorkerStateMachine
@@ -153,6 +154,8 @@ def _check_lane(lane: Lane) -> None:
         for pull in flight:
             expected[pull] = sequence
     assert ordered == expected
+    buckets = [pull for pull in expected if isinstance(pull, BucketPull)]
+    assert lane._bucket_pulls == {key: pull for pull in buckets for key in pull.asked.keys}
 
 
 @check.register
