@@ -77,7 +77,7 @@ class Prefetcher:
         self._last: Key | None = None
         """The key that the current run has pulled last."""
         self._touched: set[DistKey] = set()
-        """The keys that were pushed or pulled since the run began."""
+        """The keys that were pushed or pulled lately. A pull of one of them means that the loop begins anew."""
         self._started: dict[DistKey, Prefetch] = {}
         self._handle = Handle("prefetch")
 
@@ -90,6 +90,7 @@ class Prefetcher:
             self.end_run()
         if key in self._touched or (self._started and key not in self._started):
             self.end_run()
+            self._touched.clear()
 
         self._link(key.key)
         self._touched.add(key)
@@ -132,7 +133,6 @@ class Prefetcher:
             self._started.clear()
             self._handle.give_up()  # an unanswered pull would hold back the key's next push
         self._link(None)
-        self._touched.clear()
 
     def _link(self, name: Key | None) -> None:
         """Note the key that the run pulls next, or None if it ends."""

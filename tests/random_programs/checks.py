@@ -120,13 +120,19 @@ def _difference(got: np.ndarray, wanted: np.ndarray | None) -> str:
 
 
 def _check_stats(run: Run, expected: Expected) -> Iterator[Finding]:
+    wasted = set()
     for (number, rank), counts in expected.counts.items():
         for key in run.program.keys:
             pushes, pulls, pulled_bytes = run.logs[rank].stats[number][key]
             if (pushes, pulls) != (wanted := (counts.pushes[key], counts.pulls[key])):
                 text = f"rank {rank} counts {pushes, pulls} pushes and pulls of key {key!r}, not {wanted}"
                 yield Finding(Fault.WRONG_COUNT, number, text)
-            if pulled_bytes > counts.max_bytes[key]:
+
+            # No prefetch can know in which round a script changes its habit. That may cost a key's value, but only once.
+            extra = pulled_bytes - counts.max_bytes[key]
+            if 0 < extra <= run.program.keys[key].nbytes and key in counts.predictable and (rank, key) not in wasted:
+                wasted.add((rank, key))
+            elif extra > 0:
                 text = f"rank {rank} downloaded {pulled_bytes} bytes of key {key!r}, but pulled {counts.max_bytes[key]}"
                 yield Finding(Fault.EXTRA_DOWNLOAD, number, text)
 

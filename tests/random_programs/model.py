@@ -42,6 +42,8 @@ class Counts(NamedTuple):
     pushes: Counter[Key]
     pulls: Counter[Key]
     max_bytes: Counter[Key]
+    predictable: set[Key]
+    """The keys that it has pulled by themselves in two rounds, and waited for. Only those may be prefetched."""
 
 
 @dataclass
@@ -88,6 +90,7 @@ class _Worker:
     rounds: Counter[Key] = field(default_factory=Counter)
     pushes: Counter[Key] = field(default_factory=Counter)
     pulls: Counter[Key] = field(default_factory=Counter)
+    single_pulls: Counter[Key] = field(default_factory=Counter)
     asked_bytes: Counter[Key] = field(default_factory=Counter)
     """Since the last `ReadStats`."""
     abandoned_bytes: Counter[Key] = field(default_factory=Counter)
@@ -271,8 +274,11 @@ class _Model:
     def pull(self, place: Place, keys: tuple[Key, ...]) -> None:
         worker = self.workers[place[1]]
         self.expected.reads[place] = {}
+        action = self.program.steps[place[0]].action
+        is_single = len(keys) == 1 and isinstance(action, p.Call) and action.method == "pull" and not action.is_async
         for key in keys:
             worker.pulls[key] += 1
+            worker.single_pulls[key] += is_single
             worker.asked_bytes[key] += self.max_bytes_of_pull(key)
         for key in keys:
             if worker.rounds[key] <= self.completed[key]:
@@ -307,7 +313,8 @@ class _Model:
     def read_stats(self, place: Place) -> None:
         worker = self.workers[place[1]]
         max_bytes = worker.asked_bytes + worker.abandoned_bytes
-        self.expected.counts[place] = Counts(worker.pushes.copy(), worker.pulls.copy(), max_bytes)
+        predictable = {key for key, count in worker.single_pulls.items() if count >= 2}
+        self.expected.counts[place] = Counts(worker.pushes.copy(), worker.pulls.copy(), max_bytes, predictable)
         worker.asked_bytes.clear()
 
     # --- other changes of values --------------------------------------------------------------------------------------

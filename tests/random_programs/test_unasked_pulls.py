@@ -1,5 +1,6 @@
-"""A store fetches nothing that the script has not pulled. Fetching ahead made reads go back, doubled downloads, and
-let pulls time out on slow links. Each fault has a small program here, and the random programs find the first two."""
+"""Prefetching must not make reads go back, double the downloads, or let pulls time out on slow links.
+
+Each fault has a small program here, and the random programs find the first two."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ def two_stores():
 def test_a_read_does_not_go_back_to_the_value_before_another_ranks_set_value(two_stores):
     writer, reader = two_stores
     reads = []
-    for _ in range(3):
+    for _ in range(5):
         writer.push(["a", "b"], [ONE, ONE])
         for key in "a", "b", "done":
             reader.push(key, ONE)
@@ -50,7 +51,7 @@ def test_a_read_does_not_go_back_to_the_value_before_another_ranks_set_value(two
 
         reader.pull("done")
         reads.append((reader.pull(["b"])[0][0], reader.pull("b")[0]))
-    assert reads == [(100, 100)] * 3
+    assert reads == [(100, 100)] * 5
 
 
 def metric_between_the_pulls(kv, arrays):
@@ -99,7 +100,9 @@ def test_a_pull_does_not_time_out_behind_values_that_nobody_asked_for():
     with jobs.serve(1, 1, {"timeout": 2.0}) as settings, kvstore.create("dist_sync", **settings) as kv:
         kv.init(gradients)
         kv.push(gradients)
-        first_round = pull_in_turn(kv, gradients)
+        pull_in_turn(kv, gradients)
+        kv.push(gradients)
+        first_round = pull_in_turn(kv, gradients)  # the order has repeated, so the next round prefetches
 
         kv.push_async(gradients).wait()
         jobs.simulator.network.carry = slow_downlink

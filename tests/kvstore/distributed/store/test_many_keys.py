@@ -1,10 +1,13 @@
 """Loops over many small keys: prefetched pulls, the advice for a slow loop, and ranks that wait for each other."""
 
+import gc
+import tracemalloc
+
 import numpy as np
 import pytest
 
 from kvstore import RowSparse
-from kvstore.distributed import prefetch, traffic
+from kvstore.distributed import plan, prefetch
 from kvstore.distributed.exchange import Rounds
 from kvstore.errors import ArrayError, NonFiniteError, OperationTimeoutError, ParameterError
 
@@ -21,15 +24,15 @@ def one_by_one(store, factor=1.0, pulled=KEYS):
 
 
 def await_prefetch(store):
-    for _, operation in list(store._traffic._prefetcher._started.values()):
-        assert operation.handle.join(30)
+    for started in list(store._traffic._prefetcher._started.values()):
+        assert started.arrival.join(30)
 
 
 @pytest.fixture
 def job(make_job):
-    """Two workers that have pushed and pulled the keys one by one."""
+    """Two workers that have pushed and pulled the keys one by one, twice. So their next round is prefetched."""
     job = make_job(2, 2)
-    job.parallel(lambda store: (store.init(KEYS, [ONES] * len(KEYS)), one_by_one(store)))
+    job.parallel(lambda store: (store.init(KEYS, [ONES] * len(KEYS)), one_by_one(store), one_by_one(store)))
     return job
 
 
@@ -40,15 +43,15 @@ def push_all_and_pull_one(store, factor):
 
 def test_later_pulls_of_a_loop_need_no_round_trip(job, monkeypatch):
     job.parallel(lambda store: push_all_and_pull_one(store, 3))
-    monkeypatch.delattr(Rounds, "pull_single")
+    monkeypatch.delattr(Rounds, "pull")
     assert [job.stores[0].pull(key)[0] for key in KEYS[1:]] == [6] * 19
     total = job.stores[0].stats()["total"]
-    assert (total["pulls"], total["pulled_bytes"]) == (40, 40 * ONES.nbytes)
+    assert (total["pulls"], total["pulled_bytes"]) == (60, 60 * ONES.nbytes)
 
 
 def test_keys_that_a_worker_does_not_pull_are_not_fetched(job):
     job.parallel(lambda store: [push_all_and_pull_one(store, factor) for factor in range(5)])
-    assert job.stores[0].stats()["keys"][7]["pulled_bytes"] == 2 * ONES.nbytes  # pulled once, and prefetched once
+    assert job.stores[0].stats()["keys"][7]["pulled_bytes"] == 3 * ONES.nbytes  # pulled twice, and prefetched once
 
 
 def test_a_value_that_is_set_is_not_hidden_by_a_prefetched_one(job):
@@ -111,12 +114,13 @@ def test_an_asynchronous_store_prefetches_nothing(make_job):
     store.init(KEYS, [ONES] * len(KEYS))
     store.set_optimizer("sgd")
     one_by_one(store)
+    one_by_one(store)
     one_by_one(store, pulled=[0])
     assert not store._traffic._prefetcher._started
 
 
 @pytest.mark.parametrize("compression", [None, {"type": "2bit", "threshold": 0.5}, {"type": "2bit"}])
-def test_lists_give_the_values_counts_and_checkpoints_of_the_general_way(make_job, monkeypatch, compression, tmp_path):
+def test_lists_give_the_values_counts_and_checkpoints_of_single_keys(make_job, monkeypatch, compression, tmp_path):
     def work(store):
         if compression:
             store.set_gradient_compression(compression)
@@ -135,10 +139,56 @@ def test_lists_give_the_values_counts_and_checkpoints_of_the_general_way(make_jo
         counts = store.stats()["total"]
         return seen, {name: count for name, count in counts.items() if "seconds" not in name}
 
-    short = make_job(2, 2).parallel(work)
-    monkeypatch.setattr(traffic, "singles", lambda *_: [])
-    monkeypatch.setattr("kvstore.server.shard.push_pull.LEAST_KEYS", 10_000)
-    assert short == make_job(2, 2).parallel(work)
+    in_buckets = make_job(2, 2).parallel(work)
+    monkeypatch.setattr(plan, "_fits_bucket", lambda key: False)
+    monkeypatch.setattr("kvstore.server.shard.buckets.MIN_SINGLE_PUSHES", 10_000)
+    assert in_buckets == make_job(2, 2).parallel(work)
+
+
+@pytest.mark.parametrize("keys", [range(3), np.arange(3), np.arange(3, dtype=np.uint8)])
+def test_a_range_or_an_array_of_integers_lists_keys(make_job, keys):
+    (store,) = make_job(1, 1).stores
+    store.init(keys, [ONES] * 3)
+    store.push(keys, [ONES, ONES * 2, ONES * 3])
+    assert [value[0] for value in store.pull(keys)] == [1, 2, 3]
+    assert [(type(key), key) for key in store.keys()] == [(int, 0), (int, 1), (int, 2)]  # noqa: SIM118
+
+
+@pytest.mark.parametrize("alike", [True, 1.0])
+def test_a_cached_plan_does_not_accept_what_only_equals_a_key(make_job, alike):
+    (store,) = make_job(1, 1).stores
+    store.init([0, 1], [ONES, ONES])
+    store.pushpull([0, 1], [ONES, ONES])
+    store.pushpull(1, ONES)
+    with pytest.raises(ParameterError, match="key"):
+        store.push([0, alike], [ONES, ONES])
+    with pytest.raises(ParameterError, match="key"):
+        store.push(alike, ONES)
+
+
+@pytest.mark.parametrize("compression", [None, {"type": "2bit", "threshold": 0.5}])
+def test_memory_stays_flat_while_every_round_has_other_keys(make_job, compression):
+    """The worker and the server are in this process, so the plans and the held buckets both count."""
+    (store,) = make_job(1, 1).stores
+    if compression:
+        store.set_gradient_compression(compression)
+    store.init(range(40), [ONES] * 40)
+    random = np.random.default_rng(0)
+
+    def traced_bytes_after(rounds):
+        for _ in range(rounds):
+            keys = random.choice(40, 6, replace=False)
+            store.pushpull(keys, [ONES] * 6)
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    tracemalloc.start()
+    try:
+        before = traced_bytes_after(400)
+        after = traced_bytes_after(3600)
+    finally:
+        tracemalloc.stop()
+    assert after - before < 300_000  # a plan takes more than 1,000 bytes, so keeping all would take megabytes
 
 
 def test_the_outs_of_a_list_may_be_the_values_of_other_keys(make_job):
@@ -194,10 +244,7 @@ def test_ranks_that_wait_for_each_others_keys_are_told_so(make_job, servers):
         assert f"wait for each other: worker {1 - rank} pulls key {1 - rank}, which worker {rank} has not" in str(error)
 
 
-def test_rows_are_exchanged_directly_with_the_results_of_the_usual_way(make_job, monkeypatch):
-    monkeypatch.setattr("kvstore.runtime.thread.LINGER", 0.1)
-    monkeypatch.setattr("kvstore.distributed.direct.PATIENCE", 10.0)
-
+def test_blocking_pulls_of_rows_give_the_results_of_asynchronous_ones(make_job):
     def work(store, blocking):
         random, shape, seen = np.random.default_rng(store.rank), (50, 3), []
         store.init("table", RowSparse.from_dense(np.ones(shape, np.float32)))
@@ -211,7 +258,4 @@ def test_rows_are_exchanged_directly_with_the_results_of_the_usual_way(make_job,
         return seen, store.stats()["total"]["pulled_bytes"]
 
     expected = make_job(2, 3).parallel(lambda store: work(store, blocking=False))
-    usual, pull = [], Rounds.pull
-    monkeypatch.setattr(Rounds, "pull", lambda *arguments: usual.append(1) or pull(*arguments))
     assert make_job(2, 3).parallel(lambda store: work(store, blocking=True)) == expected
-    assert len(usual) < 80
