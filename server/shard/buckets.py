@@ -25,12 +25,13 @@ import numpy as np
 
 from kvstore.compression.concatenated import BucketPayload, count_shares, is_valid, joined_payload, sum_payloads
 from kvstore.compression.levels import grid_of
+from kvstore.errors import ProtocolError
 from kvstore.network.messages import Push, PushEntry
 from kvstore.network.messages.data import PullBucket
 from kvstore.server.shard.aggregate import Aggregate
 from kvstore.server.shard.keys import KeyTable
 from kvstore.server.shard.quorum import Quorum
-from kvstore.server.shard.stored import JOINT, StoredChunk
+from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.server.shard.sync_updates import SyncUpdates
 from kvstore.server.shard.waiting import Waiting
 from kvstore.shared_types import Frame, Key
@@ -134,7 +135,7 @@ class HeldBuckets:
 
     def _find(self, keys: list[Key], rounds: list[int]) -> HeldBucket | None:
         """Return the hold of exactly these rounds. Begin one if they come next, and have no push yet."""
-        if keys and (held := self._by_key.get(keys[0])) is not None and held.keys == keys:
+        if (held := self._by_key.get(keys[0])) is not None and held.keys == keys:
             return held if held.rounds == rounds else None
 
         # Round deadlines, lost workers, waiting requests and traces all need to see each key's open round.
@@ -142,48 +143,52 @@ class HeldBuckets:
         if quorum.deadline is not None or quorum.gone_for_good() or self._waiting.has_job_requests or self._is_traced:
             return None
 
-        members = {}
-        for key, number in zip(keys, rounds, strict=False):
-            updates = self._keys.updates.get(key)
-            if type(updates) is not SyncUpdates or updates.stored.row_sparse:
+        members = []
+        for key, number in zip(keys, rounds, strict=True):
+            member = self._member(key)
+            if member is None or member[1].open or member[1].done[JOINT] + 1 != number:
                 return None
             if (held := self._by_key.get(key)) is not None and (held.pushes or held.pulls):
                 return None
-            chunk = updates.stored.chunks.get(0)
-            if chunk is None or chunk.open or chunk.done[JOINT] + 1 != number or chunk.size < updates.stored.elements:
-                return None
-            members[key] = updates, chunk
-        if not 0 < len(members) == len(keys) == len(rounds):
-            return None
+            members.append(member)
 
         self.remove(self.of(keys))  # they are renewed ones that nobody has used
-        held = HeldBucket(keys, rounds, list(members.values()))
+        held = HeldBucket(keys, rounds, members)
         self._by_key.update(dict.fromkeys(keys, held))
         return held
+
+    def _member(self, key: Key) -> tuple[SyncUpdates, StoredChunk] | None:
+        """Return the state of a key that may be in a bucket: a dense, synchronous one with a single chunk."""
+        updates = self._keys.updates.get(key)
+        if type(updates) is not SyncUpdates or updates.stored.row_sparse:
+            return None
+        chunk = updates.stored.chunks.get(0)
+        return None if chunk is None or chunk.size < updates.stored.elements else (updates, chunk)
 
     def values(self, bucket: PullBucket, rank: int) -> tuple[int, Frame]:
         """Count the pull of a bucket, and return the sum of its keys' versions and their values in one frame.
 
-        The version is 0 if one of the keys has to wait, or has more to tell than its value.
+        The version is 0 if one of the keys has to wait, has more to tell than its value, or has another dtype.
         """
-        if not bucket.keys or self._quorum.gone_for_good() or self._quorum.has_late_workers:
+        if self._quorum.gone_for_good() or self._quorum.has_late_workers:
             return 0, b""
 
         asked = msgspec.structs.replace(bucket, serial=0)
         held = self._by_key.get(bucket.keys[0])
         if held is not None and held.answer is not None and held.answer[0] == asked:
-            for member, only_chunk in held.members:
-                member.stored.pulled_bytes += only_chunk.size * only_chunk.dtype.itemsize
+            for updates, chunk in held.members:
+                updates.stored.pulled_bytes += chunk.size * chunk.dtype.itemsize
             return held.answer[1:]
 
-        found = []
-        columns = zip(bucket.keys, bucket.rounds, bucket.epochs, bucket.report_aborts_after, strict=False)
+        found: list[tuple[StoredKey, StoredChunk]] = []
+        columns = zip(bucket.keys, bucket.rounds, bucket.epochs, bucket.report_aborts_after, strict=True)
         for key, number, epoch, reported in columns:
-            updates = self._keys.updates.get(key)
-            chunk = updates.stored.chunks.get(0) if type(updates) is SyncUpdates else None
-            if updates is None or chunk is None or chunk.done[JOINT] < number or chunk.epoch < epoch:
+            if (member := self._member(key)) is None:
                 return 0, b""
-            if (chunk.failures and updates.why_aborted(chunk, rank, reported, number)) or number in chunk.left_out:
+            updates, chunk = member
+            is_due = chunk.done[JOINT] >= number and chunk.epoch >= epoch and number not in chunk.left_out
+            is_aborted = chunk.failures and updates.why_aborted(chunk, rank, reported, number)
+            if not is_due or is_aborted or (found and chunk.dtype != found[0][1].dtype):
                 return 0, b""
             found.append((updates.stored, chunk))
 
@@ -194,6 +199,12 @@ class HeldBuckets:
         if held is not None and held.keys == bucket.keys:
             held.answer = asked, version, frame
         return version, frame
+
+
+def check_bucket(keys: Sequence[Key], columns: Iterable[Sequence[object]], has_its_bytes: bool = True) -> None:
+    """Raise ProtocolError unless a bucket names distinct keys, and each of its other `columns` has an item for each."""
+    if not (keys and has_its_bytes and {len(set(keys)), *map(len, columns)} == {len(keys)}):
+        raise ProtocolError(f"a bucket of {len(keys)} keys is empty, repeats a key, or has lists of the wrong sizes")
 
 
 def _is_plain(entry: PushEntry) -> bool:

@@ -17,9 +17,10 @@ from kvstore.network import messages
 from kvstore.network.messages import ChunkEntry, PushEntry, ValueEntry
 from kvstore.network.messages.data import PullBucket
 from kvstore.network.messages.rows import ROWS
+from kvstore.network.wire import frame_bytes
 from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.addresses import WorkerAddresses
-from kvstore.server.shard.buckets import HeldBucket, HeldBuckets, apply_together
+from kvstore.server.shard.buckets import HeldBucket, HeldBuckets, apply_together, check_bucket
 from kvstore.server.shard.declarations import require_rank_0
 from kvstore.server.shard.keys import KeyTable
 from kvstore.server.shard.quorum import Quorum
@@ -59,6 +60,10 @@ class PushPull:
     def push(self, sender: str, message: messages.Push, frames: Sequence[Frame], now: float) -> None:
         if len(frames) != len(message.entries):
             raise ProtocolError(f"push of {len(message.entries)} chunks arrived with {len(frames)} frames")
+        for entry, frame in zip(message.entries, frames, strict=True):
+            if (bucket := entry.bucket) is not None:
+                columns = bucket.rounds, bucket.sizes, bucket.thresholds or bucket.keys
+                check_bucket(bucket.keys, columns, has_its_bytes=sum(bucket.sizes) == frame_bytes(frame))
 
         pushes, ended = self._buckets.hold_pushes(sender, message, frames, now)
         self._end_holds(ended)
@@ -97,10 +102,12 @@ class PushPull:
         """Split the buckets that have been held for too long at this time. By default, split all."""
         self._end_holds(self._buckets.expired(now))
 
+    @np.errstate(all="ignore")
     def tick(self, now: float) -> None:
         """Tell workers which pulls wait for them. If they are waiting too, their error can then say why."""
         self.split_buckets(now)
         late = self._waiting.take_late_pulls(now)
+        self._end_holds(self._buckets.of([entry.key for _, entry in late]))  # only open rounds show who is missing
         awaited = {(missing, rank): entry.key for rank, entry in reversed(late) for missing in self._missing(entry)}
         for (missing, rank), key in awaited.items():
             if (address := self._addresses.of(missing)) is not None:
@@ -170,6 +177,9 @@ class PushPull:
             if entry.bucket is None:
                 self._pull_chunk(sender, message, entry, ids, now)
                 continue
+            check_bucket(
+                entry.bucket.keys, (entry.bucket.rounds, entry.bucket.epochs, entry.bucket.report_aborts_after)
+            )
             serve = partial(self._pull_bucket, sender, message, entry, entry.bucket, now)
             if not self._buckets.hold_pull(entry.bucket, serve, now, message.timeout):
                 serve()

@@ -94,7 +94,7 @@ class PushEntry(Entry, frozen=True):
         columns = bucket.keys, bucket.rounds, metas or [{} for _ in bucket.keys], bucket.sizes, accumulate(bucket.sizes)
         return [
             (PushEntry(key, 0, number, self.codec, meta, terms=self.terms), memoryview(frame)[end - size : end])
-            for key, number, meta, size, end in zip(*columns, strict=False)
+            for key, number, meta, size, end in zip(*columns, strict=True)
         ]
 
 

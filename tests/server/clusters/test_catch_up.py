@@ -178,8 +178,9 @@ class Trainer:
         if not key.contribution.magnitude.finite:
             key.round = number
             return refusals([key], 0, NonFiniteError("NaN", key="w", rank=self.rank), key.contribution.magnitude)
-        batches = push_parts([DensePush(key, key.encoder.prepare(gradient, RAW, number))], None, 0)
-        return [part for batch in batches for part in batch]
+        push = DensePush(key, key.encoder.prepare(gradient, RAW, number))
+        key.round = number
+        return [part for batch in push_parts([push], None, 0) for part in batch]
 
 
 def elastic(make_cluster, rounds, **settings):
