@@ -100,8 +100,12 @@ class _Window(Generic[P]):
         self.flights[sequence] = parts
         self.bytes += sum(parts.values())
 
-    def answer(self, sequence: int, answered: Sequence[P], now: float) -> None:
-        self.link.deliver(self._departures[sequence], self.land(sequence, answered), now)
+    def answer(self, sequence: int, now: float) -> list[P]:
+        """Give back the credit of a message that has arrived, and return its parts. A repeated answer gives none."""
+        parts = list(self.flights.get(sequence, ()))
+        if parts:
+            self.link.deliver(self._departures[sequence], self.land(sequence, parts), now)
+        return parts
 
     def answer_part(self, sequence: int, part: P) -> None:
         """As `answer`, for one of many parts that arrive at once. Call `report_answers` after them."""
@@ -147,6 +151,14 @@ class _ChunkOrder(msgspec.Struct, gc=False):
 
     def holds(self, push: Push) -> bool:
         return any(pull.entry.round < push.entry.round for pull in self.pulls)
+
+
+def _chunks_of(part: Push | Pull) -> Iterable[tuple[Key, int, int]]:
+    """Return the key, the chunk and the round of a part, or those of each key in its bucket."""
+    bucket = part.asked if isinstance(part, BucketPull) else part.entry.bucket
+    if bucket is None:
+        return [(part.entry.key, part.entry.chunk, part.entry.round)]
+    return zip(bucket.keys, repeat(0), bucket.rounds)
 
 
 class Lane:
@@ -309,11 +321,7 @@ class Lane:
 
     def acknowledge(self, sequence: int, now: float) -> list[Push]:
         """Return the pushes of a message that has arrived; a repeated acknowledgement gives none."""
-        flight = self._pushes.flights.get(sequence)
-        parts = list(flight or ())
-        if flight:
-            self._pushes.answer(sequence, parts, now)
-        return parts
+        return self._pushes.answer(sequence, now)
 
     def sent_pull(self, entry: ChunkEntry) -> Pull | None:
         """Return an unanswered pull that was sent with this entry."""
@@ -358,11 +366,7 @@ class Lane:
             return {self.requests[sequence].operation}
         flight: list[Push | Pull] = [*self._pushes.flights.get(sequence, ()), *self._pulls.flights.get(sequence, ())]
         named = {(entry.key, entry.chunk, entry.round) for entry in entries}
-        return {
-            part.operation
-            for part in flight
-            if not named or part.entry.bucket or (part.entry.key, part.entry.chunk, part.entry.round) in named
-        }
+        return {part.operation for part in flight if not named or not named.isdisjoint(_chunks_of(part))}
 
     def operations(self) -> set[Operation]:
         """Return the operations that have a part here."""
