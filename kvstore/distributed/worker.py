@@ -9,9 +9,8 @@ import logging
 import math
 import os
 import socket
-from collections.abc import Callable, Iterable, Sequence
-
-import msgspec
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.config import Config
@@ -73,18 +72,12 @@ class WorkerStateMachine(MemberStateMachine):
         transfer, before, size = announced
         return transfer._replace(share=(self.session.covered - before) / max(size, 1))
 
-    def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
-        return self.queue(operation, parts, now) + self.send_queued(now)
-
-    def queue(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
-        """See `Session.queue`."""
+    def submit(self, operation: Operation, parts: Sequence[Part], now: float, lingers: bool = False) -> list[Action]:
+        """Queue parts and return what to send. Pushes and pulls that linger wait for `Session.send_queued`."""
         assert self.session is not None  # a store exists only after Start
         begins = not self.member.trains and any(isinstance(part, Push) for part in parts)
-        return (self.member.begin_training() if begins else []) + self.session.queue(operation, parts, now)
-
-    def send_queued(self, now: float) -> list[Action]:
-        assert self.session is not None
-        return self.session.send_queued(now)
+        actions = (self.member.begin_training() if begins else []) + self.session.queue(operation, parts, now)
+        return actions if lingers else actions + self.session.send_queued(now)
 
     def give_up(self, operation: Operation, error: KVStoreError) -> list[Action]:
         assert self.session is not None
@@ -163,22 +156,6 @@ def _server_lost(gone: Gone) -> PeerLostError:
     )  # fmt: skip
 
 
-class _Submission(msgspec.Struct, frozen=True, gc=False):
-    """The task of submitting some parts. If it `lingers`, they are sent after the last such task in a row."""
-
-    state_machine: WorkerStateMachine
-    operation: Operation
-    parts: Sequence[Part]
-    lingers: bool
-
-    def __call__(self, now: float) -> list[Action]:
-        submit = self.state_machine.queue if self.lingers else self.state_machine.submit
-        return submit(self.operation, self.parts, now)
-
-    def refuse(self, error: KVStoreError) -> None:
-        self.operation.refuse(self.parts, error)
-
-
 class WorkerThread(StateMachineThread[WorkerStateMachine]):
     """The thread that runs a worker's state machine. All methods may be called from any thread."""
 
@@ -206,18 +183,18 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
         if self.trace is not None:
             self.trace.write(self.state_machine.member.job, Role.WORKER, self.state_machine.member.rank or 0)
 
-    def submit(self, operation: Operation, parts: Iterable[Part], may_linger: bool = False) -> None:
-        """Hand parts of an operation to the thread. Errors end the operation.
+    def submit(self, operation: Operation, parts: Sequence[Part], may_linger: bool = False) -> None:
+        """Hand parts of an operation to the thread, which owns the sequence from now on. Errors end the operation.
 
         Parts that `may_linger` wait a moment for those of the next calls, to share messages with them. They are sent at
         once when the caller waits for them.
         """
-        task = _Submission(self.state_machine, operation, list(parts), may_linger)
+        task = partial(self.state_machine.submit, operation, parts, lingers=may_linger)
         operation.handle.before_blocking = self._hurry
-        self.post(task, task.refuse, may_linger)
+        self.post(task, partial(operation.refuse, parts), may_linger)
 
     def after_lingering(self, now: float) -> list[Action]:
-        return self.state_machine.send_queued(now)
+        return self.state_machine.session.send_queued(now) if self.state_machine.session else []
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:
         """Fail an abandoned operation. Once its handle is done, nothing writes to the caller's arrays any more."""
@@ -238,7 +215,11 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
             link = network.link(name)
             if name != SCHEDULER and link.connected:
                 round_trip = parse_timings(self._config.timings).round_trip_of(link.round_trip)
-                self._note_distance(session, name, is_far=round_trip >= FAR)
+                session.note_distance(name, is_far=round_trip >= FAR)
+                if round_trip >= FAR:
+                    self._far_servers.add(name)
+                else:
+                    self._far_servers.discard(name)
             if session.note_link(name, "" if link.connected else link.problem):
                 log.warning("%s cannot reach %s at %s; retrying", member.name, name, link.problem)
             elif link.connected and link.problem and name not in self._single_connection:
@@ -248,10 +229,3 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
                     "Open that port, or choose an open one with KVSTORE_GATEWAY_PORT on that server",
                     member.name, name, link.problem,
                 )  # fmt: skip
-
-    def _note_distance(self, session: Session, server: str, is_far: bool) -> None:
-        session.note_distance(server, is_far)
-        if is_far:
-            self._far_servers.add(server)
-        else:
-            self._far_servers.discard(server)
