@@ -27,7 +27,7 @@ class Recorder:
     def __init__(self) -> None:
         self.taken: list[tuple[Operation, list[Part]]] = []
 
-    def submit(self, operation: Operation, parts: Sequence[Part]) -> None:
+    def submit(self, operation: Operation, parts: Sequence[Part], may_linger: bool = False) -> None:
         self.taken.append((operation, list(parts)))
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:
@@ -141,14 +141,11 @@ def test_failed_pushes_do_not_pile_up(calls: Calls) -> None:
 def test_unacknowledged_bytes_are_bounded(calls: Calls, recorder: Recorder) -> None:
     part: Any = Push(0, PushEntry("w", 0, 1, "none"), b"x" * 1000)
     first = calls.begin("push", 1)
-    calls.feed(first, [[part]])
+    assert calls.feed(first, [[part]], holds_lock=True, may_linger=False) is None
     calls.check_room()  # 24 bytes are free
     second = calls.begin("push", 3)
-    handle = second.handle
-    with pytest.raises(OperationTimeoutError, match="KVSTORE_QUEUE_BYTES"):
-        calls.feed(second, [[part], [part, part]])
-    with pytest.raises(OperationTimeoutError):
-        handle.wait(0)
+    late = calls.feed(second, [[part], [part, part]], holds_lock=True, may_linger=False)
+    assert isinstance(late, OperationTimeoutError) and "KVSTORE_QUEUE_BYTES" in late.text
     assert [operation for operation, batch in recorder.taken for _ in batch] == [first, second, second, second], (
         "a call that has begun is delivered whole"
     )
@@ -161,7 +158,7 @@ def test_unacknowledged_bytes_are_bounded(calls: Calls, recorder: Recorder) -> N
 
 def test_run_raises_what_the_operation_ended_with(calls: Calls, recorder: Recorder) -> None:
     class Failing(Recorder):
-        def submit(self, operation: Operation, parts: Sequence[Part]) -> None:
+        def submit(self, operation: Operation, parts: Sequence[Part], may_linger: bool = False) -> None:
             operation.fail(KVStoreError("no"))
 
     failing = Calls(Config(), cast(WorkerThread, Failing()))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,16 +13,22 @@ from kvstore.compression.codecs.powersgd import PowerSgdParams
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.policy import RAW
 from kvstore.compression.registry import parse_params
+from kvstore.config import Config
 from kvstore.distributed import pushes
-from kvstore.distributed.destination import Destination, pull_parts, result_of_pull
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.destination import Destination, pull_parts
+from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.operation import Pull, Push, pushed_bytes
+from kvstore.distributed.operation import Part, Pull, Push, nothing, pushed_bytes
+from kvstore.distributed.outputs import outputs_of_pull
+from kvstore.distributed.plan import Plan
 from kvstore.distributed.prepare import check_placement, check_whole
-from kvstore.distributed.pushes import DensePush, push_parts
+from kvstore.distributed.pushes import DensePush
 from kvstore.distributed.store import DistStore
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, OperationTimeoutError
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.values.arrays import Template
+from kvstore.values.keys import KeyTable
 
 
 def make_key(name: str = "w", elements: int = 100) -> DistKey:
@@ -32,9 +39,30 @@ def gradient(elements: int = 100) -> Any:
     return np.arange(elements, dtype=np.float32)
 
 
+def submitted(
+    made: Sequence[DensePush],
+    destinations: Sequence[Destination] | None,
+    priority: int,
+    on_batch: Callable[[], None] = nothing,
+) -> list[list[Part]]:
+    """Push the next round of some keys, and return the batches that the worker's thread gets."""
+    batches = []
+
+    def submit(operation: object, parts: Sequence[Part], may_linger: bool = False) -> None:
+        batches.append(list(parts))
+        on_batch()
+
+    calls = Calls(Config(), Mock(submit=submit))
+    try:
+        Rounds(calls, None).push([push.key for push in made], made, destinations or (), priority, nothing)
+    finally:
+        calls.close()
+    return batches
+
+
 def test_push_takes_one_round_of_every_chunk() -> None:
     key = make_key()
-    (batch,) = push_parts([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], None, 7)
+    (batch,) = submitted([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], None, 7)
     assert [type(part) for part in batch] == [Push, Push]
     first, second = batch
     assert isinstance(first, Push)
@@ -48,7 +76,7 @@ def test_push_takes_one_round_of_every_chunk() -> None:
 def test_compressed_push_says_how_it_was_encoded() -> None:
     key = make_key()
     params = parse_params({"type": "2bit", "threshold": 2.0})
-    (batch,) = push_parts([DensePush(key, key.encoder.prepare(gradient(), params, 1))], None, 0)
+    (batch,) = submitted([DensePush(key, key.encoder.prepare(gradient(), params, 1))], None, 0)
     assert [part.entry.meta for part in batch if isinstance(part, Push)] == [{"threshold": 2.0}] * 2
     assert [pushed_bytes(part) for part in batch] == [16, 12]
     assert (key.counters.raw_bytes, key.counters.sent_bytes) == (400, 28)
@@ -56,7 +84,7 @@ def test_compressed_push_says_how_it_was_encoded() -> None:
 
 def test_a_caller_may_change_its_array_before_it_is_sent() -> None:
     key, values = make_key("w", 4), np.ones(4, np.float32)
-    ((part,),) = push_parts([DensePush(key, key.encoder.prepare(values, RAW, 1))], None, 0)
+    ((part,),) = submitted([DensePush(key, key.encoder.prepare(values, RAW, 1))], None, 0)
     values[:] = 5
     assert isinstance(part, Push)
     assert np.frombuffer(part.frame, np.float32).tolist() == [1.0] * 4
@@ -65,7 +93,7 @@ def test_a_caller_may_change_its_array_before_it_is_sent() -> None:
 def test_pushpull_asks_for_the_round_it_pushes() -> None:
     key = make_key()
     destination = Destination(key, [])
-    (batch,) = push_parts([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], [destination], 3)
+    (batch,) = submitted([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], [destination], 3)
     pulls = [part for part in batch if isinstance(part, Pull)]
     assert [part.entry for part in pulls] == [ChunkEntry("w", 0, 1, 1), ChunkEntry("w", 1, 1, 1)]
     assert [part.priority for part in pulls] == [3, 3]
@@ -78,13 +106,26 @@ def test_large_calls_come_in_batches_while_they_are_encoded(monkeypatch: Any) ->
     monkeypatch.setattr(pushes, "BATCH_BYTES", 256)
     key, other = make_key("a", 128), make_key("b", 64)
     prepared = [DensePush(each, each.encoder.prepare(gradient(each.elements), RAW, 1)) for each in (key, other)]
-    batches = push_parts(prepared, None, 0)
-    assert len(next(batches)) == 1
-    assert (key.round, other.round) == (1, 1), "both rounds count before anything is encoded"
-    assert (key.counters.pushes, other.counters.pushes) == (1, 0), "the second key is not encoded yet"
-    rest = list(batches)
-    assert [len(batch) for batch in rest] == [1, 1, 0]
-    assert other.counters.pushes == 1
+    seen = []
+    batches = submitted(prepared, None, 0, lambda: seen.append((key.round, other.round, other.counters.sent_bytes)))
+    assert [len(batch) for batch in batches] == [1, 1, 1, 0]
+    assert seen[0] == (1, 1, 0), "both rounds count at once, but the second key is not encoded yet"
+    assert (key.counters.pushes, other.counters.pushes, other.counters.sent_bytes) == (1, 1, 256)
+
+
+def test_a_push_that_finds_no_room_in_time_fails_but_is_delivered_whole() -> None:
+    key, thread = make_key(), Mock(extended_at=0.0, give_up=lambda operation, error: operation.fail(error))
+    calls = Calls(Config(timeout=0.01, queue_bytes=1024), thread)
+    calls._budget.add(1000)
+    rounds = Rounds(calls, None)
+    with pytest.raises(OperationTimeoutError, match="KVSTORE_QUEUE_BYTES"):
+        rounds.push([key], [DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], (), 0, nothing)
+    calls.close()
+
+    parts = [part for call in thread.submit.call_args_list for part in call.args[1]]
+    assert [(part.entry.chunk, part.entry.failure) for part in parts] == [(0, None), (1, None)]
+    assert isinstance(thread.submit.call_args.args[0].error, OperationTimeoutError)
+    assert not rounds.is_pushing
 
 
 def test_pull_parts() -> None:
@@ -98,22 +139,24 @@ def test_pull_parts() -> None:
     assert [pushed_bytes(part) for part in parts] == [0, 0, 0]
 
 
-def test_results_take_the_form_of_the_call() -> None:
-    first, second = make_key("a", 2), make_key("b", 2)
-    out = np.zeros(2, np.float32)
+@pytest.mark.parametrize("elements", [2, 100], ids=["in a bucket", "in chunks"])
+def test_results_take_the_form_of_the_call(elements: int) -> None:
+    table: KeyTable[DistKey] = KeyTable(rank=0)
+    table.update({name: make_key(name, elements) for name in "ab"})
+    out, fours = np.zeros(elements, np.float32), [4.0] * elements
 
-    def results(named: Any, out_given: Any, outs: list[list[Any]]) -> Any:
-        keys = [first, second][: len(outs)]
-        destinations = [Destination(key, arrays) for key, arrays in zip(keys, outs, strict=True)]
-        for destination in destinations:
-            destination.flat[:] = 4
-        return result_of_pull(named, out_given, destinations)
+    def results(named: Any, out_given: Any) -> Any:
+        plan = Plan([table[name] for name in named], None, 1024)
+        outputs = outputs_of_pull(table, plan, named, out_given, "pull", {})
+        for part in pull_parts(outputs.destinations, 0):
+            part.take(ValueEntry(part.entry, 1), np.full(part.size // 4, 4, np.float32).tobytes())
+        return outputs.finish()
 
-    assert results("a", None, [[]]).tolist() == [4.0, 4.0]
-    assert [value.tolist() for value in results(["a", "b"], None, [[], []])] == [[4.0, 4.0]] * 2
-    assert results("a", out, [[out]]) is out
-    assert out.tolist() == [4.0, 4.0]
-    assert (first.counters.pulls, second.counters.pulls) == (3, 1)
+    assert results("a", None).tolist() == fours
+    assert [value.tolist() for value in results(["a", "b"], None)] == [fours] * 2
+    assert results("a", out) is out
+    assert out.tolist() == fours
+    assert (table["a"].counters.pulls, table["b"].counters.pulls) == (3, 1)
 
 
 MakeJob = Callable[..., Any]

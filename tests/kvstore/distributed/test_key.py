@@ -150,7 +150,7 @@ def test_what_is_read_is_not_overwritten_unless_by_the_same_key() -> None:
         values = [memory[start : start + 2] for start in starts]
         outs = [draw.choice([value, memory[(start := draw.randrange(22)) : start + 2]]) for value in values]
         destinations = [Destination(make_key((2,)), [out]) for out in outs]
-        avoid_overlap(destinations, values)
+        avoid_overlap(destinations, {pulled.key: value for pulled, value in zip(destinations, values, strict=True)})
         for number, destination in enumerate(destinations):
             shared = [other for other, value in enumerate(values) if np.shares_memory(value, destination.flat)]
             assert shared in ([], [number]), f"seed {seed}"
@@ -338,5 +338,5 @@ def test_a_broadcast_value_in_a_form_that_was_not_requested_is_refused(fields, t
 
 def test_a_pull_that_only_waits_takes_no_memory_when_pushed_arrays_overlap():
     destination = NoDestination(make_key())
-    avoid_overlap([destination], [FIRST, FIRST])
+    avoid_overlap([destination], {destination.key: FIRST, make_key(): FIRST})
     assert destination.chunk(0).size == 0

@@ -25,7 +25,9 @@ def key(name: Key, elements: int = 100) -> DistKey:
 def push(pushed: DistKey, gradient: float, codec: str = "none") -> None:
     array = np.full(pushed.elements, gradient, np.float32)
     prepared = pushed.encoder.prepare(array, parse_params({"type": codec}, top_level=False), pushed.round + 1)
-    list(push_parts([DensePush(pushed, prepared)], None, 0))
+    made = DensePush(pushed, prepared)
+    pushed.round = made.round
+    list(push_parts([made], None, 0))
 
 
 def test_counters_of_all_keys_and_groups_of_the_lowest_rank_that_is_there() -> None:

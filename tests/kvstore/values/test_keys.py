@@ -11,6 +11,7 @@ from kvstore.values.keys import (
     group_names,
     keys_of,
     mirrored,
+    names_of,
     outs_in,
     pair_outs,
     pair_values,
@@ -160,3 +161,33 @@ def test_mappings_in_a_list_have_to_be_named() -> None:
 )
 def test_groups(keys: list[int | str], groups: list[str]) -> None:
     assert group_names(keys) == groups
+
+
+@pytest.mark.parametrize("key", [range(3, 5), np.array([3, 4]), np.array([3, 4], np.uint8)], ids=repr)
+def test_a_range_or_an_integer_array_names_several_keys(key: Any) -> None:
+    for names in (keys_of(key), names_of(key)):
+        assert [(name, type(name)) for name in names] == [(3, int), (4, int)]
+    for pair in (pair_values, pair_outs):
+        assert [(name, id(array)) for name, (array,) in pair(key, [A, B], "push")] == [(3, id(A)), (4, id(B))]
+        with pytest.raises(ArrayError):
+            pair(key, [A], "push")
+    assert mirrored(key, ["first", "second"]) == ["first", "second"]
+
+
+@pytest.mark.parametrize("key", [range(1), np.array([0])], ids=repr)
+def test_a_range_or_an_array_of_one_key_still_gives_a_list(key: Any) -> None:
+    assert mirrored(key, ["only"]) == ["only"]
+
+
+@pytest.mark.parametrize(
+    "key", [np.array([1.0, 2.0]), np.array([True, False]), np.array([[1, 2]]), np.array([2**63], np.uint64)], ids=repr
+)
+@pytest.mark.parametrize("names", [keys_of, names_of])
+def test_other_arrays_are_no_keys(names: Any, key: Any) -> None:
+    with pytest.raises(ParameterError):
+        names(key)
+
+
+def test_an_integer_array_has_each_key_once() -> None:
+    with pytest.raises(ParameterError, match="key 7 occurs twice"):
+        names_of(np.array([7, 8, 7]))

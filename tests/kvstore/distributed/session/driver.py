@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
+from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.distributed.operation import Operation, Part, Pull, Push
@@ -36,7 +37,7 @@ class Harness:
         operation = Operation(name, deadline, len(parts) + more, started=self.now)
         operation.on_acknowledged = self.released.append
         self.operations[name] = operation
-        return self.sent(self.session.submit(operation, parts, self.now))
+        return self.sent(self.session.queue(operation, parts, self.now) + self.session.send_queued(self.now))
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame] = ()) -> list[tuple[str, str]]:
         return self.sent(self.session.receive(sender, message, frames, self.now))
@@ -52,7 +53,7 @@ class Harness:
         check(self.session)
         sends = [action for action in actions if isinstance(action, Send)]
         self.frames += [list(send.frames) for send in sends]
-        self.messages += [send.message for send in sends]
+        self.messages += [message for send in sends for message in unpacked(send.message)]
         return [line for action in actions for line in _lines(action)]
 
     def error(self, name: str) -> KVStoreError | None:
@@ -60,18 +61,33 @@ class Harness:
         return self.operations[name].error
 
 
+def unpacked(message: Message) -> list[Message]:
+    """Return a message, and after it the pull that it carries."""
+    if isinstance(message, PushMessage) and message.pull is not None:
+        return [structs.replace(message, pull=None), message.pull]
+    return [message]
+
+
 def _lines(action: Action) -> list[tuple[str, str]]:
-    """('server-0', 'push a#0@1'): key, chunk, round."""
+    """('server-0', 'push a#0@1'): key, chunk, round. A bucket is written 'push [a@1 b@1]'."""
     if isinstance(action, Reconnect):
         return [(action.to, "reconnect")]
     assert isinstance(action, Send)
-    match action.message:
-        case PushMessage(entries=entries):
-            return [(action.to, f"push {entry.key}#{entry.chunk}@{entry.round}") for entry in entries]
-        case PullMessage(entries=entries):
-            return [(action.to, f"pull {entry.key}#{entry.chunk}@{entry.round}") for entry in entries]
-        case message:
-            return [(action.to, type(message).__name__)]
+    lines = []
+    for message in unpacked(action.message):
+        kind = type(message).__name__
+        if isinstance(message, PushMessage | PullMessage):
+            lines += [f"{kind.lower()} {_named(entry)}" for entry in message.entries]
+        else:
+            lines.append(kind)
+    return [(action.to, line) for line in lines]
+
+
+def _named(entry: PushEntry | ChunkEntry) -> str:
+    if entry.bucket is None:
+        return f"{entry.key}#{entry.chunk}@{entry.round}"
+    members = zip(entry.bucket.keys, entry.bucket.rounds, strict=True)
+    return "[" + " ".join(f"{key}@{number}" for key, number in members) + "]"
 
 
 def push(key: str, number: int, size: int = 8, server: int = 0, chunk: int = 0, priority: int = 0) -> Push:

@@ -15,6 +15,7 @@ from kvstore.network.messages import ChunkEntry, PushEntry
 from kvstore.network.messages import Pull as PullMessage
 from kvstore.network.messages import Push as PushMessage
 from kvstore.runtime.state_machine import Action, Send
+from tests.kvstore.distributed.session.driver import unpacked
 from tests.simulator.invariants import check
 
 CONFIG = Config(message_bytes=1024, credit_bytes=2048)
@@ -57,7 +58,7 @@ def messages(actions: Sequence[Action]) -> list[PushMessage | PullMessage]:
         assert isinstance(action, Send)
         assert action.to == "server-0"
         assert isinstance(action.message, PushMessage | PullMessage)
-        found.append(action.message)
+        found += unpacked(action.message)
     return found
 
 

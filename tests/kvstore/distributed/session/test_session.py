@@ -280,7 +280,7 @@ def test_lost_server_ends_what_waits_for_it_now_and_later() -> None:
         assert repr(harness.error(name)) == repr(LOST), name
     assert harness.submit("late", push("a", 3), pull("a", 3)) == []
     assert repr(harness.error("late")) == repr(LOST)
-    assert harness.released == [8, 8, 8]
+    assert harness.released == [8, 8, 8, 0], "the late pull took no room"
     assert not harness.operations["push 1"].done
     harness.receive("server-1", Ack(sequences=[5]))
     assert harness.error("push 1") is None
@@ -311,7 +311,8 @@ def test_batch_of_an_operation_that_has_ended_is_given_up() -> None:
     harness = Harness()
     harness.submit("push", push("a", 1), more=1)
     harness.session.fail_all(LOST)
-    assert harness.session.submit(harness.operations["push"], [push("a", 1, 100, chunk=1)], 0.0) == []
+    assert harness.session.queue(harness.operations["push"], [push("a", 1, 100, chunk=1)], 0.0) == []
+    assert harness.session.send_queued(0.0) == []
     assert harness.released == [8, 100]
 
 

@@ -43,6 +43,7 @@ def create(cluster):
 def parts_of_push(worker, value, destinations=None):
     key = worker.keys["t"]
     push = RowPush(key, rows_of(TEMPLATE, [value], "t", "push"))
+    key.round = push.round
     return [part for batch in push_parts([push], destinations, 0) for part in batch]
 
 
