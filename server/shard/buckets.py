@@ -108,13 +108,13 @@ class HeldBuckets:
                 ended[held] = None
         return others, list(ended)
 
-    def hold_pull(self, bucket: PullBucket, serve: Callable[[], None], now: float, timeout: float) -> bool:
-        """Let the pull of a bucket wait for the next round of all its keys. Return False if it cannot."""
-        held = self._find(bucket.keys, bucket.rounds)
-        if held is not None:
+    def serve_pull(self, bucket: PullBucket, serve: Callable[[], None], now: float, timeout: float) -> None:
+        """Call `serve` when the hold of the rounds that a pull asks for ends, or now if they cannot be held."""
+        if (held := self._find(bucket.keys, bucket.rounds)) is None:
+            serve()
+        else:
             held.pulls.append(serve)
             held.until = min(held.until, now + MAX_HOLD_SECONDS, now + timeout / 4)
-        return held is not None
 
     def renew(self, held: HeldBucket) -> None:
         """Hold the next rounds of a bucket whose rounds have just been applied."""

@@ -67,18 +67,16 @@ class PushPull:
 
         pushes, ended = self._buckets.hold_pushes(sender, message, frames, now)
         self._end_holds(ended)
-        if max(self._push_each(sender, message, pushes), default=0) > NEAR:
-            self._acknowledge(sender, message.sequence, [entry for entry, _ in pushes])
-        else:
-            self._out.done(sender, message.sequence)
+        self._push_each(sender, message, pushes)
+        self._acknowledge(sender, message.sequence, [entry for entry, _ in pushes])
 
-    def _push_each(self, sender: str, message: messages.Push, pushes: Sequence[tuple[PushEntry, Frame]]) -> list[int]:
-        """Add pushes of single keys to their rounds, and return how many rounds each was ahead."""
+    def _push_each(self, sender: str, message: messages.Push, pushes: Sequence[tuple[PushEntry, Frame]]) -> None:
+        """Add pushes of single keys to their rounds."""
         if overlapping := self._buckets.of([entry.key for entry, _ in pushes]):
             self._end_holds(overlapping)
 
         run = self._run if len(pushes) > 1 and self._are_independent([entry for entry, _ in pushes]) else in_order
-        return run([partial(self._push_chunk, sender, message, *push) for push in pushes])
+        run([partial(self._push_chunk, sender, message, *push) for push in pushes])
 
     def _end_holds(self, holds: Sequence[HeldBucket]) -> None:
         """Add held pushes to the rounds of their keys, and serve the pulls that have waited for them."""
@@ -120,8 +118,8 @@ class PushPull:
                 return updates.missing(chunk)
         return []
 
-    def _push_chunk(self, sender: str, message: messages.Push, entry: PushEntry, frame: Frame) -> int:
-        """Take one push, retry the requests that wait for its chunks, and return how many rounds it is ahead."""
+    def _push_chunk(self, sender: str, message: messages.Push, entry: PushEntry, frame: Frame) -> None:
+        """Take one push, and retry the requests that wait for its chunks."""
         try:
             updates, chunk = self._keys.find(entry.key, entry.chunk)
             updates.push(chunk, message.rank, entry, frame)
@@ -133,7 +131,6 @@ class PushPull:
         stored = self._keys.stored.get(entry.key)
         for index in stored.chunks if stored is not None and (stored.on_one_server or entry.whole) else (entry.chunk,):
             self._waiting.retry((entry.key, index))
-        return self._ahead(entry)
 
     def _are_independent(self, entries: Sequence[PushEntry]) -> bool:
         """Return whether each push concerns one chunk of its own, and some are large and need decoding."""
@@ -181,8 +178,7 @@ class PushPull:
                 entry.bucket.keys, (entry.bucket.rounds, entry.bucket.epochs, entry.bucket.report_aborts_after)
             )
             serve = partial(self._pull_bucket, sender, message, entry, entry.bucket, now)
-            if not self._buckets.hold_pull(entry.bucket, serve, now, message.timeout):
-                serve()
+            self._buckets.serve_pull(entry.bucket, serve, now, message.timeout)
 
     def _pull_bucket(
         self, sender: str, message: messages.Pull, entry: ChunkEntry, bucket: PullBucket, arrived: float
