@@ -308,6 +308,10 @@ class Lane:
 
     def repeat(self, now: float) -> list[Action]:
         """Send what is unanswered again: its connection is lost. Servers ignore pushes that they already have."""
+        # The old connection's notice that a pull is split may still be read. A new answer in one frame would not fit.
+        for bucket in dict.fromkeys(self._bucket_pulls.values()):
+            self.split_pull(bucket.entry)
+
         return [
             *(self._push_message(sequence, pushes) for sequence, pushes in self._pushes.flights.items()),
             *(self._pull_message(sequence, pulls, now) for sequence, pulls in self._pulls.flights.items()),

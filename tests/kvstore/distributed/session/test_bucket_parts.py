@@ -188,16 +188,21 @@ def test_the_keys_of_buckets_count_toward_the_limit_of_a_message(more, count):
     assert len(messages_of(bucket_push(range(MAX_ENTRIES - 2 + more), 1), bucket_push("ab", 1))) == count
 
 
-def test_buckets_are_sent_again_on_a_new_connection():
+@pytest.mark.parametrize("late", [answer, split_notice])
+def test_buckets_are_sent_again_on_a_new_connection_and_pulled_key_by_key(late):
+    """What the old connection has brought may be read after the repeat. The new answers must fit in any case."""
     harness, part = Harness(), bucket_pull("ab", 1)
-    first = harness.submit("both", bucket_push("ab", 1), part)
-    assert harness.unreachable(SERVER) == sent("reconnect") + first
-    assert harness.messages[2:] == harness.messages[:2]
+    harness.submit("both", bucket_push("ab", 1), part)
+    harness.submit("next", push("b", 2))
+    assert harness.unreachable(SERVER) == sent("reconnect", "push [a@1 b@1]", "pull a#0@1", "pull b#0@1")
+    assert harness.messages[2] == harness.messages[0]
+
+    assert harness.receive(SERVER, *late(part)) == []
     harness.receive(SERVER, Ack(sequences=[1]))
-    for _ in range(2):
-        harness.receive(SERVER, *answer(part))
+    harness.receive(SERVER, *values("a", 1))
+    assert harness.receive(SERVER, *values("b", 1)) == sent("push b#0@2")
     assert harness.error("both") is None
-    assert pulled(part) == [1, 2]
+    assert pulled(part) == [1, 1]
 
 
 def test_only_the_unanswered_keys_of_a_split_pull_are_asked_for_again():
