@@ -1,8 +1,9 @@
 """`KVStore`: the interface of the stores that aggregate gradients. Names and semantics follow MXNet's KVStore.
 
 **Keys** are `int` (-2**63 to 2**63 - 1) or `str` (including ''); 3 and '3' are different keys. The argument `key` is
-one key, a list of keys, or a mapping from keys to arrays. A mapping replaces `value` (in `pull`, `out`). Mappings may
-be nested, like the parameters of a JAX model: {'dense': {'bias': b}} names the key 'dense/bias'.
+one key, a list or tuple of keys, a `range` or NumPy vector of integers, or a mapping from keys to arrays. A mapping
+replaces `value` (in `pull`, `out`). Mappings may be nested, like the parameters of a JAX model: {'dense': {'bias': b}}
+names the key 'dense/bias'.
 
 **Arrays** may come from NumPy, CuPy, torch or jax, or be any object with DLPack, `__array_interface__`,
 `__cuda_array_interface__` or `__array__`. They may have any shape (including () and (0,)) and any strides, and may be
