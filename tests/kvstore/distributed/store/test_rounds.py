@@ -244,13 +244,29 @@ def test_a_failure_leaves_increments_and_their_sum_together(
     np.testing.assert_allclose(values[0], expected, atol=1e-6)
 
 
-def test_an_interrupt_after_a_failure_does_no_harm(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It comes while the others are being notified of the failure."""
+def test_a_failure_while_a_bucket_is_encoded_aborts_all_its_keys(make_job, monkeypatch):
     job = make_job(2)
     job.parallel(begin)
     ones = np.ones(100, np.float32)
+    with monkeypatch.context() as patch, pytest.raises(MemoryError):
+        patch.setattr("kvstore.compression.concatenated.BucketEncoder.encode", lambda *_: fail())
+        job.stores[0].push(["w", "v"], [ones, ones])
+
+    job.stores[1].push(["w", "v"], [ones, ones])
+    for key in "w", "v":
+        with pytest.raises(KVStoreError, match="rank 0 failed"):
+            job.stores[1].pull(key)
+    for values in job.parallel(lambda store: store.pushpull(["w", "v"], [ones, ones])):
+        assert (np.array(values) == 2).all()
+
+
+def test_an_interrupt_after_a_failure_does_no_harm(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It comes while the others are being notified of the failure."""
+    job = make_job(2, chunk_elements=64)
+    job.parallel(begin)
+    ones = np.ones(100, np.float32)
     ending = Ending(monkeypatch, fail)
-    ending.at = 1
+    ending.at = 2  # the first chunk of 'v'
 
     def again(*args: object) -> None:
         raise KeyboardInterrupt
