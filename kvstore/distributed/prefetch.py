@@ -1,17 +1,17 @@
 """Spares a loop of blocking pulls its round trips, by fetching the values of its next keys ahead of time.
 
 A script may push all its keys, and then pull them one by one. On a synchronous store, the value of a key after a round
-does not depend on when it is fetched. So once the order of such pulls has repeated, a pull also starts the next ones.
+does not depend on when it is fetched. So a pull also fetches the small keys that shared its last run, if they are due.
 
-A *run* is a series of blocking pulls of single small keys. It ends at any other call, except at a push of keys that it
-does not pull later. These rules keep prefetching invisible:
+A *run* is a series of blocking pulls of single keys, in any order. It ends at any other call, except at a push of keys
+that are not prefetched. These rules keep prefetching invisible:
 
-- A prefetched value is used only within its run. So a read never goes back to an older value.
-- `set_value` tells all workers to drop theirs, and to learn the order anew.
-- If a run ends before its prefetched values are used, nothing is ever prefetched across that point again. So a loop
-  does not download more than it pulls, except in the one round in which it changes its habit.
-- Only as much is prefetched as the link delivers in a tenth of the timeout, so no pull times out behind it.
-- A prefetch that has failed is repeated as an ordinary pull, which raises the usual errors.
+- A prefetched value is used only within its run, and `set_value` tells all workers to end theirs. So a read never goes
+  back to an older value.
+- A key whose prefetched value was not used is not prefetched for `PAUSE_ROUNDS`. So a loop does not download more than
+  it pulls, except in the one round in which it changes its habit.
+- A pull prefetches only what the link delivers in a tenth of the timeout, so no pull times out behind that.
+- A prefetch that has failed is repeated as an ordinary pull, with the usual deadline and errors.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -39,6 +39,8 @@ MANY_KEYS = 64
 """A script that waits for so many different keys in turn is told the faster way."""
 MAX_PREFETCH_BYTES = 1 << 20
 """What is prefetched at once. That is the size of a chunk, so it delays other pulls no more than a large key does."""
+PAUSE_ROUNDS = 100
+"""After a prefetch in vain. It bounds the waste at a hundredth, and yet one odd step does not slow a job for good."""
 
 
 class Prefetch(Pull, kw_only=True):
@@ -60,7 +62,7 @@ class Prefetch(Pull, kw_only=True):
 
 
 class Prefetcher:
-    """Learns the order of a script's blocking pulls, and starts them early. Callers hold the store's lock."""
+    """Learns which keys a script pulls in a run, and starts their pulls early. Callers hold the store's lock."""
 
     def __init__(self, calls: Calls, thread: WorkerThread, keys: Mapping[Key, DistKey], timeout: float) -> None:
         self._calls = calls
@@ -68,31 +70,27 @@ class Prefetcher:
         self._keys = keys
         self._timeout = timeout
 
-        self._successors: dict[Key, tuple[Key | None, bool]] = {}
-        """By key, the one that its run pulled next, and whether the run before did the same."""
-        self._unreliable: set[Key | None] = set()
-        """The keys after which a run has ended with unused values."""
+        self._candidates: dict[Key, Iterator[Key]] = {}
+        """By key, the keys of its last run. These share one iterator, so that each is considered only once."""
+        self._paused_until: dict[Key, int] = {}
         self._overwrites = 0
 
-        self._last: Key | None = None
-        """The key that the current run has pulled last."""
+        self._run: list[Key] = []
         self._touched: set[DistKey] = set()
         """The keys that were pushed or pulled lately. A pull of one of them means that the loop begins anew."""
         self._started: dict[DistKey, Prefetch] = {}
-        self._handle = Handle("prefetch")
+        self._handles: list[Handle] = []
 
     def note_pull(self, key: DistKey) -> Prefetch | None:
-        """Note a blocking pull of a small key, and return its prefetch if there is one."""
-        if self._overwrites != (overwrites := self._thread.state_machine.overwrites):
-            self._overwrites = overwrites
-            self._last = None
-            self._successors.clear()
+        """Note a blocking pull of one key, and return its prefetch if there is one."""
+        overwrites = self._thread.state_machine.overwrites
+        if key in self._touched or overwrites != self._overwrites:
             self.end_run()
-        if key in self._touched or (self._started and key not in self._started):
-            self.end_run()
+        if key in self._touched:
             self._touched.clear()
+        self._overwrites = overwrites
 
-        self._link(key.key)
+        self._run.append(key.key)
         self._touched.add(key)
         prefetch = self._started.pop(key, None)
         return prefetch if prefetch and prefetch.entry.round == key.round else None
@@ -102,44 +100,41 @@ class Prefetcher:
             self.end_run()
         self._touched.update(keys)
 
-    def start(self, key: DistKey, seconds: float, priority: int) -> None:
-        """Prefetch the keys that usually follow `key`, whose pull has just taken so many seconds."""
-        if self._last != key.key or self._started:  # another thread has made a call meanwhile
+    def start(self, pulled: DistKey, seconds: float, priority: int) -> None:
+        """Prefetch keys from the last run of the key whose pull has just taken so many seconds."""
+        if self._run[-1:] != [pulled.key]:  # another thread has made a call meanwhile
             return
 
-        room = min(key.nbytes * self._timeout / 10 / max(seconds, 1e-6), MAX_PREFETCH_BYTES)
-        name, has_repeated = self._successors.get(key.key, (None, False))
-        while name is not None and has_repeated and key.key not in self._unreliable:
-            key = self._keys[name]
+        room = min(pulled.nbytes * self._timeout / 10 / max(seconds, 1e-6), MAX_PREFETCH_BYTES)
+        pulls: dict[DistKey, Prefetch] = {}
+        for key in map(self._keys.__getitem__, self._candidates.get(pulled.key, ())):
+            is_due = key.pulled_round < key.round and self._paused_until.get(key.key, 0) <= key.round
+            if not (is_due and key.is_small) or key in self._touched or key in self._started:
+                continue
             room -= key.nbytes
-            is_new = key.pulled_round < key.round and key not in self._touched and key not in self._started
-            if room < 0 or not (is_new and key.is_small):
+            if room < 0:  # the pull of this key will prefetch the next ones
                 break
             target = np.empty(key.nbytes, np.uint8)
-            self._started[key] = Prefetch(
+            pulls[key] = Prefetch(
                 key.server(0), key.pull_entry(0), target, priority, key.receiver, key.counters, arrival=Handle("pull")
             )
-            name, has_repeated = self._successors.get(name, (None, False))
 
-        if self._started:
-            pulls = [*self._started.values()]
-            what = f"pull of {listed([*self._started])}"
-            self._handle = self._calls.start(what, pulls, failed=partial(_fail, [pull.arrival for pull in pulls]))
+        if pulls:
+            self._started |= pulls
+            failed = partial(_fail, [pull.arrival for pull in pulls.values()])
+            self._handles.append(self._calls.start(f"pull of {listed([*pulls])}", [*pulls.values()], failed=failed))
 
     def end_run(self) -> None:
-        """Drop all that was prefetched."""
+        """Drop all that was prefetched, and remember which keys were pulled together."""
         if self._started:
-            self._unreliable.add(self._last)
+            self._paused_until |= {key.key: key.round + PAUSE_ROUNDS for key in self._started}
             self._started.clear()
-            self._handle.give_up()  # an unanswered pull would hold back the key's next push
-        self._link(None)
-
-    def _link(self, name: Key | None) -> None:
-        """Note the key that the run pulls next, or None if it ends."""
-        if self._last is not None:
-            expected, _ = self._successors.get(self._last, (None, False))
-            self._successors[self._last] = name, name == expected
-        self._last = name
+            for handle in self._handles:
+                handle.give_up()  # an unanswered pull would hold back the key's next push
+        if self._run:
+            self._candidates |= dict.fromkeys(self._run, iter(self._run))
+            self._run = []
+            self._handles.clear()
 
 
 def _fail(arrivals: Sequence[Handle], error: KVStoreError) -> None:

@@ -106,7 +106,7 @@ class Traffic:
         priority = check_priority(priority)
         key = self._only_key(names)
         self._advice.note_wait(key)
-        if key is None or not (key.is_small and key.sync):
+        if key is None or not key.sync:
             return self._calls.wait(self.pull(names, out, priority))
 
         self._check_open()

@@ -128,7 +128,7 @@ def _check_stats(run: Run, expected: Expected) -> Iterator[Finding]:
                 text = f"rank {rank} counts {pushes, pulls} pushes and pulls of key {key!r}, not {wanted}"
                 yield Finding(Fault.WRONG_COUNT, number, text)
 
-            # No prefetch can know in which round a script changes its habit. That may cost a key's value, but only once.
+            # No prefetch can know when a script changes its habit. That may cost a key's value, but only once.
             extra = pulled_bytes - counts.max_bytes[key]
             if 0 < extra <= run.program.keys[key].nbytes and key in counts.predictable and (rank, key) not in wasted:
                 wasted.add((rank, key))

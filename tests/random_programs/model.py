@@ -43,7 +43,7 @@ class Counts(NamedTuple):
     pulls: Counter[Key]
     max_bytes: Counter[Key]
     predictable: set[Key]
-    """The keys that it has pulled by themselves in two rounds, and waited for. Only those may be prefetched."""
+    """The keys that it has pulled by themselves, and waited for. Only those may be prefetched."""
 
 
 @dataclass
@@ -313,7 +313,7 @@ class _Model:
     def read_stats(self, place: Place) -> None:
         worker = self.workers[place[1]]
         max_bytes = worker.asked_bytes + worker.abandoned_bytes
-        predictable = {key for key, count in worker.single_pulls.items() if count >= 2}
+        predictable = {key for key, count in worker.single_pulls.items() if count}
         self.expected.counts[place] = Counts(worker.pushes.copy(), worker.pulls.copy(), max_bytes, predictable)
         worker.asked_bytes.clear()
 

@@ -100,9 +100,7 @@ def test_a_pull_does_not_time_out_behind_values_that_nobody_asked_for():
     with jobs.serve(1, 1, {"timeout": 2.0}) as settings, kvstore.create("dist_sync", **settings) as kv:
         kv.init(gradients)
         kv.push(gradients)
-        pull_in_turn(kv, gradients)
-        kv.push(gradients)
-        first_round = pull_in_turn(kv, gradients)  # the order has repeated, so the next round prefetches
+        first_round = pull_in_turn(kv, gradients)
 
         kv.push_async(gradients).wait()
         jobs.simulator.network.carry = slow_downlink

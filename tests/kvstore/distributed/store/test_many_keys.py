@@ -30,7 +30,7 @@ def await_prefetch(store):
 
 @pytest.fixture
 def job(make_job):
-    """Two workers that have pushed and pulled the keys one by one, twice. So their next round is prefetched."""
+    """Two workers that have pushed and pulled the keys one by one, twice, so that their next round is prefetched."""
     job = make_job(2, 2)
     job.parallel(lambda store: (store.init(KEYS, [ONES] * len(KEYS)), one_by_one(store), one_by_one(store)))
     return job
@@ -52,6 +52,47 @@ def test_later_pulls_of_a_loop_need_no_round_trip(job, monkeypatch):
 def test_keys_that_a_worker_does_not_pull_are_not_fetched(job):
     job.parallel(lambda store: [push_all_and_pull_one(store, factor) for factor in range(5)])
     assert job.stores[0].stats()["keys"][7]["pulled_bytes"] == 3 * ONES.nbytes  # pulled twice, and prefetched once
+
+
+def in_a_new_order(store, step):
+    order = np.random.default_rng(step).permutation(KEYS).tolist()
+    one_by_one(store, pulled=order)
+
+
+def after_a_set_value(store, step):
+    if store.rank:
+        store.set_value(3, ONES)
+    store.barrier()
+    one_by_one(store)
+
+
+def with_a_large_key_between(store, step):
+    store.push("large", np.ones(300_000, np.float32))
+    one_by_one(store, pulled=[*KEYS[:10], "large", *KEYS[10:]])
+
+
+@pytest.mark.parametrize(
+    ("loop", "trips"), [(in_a_new_order, 1), (after_a_set_value, 1), (with_a_large_key_between, 2)]
+)
+def test_these_loops_need_no_round_trip_for_each_key(job, monkeypatch, loop, trips):
+    job.parallel(lambda store: (store.init("large", np.ones(300_000, np.float32)), loop(store, 0)))
+    started, pull = [], Rounds.pull
+    monkeypatch.setattr(Rounds, "pull", lambda *call: started.append(call[1][0].rank) or pull(*call))
+    job.parallel(lambda store: [loop(store, step) for step in range(1, 4)])
+    assert started.count(0) == 3 * trips
+
+
+def test_prefetching_returns_some_rounds_after_a_step_that_wasted_it(job, monkeypatch):
+    monkeypatch.setattr(prefetch, "PAUSE_ROUNDS", 4)
+
+    def is_prefetched(store):
+        one_by_one(store, pulled=KEYS[:1])
+        found = bool(store._traffic._prefetcher._started)
+        assert [store.pull(key)[0] for key in KEYS[1:]] == [2] * 19
+        return found
+
+    job.parallel(lambda store: push_all_and_pull_one(store, 3))
+    assert job.parallel(lambda store: [is_prefetched(store) for _ in range(5)]) == [[False] * 3 + [True] * 2] * 2
 
 
 def test_a_value_that_is_set_is_not_hidden_by_a_prefetched_one(job):
