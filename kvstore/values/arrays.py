@@ -201,12 +201,13 @@ def flat_memory(array: Any, template: Template) -> NDArray | None:
         return None
 
     # A view by address takes a fraction of the time of `_torch_host`. A tracer's tensor has no memory to view, nor has
-    # one whose storage was freed.
+    # one whose storage was freed or shrunk.
     try:
         address, storage = array.data_ptr(), array.untyped_storage()
     except RuntimeError:
         return None
-    if not address or address % dtype.itemsize or not storage.nbytes():
+    end = array.storage_offset() * dtype.itemsize + array.nbytes
+    if not address or address % dtype.itemsize or storage.nbytes() < end:
         return None
     memory = _memory_type(array.nbytes).from_address(address)
     memory.storage = storage  # it lives as long as the view, even if the tensor gets another one

@@ -82,6 +82,7 @@ UNSUITABLE_TENSORS = {
     "meta": lambda torch: torch.zeros(2, 3, device="meta"),
     "unaligned": lambda torch: torch.frombuffer(bytearray(25), dtype=torch.float32, offset=1).view(2, 3),
     "freed storage": lambda torch: with_storage_of(torch, 0),
+    "shrunk storage": lambda torch: with_storage_of(torch, 32),
 }
 
 
