@@ -9,9 +9,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
-
-import msgspec
 
 from kvstore.config import Config
 from kvstore.distributed.operation import Answer, Operation, Part, Request, nothing, pushed_bytes
@@ -117,17 +116,6 @@ def lending(start: Callable[[], Handle]) -> Handle:
     return handle
 
 
-class _Interruption(msgspec.Struct, frozen=True, gc=False):
-    """Ends an operation whose wait was interrupted."""
-
-    calls: Calls
-    operation: Operation
-
-    def __call__(self) -> None:
-        text = f"{self.operation.what} was interrupted; any values that it pushed are still delivered"
-        self.calls.give_up(self.operation, KVStoreError(text))
-
-
 class Calls:
     """Starts operations and waits for them; any thread may call it.
 
@@ -173,7 +161,7 @@ class Calls:
         now = time.monotonic()
         deadline = now + self._config.timeout + longer
         operation = Operation(what, deadline, parts, now, finish, failed, self._give_room, not longer)
-        operation.handle.interrupted = _Interruption(self, operation)
+        operation.handle.interrupted = partial(self._interrupt, operation)
         return operation
 
     def start(self, what: str, parts: Sequence[Part], longer: float = 0.0, **callbacks: Any) -> Handle:
@@ -229,6 +217,10 @@ class Calls:
         """End an operation that its caller does not wait for any more; return once its memory may change again."""
         self._thread.give_up(operation, error)
         operation.handle.join(GRACE)
+
+    def _interrupt(self, operation: Operation) -> None:
+        text = f"{operation.what} was interrupted; any values that it pushed are still delivered"
+        self.give_up(operation, KVStoreError(text))
 
     def _wait_for(self, size: int, deadline: float, otherwise: str, holds_lock: bool = True) -> KVStoreError | None:
         waiting = self._waiting if holds_lock else contextlib.nullcontext

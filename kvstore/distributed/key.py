@@ -18,7 +18,7 @@ from kvstore.distributed.lossless import LosslessReceiver, suits_lossless_pulls
 from kvstore.distributed.receiver import HeldCopy, Receiver
 from kvstore.network.messages import ChunkEntry, KeyEntry
 from kvstore.shared_types import Key, OnStale
-from kvstore.values.arrays import Template, current, flat_memory, flattened, sum_in_order
+from kvstore.values.arrays import Template, current, flattened, sum_in_order
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters, stats_of
@@ -216,11 +216,8 @@ class DistKey:
 
         One array is taken as it is, without a copy. With `on_device`, CuPy arrays stay on their device.
         """
-        if len(arrays) == 1:
-            if isinstance(arrays[0], LazyDifference):
-                return arrays[0]
-            if (flat := flat_memory(arrays[0], self.template)) is not None:
-                return flat
+        if len(arrays) == 1 and isinstance(arrays[0], LazyDifference):
+            return arrays[0]
         flats = [flattened(array, self.key, self.dtype, on_device) for array in arrays]
         if len(flats) == 1:
             return flats[0]

@@ -38,18 +38,6 @@ class Outputs(msgspec.Struct, gc=False):
         return bool(self.single) and any(destination.on_device for destination in self.single)
 
 
-class _CountPulls(msgspec.Struct, gc=False):
-    """Counts a pull of these `keys`, and returns the `result`. A loop has thousands, so they are not collected."""
-
-    keys: Sequence[DistKey]
-    result: Any
-
-    def __call__(self) -> Any:
-        for key in self.keys:
-            key.counters.pulls += 1
-        return self.result
-
-
 def outputs_of_pull(
     table: KeyTable[DistKey],
     plan: Plan,
@@ -64,12 +52,13 @@ def outputs_of_pull(
     views, others = plan.divide(None if is_local_steps else arrays)
     buckets = list(map(BucketDestination, views, views.values()))
     if not others:
-        return Outputs(plan.keys, buckets, _CountPulls(plan.keys, mirrored(names, arrays) if out is None else out))
+        result = mirrored(names, arrays) if out is None else out
+        return Outputs(plan.keys, buckets, partial(_count_pulls, plan.keys, result))
 
     given = None if out is None else [arrays[position] for position in others]
     outs = table.with_outs([plan.names[position] for position in others], given, what)
     single = [destination_of(key, targets, pushed.get(key.key)) for key, targets in outs]
-    count = _CountPulls([key for bucket in views for key in bucket.keys], arrays)
+    count = partial(_count_pulls, [key for bucket in views for key in bucket.keys], arrays)
     return Outputs(plan.keys, [*single, *buckets], partial(_finish, names, out, count, others, single), single)
 
 
@@ -78,6 +67,13 @@ def outputs_of_rows(table: KeyTable[DistKey], names: Keys, out: Array, row_ids: 
     chosen = [ChosenRows(cast(RowKey, key), outs, ids) for key, outs, ids in table.with_row_ids(names, out, row_ids)]
     finish = partial(_finish, names, out, lambda: chosen, range(len(chosen)), chosen)
     return Outputs([rows.key for rows in chosen], chosen, finish, chosen)
+
+
+def _count_pulls(keys: Sequence[DistKey], result: Any) -> Any:
+    """Count a pull of these keys, whose values are in place already, and return the result."""
+    for key in keys:
+        key.counters.pulls += 1
+    return result
 
 
 def _finish(

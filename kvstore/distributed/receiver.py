@@ -105,11 +105,6 @@ class HeldCopy(Receiver):
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
         return structs.replace(entry, held=self.version(entry.chunk))
 
-    def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
-        target = np.empty(self._context(value.asked.chunk).n, self._dtype).view(np.uint8)
-        self.fill(value, frame, target)
-        return target
-
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
         """Bring a chunk to the version that has arrived, and write it. After an error the copy is unchanged."""
         self.late |= value.late

@@ -61,7 +61,6 @@ class HeldBucket(msgspec.Struct, eq=False, gc=False):
         pushes: by rank.
         pulls: the functions that serve the pulls of the bucket.
         is_complete: whether none of the rounds awaits another worker.
-        answer: what the last pull of these keys asked for and got, for the next worker that asks the same.
     """
 
     keys: list[Key]
@@ -71,7 +70,6 @@ class HeldBucket(msgspec.Struct, eq=False, gc=False):
     pushes: dict[int, HeldPush] = {}
     pulls: list[Callable[[], None]] = []
     is_complete: bool = False
-    answer: tuple[PullBucket, int, Frame] | None = None
 
 
 class HeldBuckets:
@@ -173,13 +171,6 @@ class HeldBuckets:
         if self._quorum.gone_for_good() or self._quorum.has_late_workers:
             return 0, b""
 
-        asked = msgspec.structs.replace(bucket, serial=0)
-        held = self._by_key.get(bucket.keys[0])
-        if held is not None and held.answer is not None and held.answer[0] == asked:
-            for updates, chunk in held.members:
-                updates.stored.pulled_bytes += chunk.size * chunk.dtype.itemsize
-            return held.answer[1:]
-
         found: list[tuple[StoredKey, StoredChunk]] = []
         columns = zip(bucket.keys, bucket.rounds, bucket.epochs, bucket.report_aborts_after, strict=True)
         for key, number, epoch, reported in columns:
@@ -194,11 +185,8 @@ class HeldBuckets:
 
         for stored, chunk in found:
             stored.pulled_bytes += chunk.size * chunk.dtype.itemsize
-        version = sum([chunk.version for _, chunk in found])
-        frame = np.concatenate([chunk.value for _, chunk in found]).view(np.uint8).data
-        if held is not None and held.keys == bucket.keys:
-            held.answer = asked, version, frame
-        return version, frame
+        values = np.concatenate([chunk.value for _, chunk in found])
+        return sum([chunk.version for _, chunk in found]), values.view(np.uint8).data
 
 
 def check_bucket(keys: Sequence[Key], columns: Iterable[Sequence[object]], has_its_bytes: bool = True) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Generic, TypeVar
@@ -24,7 +24,7 @@ from kvstore.network import messages
 from kvstore.network.bandwidth import Departure, LinkEstimate
 from kvstore.network.messages import ChunkEntry
 from kvstore.runtime.state_machine import Action, Reconnect, Send
-from kvstore.shared_types import MAX_ENTRIES, Frame, Key
+from kvstore.shared_types import MAX_ENTRIES, Key
 
 MAX_STRETCH = 1 << 20
 """How many times the usual credit pulls may have at most, see `Lane.stretch`."""
@@ -69,16 +69,13 @@ class _Window(Generic[P]):
         self.queue.append((-part.priority, self._order, part))
         self._is_sorted = False
 
-    def batch(self, find_credit: Callable[[], int], message_bytes: int, is_far: bool = False) -> dict[P, int]:
+    def batch(self, credit: int, message_bytes: int, is_far: bool = False) -> dict[P, int]:
         """Take the next parts that fit one message and the credit, with their sizes; an oversized part goes alone."""
-        if len(self.queue) == 1 and not self.flights:
-            part = self.queue.pop()[2]
-            return {part: part.size}
         if not self._is_sorted:  # parts come nearly in order, so this is faster than a heap
             self.queue.sort()
             self._is_sorted = True
         parts: dict[P, int] = {}
-        credit, size, least = find_credit(), 0, max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
+        size, least = 0, max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
         keys = 0
         for _, _, part in self.queue:
             more = part.size
@@ -199,7 +196,8 @@ class Lane:
             for part in push.split():  # the keys that need not wait must not, since other workers may wait for them
                 self.queue_push(part)
             return
-        if (bucket := self._bucket_pulls.get(push.entry.key)) is not None:
+        bucket = self._bucket_pulls.get(push.entry.key)
+        if bucket is not None and bucket.asked.rounds[bucket.asked.keys.index(push.entry.key)] < push.entry.round:
             bucket.blocked.append(push)
             return
 
@@ -244,11 +242,12 @@ class Lane:
             return actions
         pushes, pulls = [], []
         limit = self._config.message_bytes
-        while self._pushes.queue and (parts := self._pushes.batch(self._push_credit, limit, self.is_far)):
+        push_credit = self._credit(self._pushes.link)
+        while self._pushes.queue and (parts := self._pushes.batch(push_credit, limit, self.is_far)):
             sequence = next(self._numbers)
             self._pushes.launch(sequence, parts, now)
             pushes.append(self._push_message(sequence, parts))
-        while self._pulls.queue and (asked := self._pulls.batch(self._pull_credit, limit * PULL_BATCH)):
+        while self._pulls.queue and (asked := self._pulls.batch(self._pull_credit(), limit * PULL_BATCH)):
             sequence = next(self._numbers)
             self._pulls.launch(sequence, asked, now)
             for part in asked:
@@ -268,9 +267,6 @@ class Lane:
         return (
             max(least, CREDIT_GAIN * link.bandwidth_delay()) if self._config.credit_bytes == DEFAULT_CREDIT else least
         )
-
-    def _push_credit(self) -> int:
-        return self._credit(self._pushes.link)
 
     def _pull_credit(self) -> int:
         factor = self._pulls.queue[0][2].receiver.credit if self._pulls.queue else 1
@@ -404,21 +400,12 @@ class Lane:
             for push in pull.blocked:
                 self.queue_push(push)
 
-    def _push_message(self, sequence: int, parts: Iterable[Push]) -> Send:
-        entries, frames = [], []
-        for part in parts:
-            entries.append(part.entry)
-            frames.append(part.frame)
-        return Send(self.address, messages.Push(sequence=sequence, rank=self._rank, entries=entries), frames)
+    def _push_message(self, sequence: int, parts: Collection[Push]) -> Send:
+        message = messages.Push(sequence=sequence, rank=self._rank, entries=[part.entry for part in parts])
+        return Send(self.address, message, [part.frame for part in parts])
 
-    def _pull_message(self, sequence: int, parts: Iterable[Pull], now: float) -> Send:
-        entries, deadline = [], -math.inf
-        frames: list[Frame] = []
-        for part in parts:
-            entries.append(part.ask())
-            frames += part.frames
-            deadline = max(deadline, part.operation.deadline)
-        message = messages.Pull(
-            sequence=sequence, rank=self._rank, entries=entries, timeout=receiver_timeout(deadline - now)
-        )
-        return Send(self.address, message, tuple(frames))
+    def _pull_message(self, sequence: int, parts: Collection[Pull], now: float) -> Send:
+        timeout = receiver_timeout(max([part.operation.deadline for part in parts]) - now)
+        entries = [part.ask() for part in parts]
+        message = messages.Pull(sequence=sequence, rank=self._rank, entries=entries, timeout=timeout)
+        return Send(self.address, message, tuple([frame for part in parts for frame in part.frames]))

@@ -109,8 +109,6 @@ class Session:
         addresses = [SCHEDULER, *map(server_address, range(num_servers))]
         self._lanes = {address: Lane(config, address, rank, numbers) for address in addresses}
         self._operations: set[Operation] = set()
-        self._unsent: dict[Lane, None] = {}
-        """The lanes that have got parts since the last `send_queued`."""
         self._pushing: set[Lane] = set()
         self._has_ended_parts = False
         """Whether lanes still hold parts of operations that have ended."""
@@ -153,7 +151,6 @@ class Session:
                 self.fail(operation, lane.lost)
                 operation.release(part)
                 continue
-            self._unsent[lane] = None
             if isinstance(part, Push):
                 self._awaited.clear()
                 part.departure = push_departure = push_departure or self._uplink.depart(now, idle=not self._pushing)
@@ -171,8 +168,7 @@ class Session:
         return actions
 
     def send_queued(self, now: float) -> list[Action]:
-        lanes, self._unsent = self._unsent, {}
-        return self._pump(lanes, now)
+        return self._pump(self._lanes.values(), now)
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
         """Handle an answer. One that is late or repeated finds nothing that waits for it, and is dropped."""

@@ -182,22 +182,29 @@ def decoded(x: Any = MORE) -> Any:
     return found
 
 
+def filled(copy, value, frame):
+    """Give the copy a pulled value, and return the bytes that it writes."""
+    target = np.empty(copy._context(value.asked.chunk).n, copy._dtype).view(np.uint8)
+    copy.fill(value, frame, target)
+    return target
+
+
 @pytest.fixture
 def copy() -> HeldCopy:
     """Version 5 of the first chunk, and nothing of the second."""
     copy = HeldCopy("w", N, np.dtype(np.float32), 64)
-    copy.take(value(5), FIRST.tobytes())
+    filled(copy, value(5), FIRST.tobytes())
     return copy
 
 
 def test_a_difference_is_added_to_the_version_before(copy: HeldCopy) -> None:
     meta, payload = encoded()
-    found = copy.take(value(6, "eden", base=5, **meta), payload)
+    found = filled(copy, value(6, "eden", base=5, **meta), payload)
     assert np.array_equal(found.view(np.float32), FIRST + decoded())
     assert (copy.version(0), copy.version(1)) == (6, 0)
-    again = copy.take(value(6, "eden", base=5, **meta), payload)
+    again = filled(copy, value(6, "eden", base=5, **meta), payload)
     assert np.array_equal(again.view(np.float32), FIRST + decoded()), "an answer that came twice counts once"
-    first_value = copy.take(value(7, "eden", **meta), payload)
+    first_value = filled(copy, value(7, "eden", **meta), payload)
     assert np.array_equal(first_value.view(np.float32), decoded()), "without a base it is the whole value"
 
 
@@ -223,35 +230,35 @@ def test_what_does_not_fit_names_the_key_and_changes_nothing(
     wrong = payload[change.get("cut", 0) :] + bytes(change.get("more", 0))
     numbers = {**meta, **change["meta"]} if change.get("meta") else {} if "meta" in change else meta
     with pytest.raises(error, match=text) as caught:
-        copy.take(value(6, codec, base, **numbers), wrong)
+        filled(copy, value(6, codec, base, **numbers), wrong)
     assert caught.value.key == "w"
     assert copy.version(0) == 5
-    assert np.array_equal(copy.take(value(5), b"").view(np.float32), FIRST)
-    copy.take(value(6, "eden", base=5, **meta), payload)
+    assert np.array_equal(filled(copy, value(5), b"").view(np.float32), FIRST)
+    filled(copy, value(6, "eden", base=5, **meta), payload)
 
 
 def test_a_whole_value_is_held_as_its_payload_and_can_be_built_on() -> None:
     copy = HeldCopy("w", 64, np.dtype(np.float32), 64)
-    copy.take(value(1), FIRST.tobytes())
+    filled(copy, value(1), FIRST.tobytes())
     memory = weakref.ref(copy._values)
     meta, payload = encoded()
-    copy.take(value(2, "eden", **meta), payload)[:] = 0
+    filled(copy, value(2, "eden", **meta), payload)[:] = 0
     assert memory() is None
     assert copy.lend() is None
-    assert np.array_equal(copy.take(value(2), b"").view(np.float32), decoded())
-    assert np.array_equal(copy.take(value(3, "eden", base=2, **meta), payload).view(np.float32), 2 * decoded())
+    assert np.array_equal(filled(copy, value(2), b"").view(np.float32), decoded())
+    assert np.array_equal(filled(copy, value(3, "eden", base=2, **meta), payload).view(np.float32), 2 * decoded())
 
 
 def test_a_lent_copy_changes_only_by_pulls_into_it(copy: HeldCopy) -> None:
     assert copy.lend() is None, "the second chunk is missing"
-    copy.take(value(5, chunk=1), FIRST[:36].tobytes())
+    filled(copy, value(5, chunk=1), FIRST[:36].tobytes())
     lent = copy.lend()[:64]
     assert copy.lend() is None
     meta, payload = encoded()
     copy.fill(value(6, "eden", base=5, **meta), payload, lent.view(np.uint8))
     expected = FIRST + decoded()
     assert np.array_equal(lent, expected)
-    other_target = copy.take(value(7, "eden", base=6, **meta), payload)
+    other_target = filled(copy, value(7, "eden", base=6, **meta), payload)
     assert np.array_equal(lent, expected)
     assert np.array_equal(other_target.view(np.float32), expected + decoded())
     copy.fill(value(8, "eden", base=7, **meta), payload, lent.view(np.uint8))
@@ -263,9 +270,9 @@ def test_every_floating_type_has_one_arithmetic(dtype: Any) -> None:
     """In float32 or wider, rounded once."""
     copy = HeldCopy("w", 64, np.dtype(dtype), 64)
     first: Any = FIRST.astype(dtype)
-    copy.take(value(1), first.tobytes())
+    filled(copy, value(1), first.tobytes())
     meta, payload = encoded()
-    found = copy.take(value(2, "eden", base=1, **meta), payload).view(dtype)
+    found = filled(copy, value(2, "eden", base=1, **meta), payload).view(dtype)
     wide = np.float64 if dtype is np.float64 else np.float32
     assert np.array_equal(found, (first.astype(wide) + decoded()).astype(dtype))
 

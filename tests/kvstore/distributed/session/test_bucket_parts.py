@@ -89,6 +89,13 @@ def test_only_the_key_with_an_earlier_pull_waits_and_all_room_comes_back(awaited
     assert is_empty(harness)
 
 
+def test_a_push_does_not_wait_for_the_pull_of_its_own_round():
+    """A second thread's pull can overtake a push that waits for room."""
+    harness = Harness()
+    harness.submit("pull", bucket_pull("abc", 1))
+    assert harness.submit("push", bucket_push("abc", 1)) == sent("push [a@1 b@1 c@1]")
+
+
 def test_the_pull_of_another_key_splits_nothing():
     harness = Harness()
     harness.submit("other", pull("z", 1), bucket_pull("xy", 1))
