@@ -16,8 +16,8 @@ from kvstore.store import KVStore
 
 
 @pytest.fixture(params=["local", pytest.param("dist_sync", marks=pytest.mark.slow)])
-def kv(request, make_job):
-    return kvstore.create("local") if request.param == "local" else make_job(1).stores[0]
+def kv(request):
+    return kvstore.create("local") if request.param == "local" else request.getfixturevalue("make_job")(1).stores[0]
 
 
 def test_keys_are_listed_in_order_and_can_be_pulled(kv):

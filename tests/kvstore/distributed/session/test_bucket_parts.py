@@ -93,7 +93,7 @@ def test_a_push_does_not_wait_for_the_pull_of_its_own_round():
     """A second thread's pull can overtake a push that waits for room."""
     harness = Harness()
     harness.submit("pull", bucket_pull("abc", 1))
-    assert harness.submit("push", bucket_push("abc", 1)) == sent("push [a@1 b@1 c@1]")
+    assert harness.submit("push", bucket_push("abc", 1)) == sent("push a#0@1", "push b#0@1", "push c#0@1")
 
 
 def test_the_pull_of_another_key_splits_nothing():
