@@ -52,6 +52,8 @@ class SimulatedJobs:
     def serve(self, workers: int, servers: int, settings: dict[str, Any]) -> Iterator[dict[str, Any]]:
         # With a rate limit, a store opens no connections beside its transport. The program decides on lossless pulls.
         settings = {"rate_limit": 100_000, "lossless_pulls": "rate_limit" in settings, "heartbeat": 0.05, **settings}
+        # A failing worker's last message may be lost. Its silence must then be noticed before a pull times out.
+        settings = {"dead_after": 10.0, **settings}
         stop = threading.Event()
         clock = threading.Thread(target=self._follow_real_time, args=(stop,), daemon=True)
 
