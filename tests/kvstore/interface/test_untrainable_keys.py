@@ -20,8 +20,10 @@ HALVING = {"name": "factor", "step": 1, "factor": 0.5}
 
 
 @pytest.fixture(params=["device", pytest.param("dist_sync", marks=pytest.mark.slow)])
-def make_store(request, make_job):
-    return lambda: kvstore.create("device") if request.param == "device" else make_job(1, 2).stores[0]
+def make_store(request):
+    if request.param == "device":
+        return lambda: kvstore.create("device")
+    return lambda: request.getfixturevalue("make_job")(1, 2).stores[0]
 
 
 def begin(kv):
