@@ -45,11 +45,14 @@ def outputs_of_pull(
     out: Array,
     what: str,
     pushed: Mapping[Key, Sequence[Any]],
-    is_local_steps: bool = False,
 ) -> Outputs:
     """Validate the `out` of a `pull`, or of a `pushpull` that has `pushed` these values outside of buckets."""
     arrays = plan.new_arrays() if out is None else outs_of(names, plan.names, out, what)
-    views, others = plan.divide(None if is_local_steps else arrays)
+
+    # A value that is no plain array may decide what is pulled. After a `MachineSum`, for example, that may be nothing.
+    views, others = plan.divide(
+        [None if name in pushed else one for name, one in zip(plan.names, arrays, strict=True)] if pushed else arrays
+    )
     buckets = list(map(BucketDestination, views, views.values()))
     if not others:
         result = mirrored(names, arrays) if out is None else out

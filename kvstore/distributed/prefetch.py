@@ -131,10 +131,9 @@ class Prefetcher:
             self._started.clear()
             for handle in self._handles:
                 handle.give_up()  # an unanswered pull would hold back the key's next push
-        if self._run:
-            self._candidates |= dict.fromkeys(self._run, iter(self._run))
-            self._run = []
-            self._handles.clear()
+        self._handles.clear()
+        self._candidates |= dict.fromkeys(self._run, iter(self._run))
+        self._run = []
 
 
 def _fail(arrivals: Sequence[Handle], error: KVStoreError) -> None:

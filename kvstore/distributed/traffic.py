@@ -177,13 +177,13 @@ class Traffic:
             # Nothing changes until all arrays are validated.
             given = {plan.names[at]: per_device(plan.names[at], values[at], what) for at in others} if others else {}
             gradients = self._keys.with_gradients([*given.items()], what) if given else []
-            outputs = outputs_of_pull(self._keys, plan, names, out, what, given, is_local_steps) if pull else None
+            outputs = outputs_of_pull(self._keys, plan, names, out, what, given) if pull else None
 
             self._before_push(plan.keys, what)
             self._prefetcher.note_push(plan.keys)
             self._advice.note_push(plan.keys)
             try:
-                pushes = self._prepare(views, gradients, outputs)
+                pushes = self._prepare(plan.keys, views, gradients, outputs)
             except NonFiniteError as error:
                 raise self._rounds.refuse(plan.keys, priority, error) from None
             except Exception as error:
@@ -202,21 +202,33 @@ class Traffic:
         return self.deliveries.add(handle, outputs.finish) if outputs and outputs.on_device else handle
 
     def _prepare(
-        self, views: dict[Bucket, list[NDArray]], gradients: list[tuple[DistKey, list[Any]]], outputs: Outputs | None
+        self,
+        keys: Sequence[DistKey],
+        views: dict[Bucket, list[NDArray]],
+        gradients: list[tuple[DistKey, list[Any]]],
+        outputs: Outputs | None,
     ) -> list[KeyPush]:
         """Check the values of all gradients, and return their pushes in the order of sending."""
         policy = self._settings.compression
         single: list[KeyPush] = []
         concatenated: list[KeyPush] = []
         watched: list[Prepared] = []
-        for bucket, flats in views.items():
-            if push := BucketPush.of(bucket, flats):
-                concatenated.append(push)
-                watched += push.prepared.watched()
-                continue
-            for key, flat in zip(bucket.keys, flats, strict=True):
-                watched.append(key.encoder.prepare(flat, bucket.params, key.round + 1))
-                single.append(DensePush(key, watched[-1]))
+        try:
+            for bucket, flats in views.items():
+                if push := BucketPush.of(bucket, flats):
+                    concatenated.append(push)
+                    watched += push.prepared.watched()
+                    continue
+                for key, flat in zip(bucket.keys, flats, strict=True):
+                    watched.append(key.encoder.prepare(flat, bucket.params, key.round + 1))
+                    single.append(DensePush(key, watched[-1]))
+        except NonFiniteError:
+            # Buckets have their own order. Check again in the call's, so that the error names its first such key.
+            given = dict(gradients) | {
+                key: [flat] for bucket, flats in views.items() for key, flat in zip(bucket.keys, flats, strict=True)
+            }
+            self._preparer.prepare_round([(key, given[key]) for key in keys], policy)
+            raise
 
         # This may encode on a GPU, so it comes after all that can refuse the call.
         general = self._preparer.prepare_round(gradients, policy) if gradients else []

@@ -232,6 +232,17 @@ def test_memory_stays_flat_while_every_round_has_other_keys(make_job, compressio
     assert after - before < 300_000  # a plan takes more than 1,000 bytes, so keeping all would take megabytes
 
 
+@pytest.mark.parametrize("keys", [["z", "a", "large"], ["large", "z", "a"]])
+def test_the_error_names_the_calls_first_key_that_is_not_finite(make_job, keys):
+    (store,) = make_job(1, 1).stores
+    store.set_gradient_compression({"type": "2bit", "threshold": 1})
+    arrays = {key: np.ones(300_000 if key == "large" else 3, np.float32) for key in keys}
+    store.init(arrays)
+    with pytest.raises(NonFiniteError) as caught:
+        store.push({key: array * np.nan for key, array in arrays.items()})
+    assert caught.value.key == keys[0]
+
+
 def test_the_outs_of_a_list_may_be_the_values_of_other_keys(make_job):
     (store,) = make_job(1, 1).stores
     keys = list(range(600))
