@@ -26,29 +26,27 @@ class Handle:
     arrays are freed immediately, without the garbage collector.
     """
 
-    # Every push and pull makes a handle. The conditions of `concurrent.futures` took a tenth of a small key's time, and
-    # so would setting all of these attributes on each instance.
-
-    _is_done = False
-    _result: Any = None
-    _error: BaseException | None = None
-    _callbacks: tuple[Callable[[Handle], object], ...] = ()
-    before_blocking: Callable[[], None] | None = None  # called by a thread that is about to wait
-    interrupted: Callable[[], None] | None = None
-    """Called when Ctrl-C or the like ends a wait. It must cancel the call, as the caller may reuse its arrays."""
-    on_waited: Callable[[float], None] | None = None  # called after each `wait` with its seconds
-    before_result: Callable[[], None] | None = None  # called by `wait` if the call has succeeded
-    idle_seconds = 0.0
-    """For a pushpull, the time from the end of the push to the first result: mostly a wait for other workers."""
-    push_seconds = 0.0
-    """For a pushpull, the time from its start until the servers had all of the push."""
-    _link_seconds = 0.0
-    """For a pushpull, the time that its bytes take at the link's best recent rate."""
+    # Every push and pull makes a handle. The conditions of `concurrent.futures` took a tenth of a small key's time.
 
     def __init__(self, what: str) -> None:
         """`what` describes the call in messages, for example "pull of 'w'"."""
         self.what = what
         self._guard = threading.RLock()
+        self._is_done = False
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self._callbacks: tuple[Callable[[Handle], object], ...] = ()
+        self.before_blocking: Callable[[], None] | None = None  # called by a thread that is about to wait
+        self.interrupted: Callable[[], None] | None = None
+        """Called when Ctrl-C or the like ends a wait. It must cancel the call, as the caller may reuse its arrays."""
+        self.on_waited: Callable[[float], None] | None = None  # called after each `wait` with its seconds
+        self.before_result: Callable[[], None] | None = None  # called by `wait` if the call has succeeded
+        self.idle_seconds = 0.0
+        """For a pushpull, the time from the end of the push to the first result: mostly a wait for other workers."""
+        self.push_seconds = 0.0
+        """For a pushpull, the time from its start until the servers had all of the push."""
+        self._link_seconds = 0.0
+        """For a pushpull, the time that its bytes take at the link's best recent rate."""
 
     def __repr__(self) -> str:
         state = "pending" if not self.done() else "done" if self.succeeded() else "failed"
