@@ -5,6 +5,7 @@ import pytest
 
 import kvstore
 from kvstore.compression.codecs.sparse import Ef21, TopK
+from kvstore.compression.concatenated import BucketEncoder
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.local.key import LocalKey
 from tests.kvstore.conftest import make_job
@@ -125,9 +126,12 @@ def test_compressed_pulls_stay_equal_after_a_round_that_was_applied_in_part(make
     np.testing.assert_allclose(by_chunk, 12, atol=1)  # one rank's round is worth at least 1
 
 
-@pytest.mark.parametrize(("servers", "owner", "method"), [(0, LocalKey, "reduce"), (1, KeyEncoder, "prepare")])
-def test_a_plain_push_raises_the_error_itself_and_can_be_repeated(make_job, monkeypatch, servers, owner, method):
-    store = make_job().stores[0] if servers else kvstore.create("device")
+@pytest.mark.parametrize(
+    ("chunk", "owner", "method"),
+    [(0, LocalKey, "reduce"), (256, KeyEncoder, "prepare"), (512, BucketEncoder, "prepare")],
+)
+def test_a_plain_push_raises_the_error_itself_and_can_be_repeated(make_job, monkeypatch, chunk, owner, method):
+    store = make_job(chunk_elements=chunk).stores[0] if chunk else kvstore.create("device")
     store.init("w", 0 * UPDATE)
     with monkeypatch.context() as patch, pytest.raises(MemoryError, match="none is left"):
         fail_if(patch, owner, method, lambda *_: True)
