@@ -303,6 +303,7 @@ def test_a_store_lists_its_keys_and_describes_itself(make_job: Callable[..., Job
         store.init({"w": np.zeros(3), 1: np.zeros(3)})
         assert store.keys() == ["w", 1] and "w" in store and "1" not in store
         assert repr(store) == f"<dist_gossip store: rank {store.rank} of 2, 2 keys>"
+        store.barrier()  # rank 1 needs rank 0's initial values
         store.close()
         assert repr(store) == f"<dist_gossip store: rank {store.rank} of 2, closed>"
 

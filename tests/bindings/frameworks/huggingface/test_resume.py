@@ -256,7 +256,10 @@ def test_a_machine_returns_to_the_running_job(make_job, out, tmp_path, rank):
 @pytest.mark.parametrize(("lost", "step"), [(0, 6), (1, 8)])
 @pytest.mark.costly
 def test_all_machines_resume_where_the_first_one_can(make_job, tmp_path, lost, step):
-    make_job(2).parallel(lambda store: trainer_of(tmp_path / str(store.rank), store).train())
+    # Creating a Trainer resets accelerate's state for the whole process, so no thread may be training then.
+    job = make_job(2)
+    trainers = [trainer_of(tmp_path / str(store.rank), store) for store in job.stores]
+    job.parallel(lambda store: trainers[store.rank].train())
     (tmp_path / f"{lost}/checkpoint-8/trainer_state.json").unlink()
     for file in tmp_path.rglob("rng_state.pth"):
         file.unlink()  # to load it, the Trainer edits a list of the whole process, which these threads share
