@@ -208,7 +208,7 @@ class DistKey:
         return reported if reported > self.aborts_raised_until else self.aborts_raised_until
 
     def pull_entry(self, chunk: int) -> ChunkEntry:
-        """Return what a pull of this chunk asks for: the value after all pushes of this worker."""
+        """Return the entry of a `Pull` message that asks for a chunk's value after all pushes of this worker."""
         return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, self.reported)
 
     def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:

@@ -97,11 +97,12 @@ class Plan:
 
 
 def _fits_bucket(key: DistKey) -> bool:
+    """Return whether a key is dense, has one chunk, and has few enough elements to gain from a bucket."""
     return key.is_small and key.elements < LEAST_CHUNK
 
 
 def _kind(key: DistKey, policy: CompressionPolicy | None) -> tuple[object, ...]:
-    """Return what the keys of a bucket have in common."""
+    """Return the server, dtype and encoding of a key. Only keys for which these are equal may share a bucket."""
     params = key.params(policy)
     return key.server(0), key.dtype, params, is_compressed(key.encoder, params), type(key.receiver)
 

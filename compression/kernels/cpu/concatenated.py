@@ -103,7 +103,10 @@ def _quantise_keys(gradients: Floats, table: Longs, fixed: float, sample: int) -
 
 @jit
 def _sum_key(addresses: Longs, byte: int, thresholds: Doubles, key: int, alike: Longs, out: Floats) -> None:
-    """Write the sum of one key, whose codes begin at `byte` of each payload. `alike` is scratch for their addresses."""
+    """Write the sum of one key, whose codes begin at `byte` of each payload.
+
+    `alike` is scratch space for the addresses of the payloads that have the same threshold.
+    """
     add = False
     previous = 0.0
     while True:
