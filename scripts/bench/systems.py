@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -44,6 +45,11 @@ class Training(NamedTuple):
             self.after()
         else:
             self.exchange()
+
+
+def alone(model: Any) -> Training:
+    """Training on one machine, which exchanges nothing."""
+    return Training(model, sgd(model))
 
 
 def data_parallel(model: Any, register: Callable[[Any], None] = lambda model: None, bucket: int = 25) -> Training:
@@ -108,7 +114,7 @@ SYSTEMS: dict[str, System] = {
 }
 
 
-Shapes = list[tuple[int, int]]
+Shapes = Sequence[tuple[int, ...]]
 MODELS: dict[str, Shapes] = {
     "mlp": [(after, before) for before, after in pairwise((784, 1500, 1500, 1500, 1500, 3000, 10))],
     "resnet50": [(shape[0], math.prod(shape[1:])) for shape in resnet50_shapes() if len(shape) > 1],
@@ -121,31 +127,60 @@ normalisations are left out: they are a thousandth of the whole, and no codec ma
 """
 
 
-class OnlyWeights(torch.nn.Module):  # type: ignore[misc]  # torch is not read by mypy
-    """A model whose gradients are random numbers and need next to no CPU time, as if a device computed them."""
+RESNETS: dict[str, dict[str, Any]] = {
+    "resnet50": {"num_labels": 1000},
+    "tiny": {"num_labels": 10, "embedding_size": 16, "hidden_sizes": [64, 256], "depths": [1, 1]},
+}
+"""Real models, as arguments of transformers' `ResNetConfig`, whose defaults describe ResNet-50."""
 
-    def __init__(self, shapes: Shapes) -> None:
+
+def resnet(name: str) -> Any:
+    """Build one of `RESNETS` with random weights. Nothing is downloaded."""
+    from transformers import ResNetConfig, ResNetForImageClassification  # takes seconds, and only this needs it
+
+    return ResNetForImageClassification(ResNetConfig(**RESNETS[name]))
+
+
+class OnlyWeights(torch.nn.Module):  # type: ignore[misc]  # torch is not read by mypy
+    """A model whose gradients are random numbers and need next to no CPU time, as if a device computed them.
+
+    It sleeps for the `seconds` that the device would take: a third in the forward pass, and the rest in the backward
+    pass, in equal parts before each gradient.
+    """
+
+    def __init__(self, shapes: Shapes, seconds: float = 0.0) -> None:
         super().__init__()
         self.weights = torch.nn.ParameterList([torch.zeros(shape) for shape in shapes])
         self._gradient = torch.randn(max(map(math.prod, shapes)))
+        self._seconds = seconds
 
     def forward(self) -> torch.Tensor:
         """A number whose derivative by each weight is that random number."""
+        _sleep(self._seconds / 3)
+        backward_seconds = self._seconds * 2 / 3 / len(self.weights)
+
         loss = torch.zeros(())
         for weight in self.weights:
             gradient = self._gradient[: weight.numel()].view_as(weight)
-            loss = _Layer.apply(loss, weight, gradient)
+            loss = _Layer.apply(loss, weight, gradient, backward_seconds)
         return loss
 
 
 class _Layer(torch.autograd.Function):  # type: ignore[misc]  # torch is not read by mypy
-    """Passes the loss on, and gives its weight a gradient."""
+    """Passes the loss on, and gives its weight a gradient after sleeping for `seconds`."""
 
     @staticmethod
-    def forward(context: Any, loss: torch.Tensor, weight: torch.Tensor, gradient: torch.Tensor) -> Any:
+    def forward(context: Any, loss: torch.Tensor, weight: torch.Tensor, gradient: torch.Tensor, seconds: float) -> Any:
         context.gradient = gradient
+        context.seconds = seconds
         return loss.clone()
 
     @staticmethod
     def backward(context: Any, derivative: torch.Tensor) -> Any:
-        return derivative, context.gradient.clone(), None
+        _sleep(context.seconds)
+        return derivative, context.gradient.clone(), None, None
+
+
+def _sleep(seconds: float) -> None:
+    if seconds:  # even a sleep of no time would give up the core
+        time.sleep(seconds)
