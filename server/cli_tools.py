@@ -152,7 +152,8 @@ def doctor(timeout: float) -> int:
     """Test fine-tuning and CuPy on this machine, and print a report.
 
     Two workers train a tiny adapter with local steps. If there is a GPU, they share it, and its rounds are compared
-    with the host's. This takes about a minute, downloads nothing, and needs PyTorch, transformers, accelerate and PEFT.
+    with the host's, and the codec auto is timed on it for `gradkv plan`. This takes about a minute, downloads nothing,
+    and needs PyTorch, transformers, accelerate and PEFT.
 
     Where CuPy is installed, the stores' results for its arrays are compared with NumPy's, and the 2-bit kernel is
     timed. That needs none of those packages.
@@ -207,11 +208,19 @@ def codecs(imports: tuple[str, ...]) -> int:
     "--codec", "chosen", metavar="TYPE[,NAME=VALUE...]", multiple=True,
     help="Codec to measure; repeatable.  [default: all]",
 )  # fmt: skip
+@click.option(
+    "--workers", type=click.IntRange(1, 1_000_000), default=2, show_default=True, metavar="N",
+    help="Number of workers. Lossless pulls grow with it.",
+)  # fmt: skip
 @click.option("--repeats", type=click.IntRange(1), default=3, show_default=True, help="Report the best of N runs.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @IMPORTS
-def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], **options: Any) -> int:
-    """Benchmark codecs and predict the time per round."""
+def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], workers: int, **options: Any) -> int:
+    """Benchmark codecs on this CPU and predict the time per round.
+
+    A round is a synchronous push and pull, with as many servers on other machines as there are workers. Pulls use the
+    setting's pull codec, as with auto, and otherwise their cheapest lossless form.
+    """
     from kvstore.server.measure import codecs as bench
     from kvstore.server.measure.codecs import bench_json, print_bench
 
@@ -225,9 +234,9 @@ def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], **o
         arrays, params or bench.default_codecs(), options["repeats"], lambda text: click.echo(text, err=True)
     )
     if options["as_json"]:
-        click.echo(bench_json(figures, speed))
+        click.echo(bench_json(figures, speed, workers))
         return 0
-    print_bench(figures, speed, bandwidth)
+    print_bench(figures, speed, bandwidth, workers)
     least, middle, most = bench.thresholds(arrays)
     click.echo(f"2bit chooses thresholds of {least:.2g} to {most:.2g} here; a good fixed one is about {middle:.2g}.")
     return 0
@@ -294,16 +303,27 @@ def _packet_loss(text: str) -> float:
 )  # fmt: skip
 @click.option(
     "--codec", "chosen", metavar="TYPE[,NAME=VALUE...]", multiple=True, default=["auto"],
-    help="Codec to measure and compare; repeatable. Except with auto, pulls are uncompressed unless you add pull=auto.",
+    help="Codec to measure and compare; repeatable. With auto or pull=auto, pulls are compressed too. Otherwise the "
+    "rows for servers have lossless pulls, and local steps have uncompressed ones.",
+)  # fmt: skip
+@click.option(
+    "--device", type=click.Choice(["gpu", "cpu"], case_sensitive=False), default="gpu",
+    help="What runs the training step. On a CPU, the exchange competes with it.",
+)  # fmt: skip
+@click.option(
+    "--gpu-codec", metavar="ENCODE,DECODE",
+    help="Rates of the codec auto on the workers' GPUs, such as 20GB/s,30GB/s, as gradkv doctor prints them. "
+    "Without it, all codec times are this CPU's.",
 )  # fmt: skip
 def plan(
     bandwidth: str, latency: float, loss: float, workers: int, params: float, step_time: float, chosen: tuple[str, ...],
-    gpus_per_machine: int, accumulation: int, **rates: str | None,
+    gpus_per_machine: int, accumulation: int, device: str, gpu_codec: str | None, **rates: str | None,
 ) -> int:  # fmt: skip
     """Recommend a training method for your network.
 
-    Predicts each method's step time, utilization (the fraction of time spent computing) and traffic.
-    Estimates the speed-up of local steps over one machine. Where the machines' links differ, describe the slowest.
+    Predicts each method's step time, utilization (the fraction of time spent computing), speed-up over one machine
+    and traffic. On a local network, it recommends the simplest method that is about as fast as any. Where the
+    machines' links differ, describe the slowest.
     """
     from kvstore.server.measure import plan as planning
     from kvstore.server.measure.codecs import parse_bandwidth
@@ -312,6 +332,10 @@ def plan(
     if workers % gpus_per_machine or workers == gpus_per_machine:
         text = f"{gpus_per_machine}, allowed: a number that divides the {workers} --workers among two or more machines"
         raise click.BadParameter(text, param_hint="--gpus-per-machine")
+    if gpu_codec is not None and device == "cpu":
+        raise ConfigError("--gpu-codec is for workers that train on a GPU; leave out either it or --device cpu")
+    gpu_times = None if gpu_codec is None else planning.parse_gpu_times(gpu_codec)
+
     both = parse_bandwidth(bandwidth)
     given = {
         name: parse_bandwidth(text, "--" + name.replace("_", "-")) for name, text in rates.items() if text is not None
@@ -328,13 +352,16 @@ def plan(
         gpus_per_machine,
         given.get("first_bandwidth"),
         accumulation,
+        trains_on_cpu=device == "cpu",
     )
-    codecs = {text: planning.measure_codec(text, workers) for text in chosen}
+
+    codecs = planning.measure_codecs(chosen, workers, gpu_times)
     if job.first_bandwidth is None:  # the table's other methods assume equal links
         planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
     for name, codings in codecs.items():
         console().print(planning.launch_verdict(job, name, *codings))
     console().print(f"\n{planning.describe_needs(job)}")
+    console().print(f"\n{planning.describe_codec_times(job, has_gpu_times=gpu_times is not None)}")
     return 0
 
 

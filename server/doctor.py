@@ -2,6 +2,7 @@
 
 With a GPU it runs the job twice, with rounds on the device and on the host. Both train on the GPU, so their adapters
 differ only if the rounds do. Where CuPy is installed, another job checks the stores with its arrays (`doctor_cupy`).
+On a GPU that passed, one more process times the default codec for `gradkv plan` (`doctor_codec`).
 PyTorch and CuPy are imported only by the workers, so a crash of the driver still leaves a report.
 """
 
@@ -31,7 +32,8 @@ from kvstore import __version__
 from kvstore.compression.kernels.choose import SETTING as KERNELS
 from kvstore.config import STATE_DIR
 from kvstore.errors import KVStoreError
-from kvstore.server import doctor_cupy
+from kvstore.server import doctor_codec, doctor_cupy
+from kvstore.server.doctor_codec import CodecRates
 from kvstore.server.doctor_cupy import CupyReport
 from kvstore.server.export import export
 from kvstore.server.launch.processes.gpus import CUDA, Gpus, find_gpus
@@ -40,6 +42,7 @@ from kvstore.values.dtypes import NDArray
 NEEDED = ("torch", "transformers", "accelerate", "peft")
 WORKER = (sys.executable, "-m", "kvstore.bindings.huggingface.doctor_worker")
 CUPY_WORKER = (sys.executable, "-m", doctor_cupy.__name__)
+CODEC_TIMER = (sys.executable, "-m", doctor_codec.__name__, "cuda")
 TOLERANCE = 0.01
 """Of what training has changed. A GPU adds in another order, which in rare cases changes an encoded value."""
 _LISTED = (*NEEDED, "trl", "unsloth", "bitsandbytes", "numpy", "numba", "pyzmq")
@@ -94,6 +97,7 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
     """Return the verdict, and the report as Markdown."""
     began, versions, gpus = time.monotonic(), _versions(), find_gpus(os.environ)
     jobs: list[Job] = []
+    codec_lines: list[str] = []
     if missing := [name for name in NEEDED if name not in versions]:
         verdict = Verdict.INCOMPLETE
         reason = f"nothing was run, because packages are missing: pip install {' '.join(missing)}"
@@ -105,6 +109,9 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
             progress("They train it again, with rounds on the host.")
             jobs.append(run_job(environment, timeout, cpu_offload=True))
         verdict, reason = judge(jobs, len(gpus.ids), os.environ.get(KERNELS, ""))
+        if verdict is Verdict.PASSED and jobs[0].workers[0].used_device:
+            progress("One process times the default codec on the GPU.")
+            codec_lines = ["", *time_codec(environment, timeout)]
     cupy_lines: list[str] = []
     if find_spec("cupy") is not None:
         progress("One worker compares the stores' results for CuPy and NumPy arrays.")
@@ -117,6 +124,7 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
         *(f"{name}={os.environ[name]}" for name in _KEPT if name in os.environ),
         f"CPUs: {os.cpu_count()}, GPUs listed by the system: {len(gpus.ids)}",
         *_results(jobs),
+        *codec_lines,
         *cupy_lines,
         "",
         f"{verdict.name} after {time.monotonic() - began:.0f} s: {reason}",
@@ -227,6 +235,16 @@ def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Job, C
         except (OSError, msgspec.DecodeError) as error:
             job.error = job.error or f"the job's results cannot be read: {error}"
             return job, CupyReport()
+
+
+def time_codec(environment: Mapping[str, str], timeout: float) -> list[str]:
+    """Time the default codec on the GPU, and return the report's lines. A failure does not change the verdict."""
+    with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
+        folder = Path(name)
+        if error := _run(CODEC_TIMER, environment, folder, timeout):
+            output = (folder / "output").read_text(errors="replace")
+            return [f"The codec auto was not timed: {error}", *output.splitlines()[-_LAST_LINES:]]
+        return msgspec.json.decode((folder / doctor_codec.REPORT).read_bytes(), type=CodecRates).describe()
 
 
 def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -> Job:

@@ -1,8 +1,8 @@
 """`kvstore-server bench-codec`: what each codec makes of an array, how fast, and when that pays.
 
-The predicted time of a round is that of one worker and one server over the given bandwidth (so also of n workers and n
-servers): chunks are encoded, sent and decoded in a pipeline, so pushing takes as long as the slowest of the three; then
-the values come back in full precision.
+The predicted round is that of n workers and n servers, each on its own link of the given bandwidth. It consists of the
+pushes and then the pulls. Chunks are encoded, sent and decoded in a pipeline, so each of the two takes as long as its
+slowest stage. Pulls use the setting's `pull` codec if it has one, and else their cheapest lossless form.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import string
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -18,12 +18,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.compression.codec import Params, Scaled
-from kvstore.compression.codecs.twobit import threshold_for
+from kvstore.compression.codecs.twobit import TwoBitParams, threshold_for
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
+from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import codec_fields as codec_fields
 from kvstore.compression.registry import known_names, label, make_codec, parse_params
 from kvstore.compression.sent_share import share_of
+from kvstore.compression.two_stages import encodes_twice
 from kvstore.errors import ArrayError
+from kvstore.server.measure.coding import UNCOMPRESSED, Coding, Pull, lossless_pull
 from kvstore.server.tables import console, table
 from kvstore.units import AmbiguousError, read_rate
 from kvstore.validation import wrong_parameter
@@ -34,6 +37,7 @@ LATE_ROUND = 1_000_001
 """The round that is measured. It comes after all warm-ups, and is one in which `SentShare` counts."""
 PAYS = 0.95
 """Compression pays if its round takes at most this share of the raw one's."""
+DEFAULT_WORKERS = 2
 
 ACCURATE = 0.1
 """NMSE up to which a codec loses little of a gradient in a single push, without what error feedback makes up for."""
@@ -46,6 +50,8 @@ class Figure:
     Seconds are the calling thread's own, which other processes disturb little.
 
     `unfit`: why the setting does not suit the arrays. `error`: why it could not be measured.
+    `pull`: the figure of the setting's `pull` codec, if it has one. `traits`: the fields of `coding()` other than
+    its size and times.
     """
 
     name: str
@@ -57,16 +63,42 @@ class Figure:
     raw_bytes: int = 0
     unfit: str = ""
     error: str = ""
+    pull: Figure | None = None
+    traits: Coding = UNCOMPRESSED
 
     @property
     def usable(self) -> bool:
         """Whether the codec worked and suits the arrays."""
         return not self.error and not self.unfit
 
-    def round_seconds(self, bandwidth: float) -> float:
+    @property
+    def round_nmse(self) -> float:
+        """The error of a push plus that of a `pull` codec. Lossless pulls add none."""
+        return self.nmse + (self.pull.nmse if self.pull else 0.0)
+
+    def coding(self) -> Coding:
+        """Return the size and the times of a push, per byte of the arrays."""
+        if not self.raw_bytes:
+            return self.traits
+        amounts = self.sent_bytes, self.encode_seconds, self.decode_seconds
+        share, encode, decode = (amount / self.raw_bytes for amount in amounts)
+        return replace(self.traits, share=share, encode=encode, decode=decode)
+
+    def predict_pull(self, bandwidth: float, workers: int = DEFAULT_WORKERS) -> Pull:
+        """Predict what each worker receives; `bandwidth` is in bytes per second."""
+        if self.pull is None:
+            return lossless_pull(self.coding(), workers, bandwidth)
+        coding = self.pull.coding()
+        return Pull("codec", coding.share, coding.decode)
+
+    def round_seconds(self, bandwidth: float, workers: int = DEFAULT_WORKERS) -> float:
         """Predict the time of a round; `bandwidth` is in bytes per second."""
-        push = max(self.encode_seconds, self.sent_bytes / bandwidth, self.decode_seconds)
-        return push + self.raw_bytes / bandwidth
+        pushing = max(self.encode_seconds, self.sent_bytes / bandwidth, self.decode_seconds)
+
+        # Each server encodes its share of the result once, for all workers.
+        encoding = self.pull.encode_seconds / workers if self.pull else 0.0
+        pull = self.predict_pull(bandwidth, workers)
+        return pushing + max(encoding, self.raw_bytes * pull.share / bandwidth, self.raw_bytes * pull.decode)
 
 
 def parse_bandwidth(text: str, option: str = "--bandwidth") -> float:
@@ -130,6 +162,7 @@ def measure_all(
     for number, codec in enumerate(params, 1):
         tell(f"measuring {label(codec)} ({number} of {len(params)})")
         try:
+            warm_up(CompressionPolicy(codec))  # or a single repeat would time the loading of kernels
             figures.append(measure(arrays, codec, repeats))
         except Exception as error:  # codecs of others are measured too: one that fails must not hide the rest
             figures.append(Figure(label(codec), error=f"{type(error).__name__}: {error}"))
@@ -137,7 +170,7 @@ def measure_all(
 
 
 def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figure:
-    """Encode and decode every array `repeats` times as a store does; the least times count."""
+    """Encode and decode every array `repeats` times as a store does, also for a `pull` codec; the best times count."""
     encoders = [KeyEncoder(str(i), x.size, x.dtype, shape=x.shape) for i, x in enumerate(arrays)]
     encoded, encode = _encode(arrays, encoders, params, LATE_ROUND)
     decoded, decode = _decode(encoders, encoded)
@@ -147,9 +180,30 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figur
     error = _squares(out - x.reshape(-1) for out, x in zip(decoded, arrays, strict=True))
     sent, n = sum(chunk.nbytes for chunks in encoded for chunk in chunks), sum(x.size for x in arrays)
     return Figure(
-        label(params), 8 * sent / n, error / (_squares(arrays) or 1.0), encode, decode, sent, 4 * n,
-        _unfit(arrays, encoders, params),
-    )  # fmt: skip
+        name=label(params),
+        bits=8 * sent / n,
+        nmse=error / (_squares(arrays) or 1.0),
+        encode_seconds=encode,
+        decode_seconds=decode,
+        sent_bytes=sent,
+        raw_bytes=4 * n,
+        unfit=_unfit(arrays, encoders, params),
+        pull=None if params.pull == "none" else measure(arrays, params.pull, repeats),
+        traits=_traits(encoders, params),
+    )
+
+
+def _traits(encoders: Sequence[KeyEncoder], params: Params) -> Coding:
+    """Return what decides how the hook and lossless pulls treat a codec. The encoders have encoded their arrays."""
+    codec = make_codec(params)
+    return Coding(
+        suits_hook=not codec.accumulates and codec.residual_decay == 1,
+        two_stages=encodes_twice(codec),
+        # Sparse increments add up to a dense sum on the server.
+        density=1.0 if codec.accumulates else share_of(encoder.sent for encoder in encoders),
+        has_levels=isinstance(params, TwoBitParams),
+        decodes_on_workers=getattr(codec, "decodes_on_workers", True),
+    )
 
 
 def _squares(arrays: Iterable[Floats]) -> float:
@@ -196,28 +250,30 @@ def _decode(encoders: Sequence[KeyEncoder], encoded: Sequence[Sequence[EncodedCh
 
 
 def default_codecs() -> list[Params]:
-    """Return every registered codec with its defaults."""
-    return list(map(parse_codec, known_names()))
+    """Return `auto`, and every registered codec with its defaults."""
+    return list(map(parse_codec, ["auto", *known_names()]))
 
 
-def best_first(figures: Iterable[Figure], bandwidth: float) -> list[Figure]:
+def best_first(figures: Iterable[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> list[Figure]:
     """Sort by predicted time; codecs that do not suit the arrays and those that failed come last."""
-    return sorted(
-        figures,
-        key=lambda figure: (bool(figure.error), bool(figure.unfit), figure.round_seconds(bandwidth), figure.name),
-    )
+
+    def rank(figure: Figure) -> tuple[bool, bool, float, str]:
+        return bool(figure.error), bool(figure.unfit), figure.round_seconds(bandwidth, workers), figure.name
+
+    return sorted(figures, key=rank)
 
 
-def verdict(figures: Sequence[Figure], bandwidth: float) -> str:
+def verdict(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:
     """Say whether compression pays, which codec pays most, and which does among those that lose little."""
-    raw = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth)
-    ordered = best_first(figures, bandwidth)
-    best, accurate = ordered[0], next(figure for figure in ordered if figure.usable and figure.nmse <= ACCURATE)
-    share, accurate_share = (figure.round_seconds(bandwidth) / raw for figure in (best, accurate))
+    raw = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth, workers)
+    ordered = best_first(figures, bandwidth, workers)
+    best = ordered[0]
+    accurate = next(figure for figure in ordered if figure.usable and figure.round_nmse <= ACCURATE)
+    share, accurate_share = (figure.round_seconds(bandwidth, workers) / raw for figure in (best, accurate))
     if share > PAYS:
         return (
             f"Compression does not help at this bandwidth: a round takes {raw * 1e3:.1f} ms uncompressed, and "
-            f"{best.round_seconds(bandwidth) * 1e3:.1f} ms with the best codec."
+            f"{best.round_seconds(bandwidth, workers) * 1e3:.1f} ms with the best codec."
         )
     text = f"Compression helps at this bandwidth: {best.name} takes {share:.0%} of the uncompressed {raw * 1e3:.1f} ms"
     if accurate is best:
@@ -226,32 +282,46 @@ def verdict(figures: Sequence[Figure], bandwidth: float) -> str:
     return f"{text}; among codecs with an NMSE up to {ACCURATE}, {of_accurate}."
 
 
-def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str) -> None:
+def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers: int = DEFAULT_WORKERS) -> None:
     """Print a row for each codec, best first, and whether compression pays."""
     raw = next(figure for figure in figures if figure.name == "none").raw_bytes
-    title = f"Codecs on {raw / 4e6:.1f} million elements at {asked}"
-    shown = table(title, ("codec",), ("bits/dim", "NMSE", "encode", "decode", "round"))
-    for figure in best_first(figures, bandwidth):
+    title = f"Codecs on {raw / 4e6:.1f} million elements at {asked}, with {workers} workers"
+    shown = table(title, ("codec",), ("push", "pull", "NMSE", "encode", "decode", "round"))
+    for figure in best_first(figures, bandwidth, workers):
         if figure.error:
             continue
         speeds = (
             f"{figure.raw_bytes / seconds / 1e9:.2f} GB/s" if seconds else "-"
             for seconds in (figure.encode_seconds, figure.decode_seconds)
         )
-        seconds = figure.round_seconds(bandwidth)
-        shown.add_row(figure.name, f"{figure.bits:.3f}", f"{figure.nmse:.3g}", *speeds, f"{seconds * 1e3:.1f} ms")
+        bits = f"{figure.bits:.3f}", f"{32 * figure.predict_pull(bandwidth, workers).share:.3f}"
+        seconds = figure.round_seconds(bandwidth, workers)
+        shown.add_row(figure.name, *bits, f"{figure.round_nmse:.3g}", *speeds, f"{seconds * 1e3:.1f} ms")
     remarks = [
         f"{figure.name} failed: {figure.error}" if figure.error else f"{figure.name} {figure.unfit}."
         for figure in figures if not figure.usable
     ]  # fmt: skip
-    console().print(shown, *remarks, verdict(figures, bandwidth), sep="\n")
+    legend = "Pushes and pulls are in bits per element. NMSE includes the error of a pull codec. Speeds are this CPU's."
+    console().print(shown, legend, *remarks, verdict(figures, bandwidth, workers), sep="\n")
 
 
-def bench_json(figures: Sequence[Figure], bandwidth: float) -> str:
-    rows = [
-        {**msgspec.to_builtins(figure), "round_seconds": figure.round_seconds(bandwidth)}
-        for figure in best_first(figures, bandwidth)
-    ]
+def bench_json(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:
+    """Return the figures, best first, with the predicted pull and round of each."""
+    rows = [_json_row(figure, bandwidth, workers) for figure in best_first(figures, bandwidth, workers)]
+    summary = verdict(figures, bandwidth, workers)
     return msgspec.json.encode(
-        {"bandwidth": bandwidth, "codecs": rows, "verdict": verdict(figures, bandwidth)}
+        {"bandwidth": bandwidth, "workers": workers, "codecs": rows, "verdict": summary}
     ).decode()
+
+
+def _json_row(figure: Figure, bandwidth: float, workers: int) -> dict[str, object]:
+    measured = {name: value for name, value in vars(figure).items() if name not in ("pull", "traits")}
+    pull = figure.predict_pull(bandwidth, workers)
+    pulled_bytes = round(figure.raw_bytes * pull.share)
+    return measured | {
+        "pull_form": pull.form,
+        "pull_bits": 32 * pulled_bytes / (figure.raw_bytes or 1),
+        "pulled_bytes": pulled_bytes,
+        "pull_nmse": figure.pull.nmse if figure.pull else 0.0,
+        "round_seconds": figure.round_seconds(bandwidth, workers),
+    }

@@ -32,7 +32,7 @@ def job_on_the_host():
 @pytest.mark.parametrize(
     ("fault", "verdict", "texts"),
     [
-        ("", Verdict.PASSED, ["worker 1, GPU", "worker 1, host", "identical adapters"]),
+        ("", Verdict.PASSED, ["worker 1, GPU", "worker 1, host", "identical adapters", "plan --gpu-codec"]),
         (WRONG_DECODING, Verdict.FAILED, ["the global weights on cuda:0 differ from the host's"]),
         (WRONG_ENCODING, Verdict.FAILED, ["adapters that differ by"]),
     ],

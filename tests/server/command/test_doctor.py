@@ -1,5 +1,6 @@
 """`gradkv doctor`: its verdicts, and its real jobs. tests/cuda/test_doctor.py has those on a GPU."""
 
+import os
 import re
 import shlex
 import sys
@@ -9,11 +10,13 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from kvstore.server import doctor
+from kvstore.server import doctor, doctor_codec
 from kvstore.server.cli import cli
 from kvstore.server.doctor import Job, Verdict, WorkerReport
+from kvstore.server.doctor_codec import CodecRates
 from kvstore.server.doctor_cupy import CupyReport, _pip_command
 from kvstore.server.launch.processes.gpus import find_gpus
+from kvstore.server.measure.plan import parse_gpu_times
 from scripts.tools import gpu_report
 from tests.launched import ROOT
 
@@ -74,8 +77,34 @@ def test_a_gpu_without_a_c_compiler_gets_a_warning(monkeypatch, tmp_path, has_gp
     monkeypatch.setenv("CC", cc) if cc else monkeypatch.delenv("CC", raising=False)
     monkeypatch.setattr(doctor, "NEEDED", ())
     monkeypatch.setattr(doctor, "run_job", lambda *_, **__: job(has_gpu=has_gpu))
+    monkeypatch.setattr(doctor, "time_codec", lambda *_: [])
     code, report = run_doctor()
     assert (code, "install gcc" in report) == (0, warns)
+
+
+@pytest.mark.parametrize(
+    ("found", "is_timed"),
+    [(job(), True), (job(fault="a wrong copy"), False), (job(milliseconds=ON_HOST, has_gpu=False), False)],
+)
+def test_only_a_gpu_that_passed_has_its_codec_timed(monkeypatch, found, is_timed):
+    monkeypatch.setattr(doctor, "NEEDED", ())
+    monkeypatch.setattr(doctor, "run_job", lambda *_, **__: found)
+    monkeypatch.setattr(doctor, "time_codec", lambda *_: CodecRates(20e9, 30e9).describe())
+    assert ("gradkv plan --gpu-codec 20GB/s,30GB/s\n" in run_doctor()[1]) == is_timed
+
+
+@pytest.mark.parametrize("rate", [1.23e4, 4.56e10, 1.5e12])
+def test_plan_reads_the_rates_as_the_doctor_prints_them(rate):
+    option = CodecRates(rate, 2 * rate).describe()[-1].partition("--gpu-codec ")[2]
+    assert parse_gpu_times(option) == pytest.approx((1 / rate, 0.5 / rate), rel=1e-6, abs=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("device", "text"), [("cpu", "gradkv plan --gpu-codec"), ("nowhere", "was not timed")])
+def test_the_process_that_times_the_codec(monkeypatch, device, text):
+    pytest.importorskip("torch")
+    monkeypatch.setattr(doctor, "CODEC_TIMER", (sys.executable, "-m", doctor_codec.__name__, device))
+    assert text in "\n".join(doctor.time_codec(os.environ, 300))
 
 
 @pytest.mark.parametrize("options", [[], ["--elements", "1024"]])

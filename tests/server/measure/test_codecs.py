@@ -70,8 +70,35 @@ def test_what_sends_nothing_is_put_last_with_a_proposal(rng: np.random.Generator
 
 def test_rounds_are_predicted_by_the_slowest_stage() -> None:
     figure = Figure("x", encode_seconds=1, decode_seconds=2, sent_bytes=10, raw_bytes=40)
-    assert figure.round_seconds(10) == 2 + 4
-    assert figure.round_seconds(1) == 10 + 40
+    assert figure.round_seconds(10) == 2 + 4, "decoding two payloads would cost more than it saves"
+    assert figure.round_seconds(1) == 10 + 10
+    assert figure.round_seconds(1, workers=8) == 10 + 40
+
+
+def test_a_pull_codec_has_its_own_stages() -> None:
+    pull = Figure("y", encode_seconds=12, decode_seconds=2, sent_bytes=5, raw_bytes=40)
+    figure = Figure("x", sent_bytes=10, raw_bytes=40, pull=pull)
+    assert [figure.round_seconds(1, workers) for workers in (2, 4)] == [10 + 6, 10 + 5]
+    assert figure.round_seconds(10, workers=12) == 1 + 2
+
+
+@pytest.mark.parametrize(
+    ("codec", "workers", "form"),
+    [("auto", 2, "codec"), ("qsgd,pull=auto", 2, "codec"), ("qsgd", 2, "payloads"), ("qsgd", 32, "plain"),
+     ("2bit", 4, "levels"), ("topk", 32, "sparse"), ("ef21", 32, "payloads"), ("none", 2, "plain")],
+)  # fmt: skip
+def test_the_pulls_of_real_codecs(rng: np.random.Generator, codec: str, workers: int, form: str) -> None:
+    """The link is so slow that this CPU's times do not matter."""
+    figure = bench.measure([rng.standard_normal((300, 200), np.float32)], bench.parse_codec(codec), 1)
+    assert figure.predict_pull(1.0, workers).form == form
+
+
+def test_the_error_of_a_pull_codec_counts() -> None:
+    raw = Figure("none", sent_bytes=100, raw_bytes=100)
+    lossy = Figure(
+        "fp8", nmse=0.001, sent_bytes=25, raw_bytes=100, pull=Figure("y", nmse=0.2, sent_bytes=5, raw_bytes=100)
+    )
+    assert bench.verdict([raw, lossy], 1).endswith("none helps.")
 
 
 def test_the_verdict_depends_on_the_bandwidth() -> None:
@@ -82,7 +109,7 @@ def test_the_verdict_depends_on_the_bandwidth() -> None:
     ]
     assert (
         bench.verdict(figures, 1e8)
-        == "Compression helps at this bandwidth: 2bit takes 55% of the uncompressed 2000.0 ms."
+        == "Compression helps at this bandwidth: 2bit takes 8% of the uncompressed 2000.0 ms."
     )
     assert bench.verdict(figures, 1e10).startswith("Compression does not help at this bandwidth: a round takes 20.0 ms")
     assert [figure.name for figure in bench.best_first(figures, 1e8)] == ["2bit", "none", "broken"]
@@ -94,7 +121,7 @@ def test_the_verdict_names_the_best_that_loses_little() -> None:
     rough = Figure("topk", nmse=0.9, sent_bytes=MILLION, raw_bytes=100 * MILLION)
     fine = Figure("fp8", nmse=0.001, sent_bytes=25 * MILLION, raw_bytes=100 * MILLION)
     assert bench.verdict([raw, rough, fine], 1e8).endswith(
-        "topk takes 50% of the uncompressed 2000.0 ms; among codecs with an NMSE up to 0.1, fp8 takes 62%."
+        "topk takes 1% of the uncompressed 2000.0 ms; among codecs with an NMSE up to 0.1, fp8 takes 25%."
     )
     assert bench.verdict([raw, rough], 1e8).endswith("among codecs with an NMSE up to 0.1, none helps.")
 
@@ -104,14 +131,14 @@ def test_a_codec_that_fails_is_told_and_hides_no_other(monkeypatch: pytest.Monke
         raise ValueError("no")
 
     monkeypatch.setattr(bench, "measure", failing)
-    assert [figure.error for figure in bench.measure_all([], bench.default_codecs())] == ["ValueError: no"] * len(
-        known_names()
+    assert [figure.error for figure in bench.measure_all([], bench.default_codecs())] == ["ValueError: no"] * (
+        len(known_names()) + 1
     )
 
 
 def test_every_registered_codec_is_measured() -> None:
     figures = bench.measure_all([np.ones((64, 64), np.float32)], bench.default_codecs(), 1)
-    assert {figure.name: figure.error for figure in figures} == dict.fromkeys(known_names(), "")
+    assert {figure.name: figure.error for figure in figures} == dict.fromkeys(["auto", *known_names()], "")
 
 
 def test_resnet50_has_its_published_size() -> None:

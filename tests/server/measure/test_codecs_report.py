@@ -23,9 +23,9 @@ def test_the_table_says_all_and_the_verdict(capsys: pytest.CaptureFixture[str]) 
     print_bench(FIGURES, 1000.0, "1kB")
     text = capsys.readouterr().out
     lines = text.splitlines()[2:]
-    assert [line.split()[0] for line in lines[:3]] == ["2bit", "none", "broken"]
-    assert "4250.0 ms" in lines[0]
-    assert "ValueError: no" in lines[2]
+    assert [line.split()[:3] for line in lines[:2]] == [["2bit", "2.000", "2.000"], ["none", "32.000", "32.000"]]
+    assert "500.0 ms" in lines[0]
+    assert "broken failed: ValueError: no" in lines
     assert "0.0 million elements at 1kB" in text
     assert "Compression helps at this bandwidth: 2bit" in text
 
@@ -33,8 +33,23 @@ def test_the_table_says_all_and_the_verdict(capsys: pytest.CaptureFixture[str]) 
 def test_programs_get_numbers() -> None:
     found = json.loads(bench_json(FIGURES, 1000.0))
     assert [row["name"] for row in found["codecs"]] == ["2bit", "none", "broken"]
-    assert found["codecs"][0]["round_seconds"] == 4.25
-    assert found["bandwidth"] == 1000
+    assert found["codecs"][0]["round_seconds"] == 0.5
+    assert (found["bandwidth"], found["workers"]) == (1000, 2)
+    assert found["codecs"][0] == {
+        "name": "2bit", "bits": 2, "nmse": 0.75, "encode_seconds": 0.2, "decode_seconds": 0.1, "sent_bytes": 250,
+        "raw_bytes": 4000, "unfit": "", "error": "", "round_seconds": 0.5, "pull_form": "payloads", "pull_bits": 2,
+        "pulled_bytes": 250, "pull_nmse": 0,
+    }  # fmt: skip
+
+
+def test_auto_saves_in_both_directions_and_lossless_pulls_grow_with_the_workers(tmp_path: Path) -> None:
+    np.save(tmp_path / "x.npy", np.random.default_rng(0).standard_normal((512, 512)))
+    options = ["--array", str(tmp_path / "x.npy"), "--codec", "auto", "--codec", "qsgd", "--bandwidth", "1kbit"]
+    result = CliRunner().invoke(cli, ["bench-codec", *options, "--workers", "4", "--json"])
+    rows = {row["name"]: row for row in json.loads(result.stdout)["codecs"]}
+    assert rows["auto"]["round_seconds"] / rows["none"]["round_seconds"] == pytest.approx(2.07 / 32, rel=0.02)
+    assert rows["auto"]["pull_nmse"] == pytest.approx(0.133, rel=0.1)
+    assert rows["qsgd"]["pulled_bytes"] == 3 * rows["qsgd"]["sent_bytes"]
 
 
 def test_the_command_measures_a_file(tmp_path: Path) -> None:
@@ -59,7 +74,7 @@ def test_the_command_measures_a_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "text"),
     [(["--bandwidth", "much"], "is 'much', allowed"), (["--codec", "3bit"], "type '3bit'. Available"),
-     (["--array", "x.npy", "--model", "resnet50"], "not both")],
+     (["--array", "x.npy", "--model", "resnet50"], "not both"), (["--workers", "0"], "--workers")],
 )  # fmt: skip
 def test_wrong_options_are_told(options: list[str], text: str) -> None:
     result = CliRunner().invoke(cli, ["bench-codec", *options])

@@ -9,6 +9,9 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.server.cli import cli
+from kvstore.server.measure import launched, plan
+from kvstore.server.measure.coding import GpuTimes
+from kvstore.server.measure.every_step import codec_hook
 from kvstore.server.measure.plan import HEADERS, Coding, Job, Way, recommended, verdict, ways
 
 SLOW = Job(workers=4, elements=12.5e6, step=0.4, bandwidth=12.5e6 * HEADERS, latency=0.0)  # 100 Mbit/s of payload
@@ -95,6 +98,7 @@ def test_the_workers_of_a_machine_share_one_link_and_cross_it_once() -> None:
     one, four = ({way.name: way.bytes for way in every_step(job, AUTO)} for job in (single, shared))
     assert four.pop("DistributedDataParallel") == 1.75 * one.pop("DistributedDataParallel")
     assert four.pop("PowerSGD hook, rank 4") == pytest.approx(1.75 * one.pop("PowerSGD hook, rank 4"))
+    assert four.pop("fp16 hook") == 1.75 * one.pop("fp16 hook")
     assert four == one
     output = CliRunner().invoke(cli, ["plan", "--workers", "8", "--gpus-per-machine", "4"]).output
     assert "8 workers on 2 machines" in output
@@ -138,20 +142,138 @@ def test_a_wrong_link_is_refused(option: str, text: str, error: str) -> None:
     assert done.exit_code and error in " ".join(done.output.split())
 
 
+@pytest.fixture
+def fixed_merge_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(launched, "measure_merge", lambda: 2e-9)
+
+
+@pytest.mark.usefixtures("fixed_merge_time")
 @pytest.mark.parametrize(
     ("bandwidth", "name"),
     [
         (1.25e9, "DistributedDataParallel"),
-        (100e6, "codec_hook, auto"),
-        (25e6, "local steps, auto"),  # not the servers, although they would do
+        (400e6, "DistributedDataParallel"),  # 82 % of the hook's speed-up
+        (370e6, "codec_hook, auto"),  # DDP has 79 % of it
+        (25e6, "codec_hook, auto"),  # it computes less of the time than local steps, but reaches a loss sooner
         (2.5e6, "local steps, auto"),
     ],
 )
-def test_recommends_the_most_frequent_exchange_that_keeps_the_machines_busy(bandwidth: float, name: str) -> None:
+def test_recommends_the_simplest_method_that_is_about_as_fast(bandwidth: float, name: str) -> None:
     job = replace(SLOW, bandwidth=bandwidth, latency=0.001)
     found = ways(job, AUTO)
     assert recommended(found, job).name == name
     assert verdict(found, job).startswith(f"Recommended: {name.replace('steps, auto', 'steps')}: ")
+
+
+@pytest.mark.usefixtures("fixed_merge_time")
+@pytest.mark.parametrize(
+    ("latency", "step", "name"),
+    [(0.004, 10, "codec_hook, auto"), (0.005, 10, "local steps, auto"), (0.005, 100, "DistributedDataParallel")],
+)
+def test_distant_machines_get_local_steps_unless_ddp_keeps_them_busy(latency: float, step: float, name: str) -> None:
+    job = replace(SLOW, latency=latency, step=step)
+    assert recommended(ways(job, AUTO), job).name == name
+
+
+def run_plan(options: str) -> str:
+    done = CliRunner().invoke(cli, f"plan {options}", catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return " ".join(done.output.split())
+
+
+@pytest.mark.parametrize("gpu", ["", "--gpu-codec 1000GB/s,1000GB/s"])
+def test_two_machines_at_10_gbit_keep_plain_ddp_however_fast_the_codec_is(gpu: str) -> None:
+    output = run_plan(f"--workers 2 --params 125M --step-time 0.5s --bandwidth 10Gbit/s --latency 0.2ms {gpu}")
+    assert "Recommended: DistributedDataParallel" in output and "1.6 times the throughput" in output
+
+
+@pytest.mark.usefixtures("fixed_merge_time")
+def test_says_if_one_machine_is_faster() -> None:
+    slow, fast = (replace(SLOW, bandwidth=bandwidth) for bandwidth in (1e6, 1e9))
+    assert "one machine alone is faster" in verdict(every_step(slow, AUTO), slow)
+    assert "one machine alone" not in verdict(ways(fast, AUTO), fast)
+
+
+def test_the_fp16_hook_sends_half_of_what_ddp_does() -> None:
+    found = {way.name: way.bytes for way in every_step(SLOW, {})}
+    assert found["fp16 hook"] == found["DistributedDataParallel"] / 2 == 37.5e6
+
+
+@pytest.mark.parametrize(("workers", "pull_share"), [(2, 0.1), (4, 0.3), (16, 1.0)])
+def test_servers_forward_the_payloads_of_few_workers(workers: int, pull_share: float) -> None:
+    job = replace(SLOW, workers=workers)
+    found = {way.name: way for way in ways(job, {"qsgd": (Coding(share=0.1), Coding())})}
+    assert found["servers, qsgd"].bytes == pytest.approx((workers - 1) / workers * 50e6 * (0.1 + pull_share))
+    assert found["local steps, qsgd"].pull.share == 1
+
+
+def test_a_worker_decodes_forwarded_payloads_only_from_the_servers_of_other_hosts() -> None:
+    """The server decodes two pushes of half of the model, and so does the worker for the other half."""
+    job = replace(SLOW, workers=2)
+    (way,) = (
+        way for way in every_step(job, {"qsgd": (Coding(0.1, decode=1e-9), Coding())}) if way.name == "servers, qsgd"
+    )
+    assert way.computing == pytest.approx(plan.HANDLING * 50e6 * 2e-9)
+
+
+TIMED = Coding(share=1 / 16, encode=4e-10, decode=2e-10)
+
+
+def test_on_a_gpu_the_hook_encodes_and_decodes_but_the_servers_way_only_encodes() -> None:
+    job, push = replace(SLOW, workers=2), replace(TIMED, gpu=GpuTimes(encode=4e-11, decode=1e-11))
+    found = {way.name: (way.computing, way.gpu_computing) for way in every_step(job, {"auto": (push, TIMED)})}
+    size = plan.HANDLING * 50e6
+    assert found["codec_hook, auto"] == pytest.approx((0, size * (4e-11 + 2 * 1e-11)))
+    assert found["servers, auto"] == pytest.approx((size * (2e-10 + 4e-10 / 2 + 2e-10), size * 4e-11))
+
+
+def test_backward_hides_only_the_work_of_another_processor() -> None:
+    job = replace(SLOW, workers=2, bandwidth=1e12)
+    on_gpu = replace(TIMED, gpu=GpuTimes(TIMED.encode, TIMED.decode))
+    coding = plan.HANDLING * 50e6 * (4e-10 + 2 * 2e-10)
+    assert codec_hook(job, "auto", TIMED).seconds(job) == 0.4
+    assert codec_hook(job, "auto", on_gpu).seconds(job) == pytest.approx(0.4 + coding)
+    assert codec_hook(job, "auto", TIMED).seconds(replace(job, trains_on_cpu=True)) == pytest.approx(
+        0.4 + coding, abs=0.005
+    )
+
+
+def test_the_rates_of_a_gpu_apply_only_to_auto() -> None:
+    times = plan.parse_gpu_times("20GB/s, 40GB/s")
+    assert times == (5e-11, 2.5e-11)
+    codecs = plan.measure_codecs(["2bit", "auto"], 2, times)
+    assert {name: push.gpu for name, (push, _) in codecs.items()} == {"2bit": None, "auto": times}
+
+
+def test_the_command_predicts_with_the_rates_of_a_gpu() -> None:
+    """One encoding and two decodings of 100 MB take 1 s, and the handling half as much again."""
+    output = run_plan("--workers 2 --step-time 10s --bandwidth 10gbit --gpu-codec 200MB/s,400MB/s")
+    assert "codec_hook, auto 11.500" in output and "the hook also decodes on the GPU" in output
+
+
+@pytest.mark.parametrize(("options", "text"), [("", "beside a GPU"), ("--device cpu", "they add to each step")])
+def test_the_command_says_that_codec_times_are_this_cpus(options: str, text: str) -> None:
+    output = run_plan(options)
+    assert "Codec times are this CPU's" in output and text in output
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ("--gpu-codec 20GB/s", "the rates of encoding and of decoding"),
+        ("--gpu-codec 1GB/s,2GB/s,3GB/s", "the rates of encoding and of decoding"),
+        ("--gpu-codec 20GB/s,", "a rate such as"),
+        ("--gpu-codec 0GB/s,1GB/s", "a rate above 0"),
+        ("--gpu-codec nan,1GB/s", "a rate such as"),
+        ("--gpu-codec 20G,30G", "20Gbit/s or 20GB/s"),
+        ("--gpu-codec 20GB/s,30GB/s --codec qsgd", "Add --codec auto"),
+        ("--gpu-codec 20GB/s,30GB/s --device cpu", "leave out either"),
+    ],
+)
+def test_wrong_rates_of_a_gpu_are_refused(options: str, error: str) -> None:
+    done = CliRunner().invoke(cli, f"plan {options}")
+    message = " ".join(done.stderr.split())
+    assert done.exit_code == 2 and "--gpu-codec" in message and error in message
 
 
 def test_a_small_model_on_a_fast_network_stays_with_what_it_has() -> None:
@@ -189,12 +311,12 @@ def test_says_when_the_processors_are_the_limit() -> None:
     assert "encoding and decoding would limit utilization to" in verdict(found, SLOW)
 
 
-def test_the_command_reads_units_and_knows_that_2bit_pulls_raw() -> None:
+def test_the_command_reads_units_and_knows_that_2bit_pulls_levels() -> None:
     options = ["plan", "--bandwidth", "8mbit", "--latency", "0.05s", "--params", "10000k", "--codec", "2bit"]
     output = CliRunner().invoke(cli, options, catch_exceptions=False).output
     assert "8 Mbit/s and 50 ms, 10 million parameters" in output
     found = re.search(r"servers, 2bit\D+([\d.]+)", output)
-    assert found and float(found[1]) == pytest.approx(30 * 17 / 16 * HEADERS + 0.1 + 0.5 / 3, abs=2)
+    assert found and float(found[1]) == pytest.approx(30 * (2 + 4) / 32 * HEADERS + 0.1 + 0.5 / 3, abs=0.9)
     assert "a duration >= 0" in CliRunner().invoke(cli, ["plan", "--latency", "-3"]).output
 
 

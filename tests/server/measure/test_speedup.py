@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.server.cli import cli
-from kvstore.server.measure import plan
+from kvstore.server.measure import launched, plan
 from kvstore.server.measure.speedup import describe_speedup, speedup_range
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
@@ -44,7 +44,7 @@ def estimate(output):
 def run_plan(monkeypatch):
     """The command, with CPU times that do not depend on this machine."""
     monkeypatch.setattr(plan, "measure_codec", lambda text, workers: (AUTO, AUTO))
-    monkeypatch.setattr(plan, "measure_merge", lambda: 2e-9)
+    monkeypatch.setattr(launched, "measure_merge", lambda: 2e-9)
     monkeypatch.setattr(plan, "measure_powersgd", lambda: 1e-9)
     return lambda options: " ".join(CliRunner().invoke(cli, f"plan {options}", catch_exceptions=False).output.split())
 
@@ -81,6 +81,11 @@ def test_the_example_of_the_quick_start(run_plan):
     assert "Recommended: local steps" in output and re.search(r"about (\S+ to \S+) times", page)[1] in output
 
 
+def test_the_quick_start_has_the_thresholds_that_plan_prints(run_plan):
+    page = " ".join((DOCS / "begin/start.md").read_text().replace("`", "").split())
+    assert plan.THRESHOLDS in page and plan.THRESHOLDS in run_plan("")
+
+
 def test_the_gpus_of_a_machine_count_as_one(run_plan):
     assert "1.4 to 2.0 on 2 equally fast machines" in run_plan(f"{EMULATED_JOB} --workers 8 --gpus-per-machine 4")
 
@@ -94,7 +99,7 @@ def test_another_codec_gets_its_option_and_no_estimate(run_plan):
 @pytest.mark.parametrize("options", ["", EMULATED_JOB, f"{EMULATED_JOB} {HOME}", "--codec 2bit"])
 def test_the_table_and_the_text_describe_one_job(run_plan, options):
     output = run_plan(f"--workers 8 --latency 150ms {options}")
-    ((mark, use, traffic),) = re.findall(r"(\S+) local steps, \w+ [\d.]+ (\d+%) (\S+ GB per hour)", output)
+    ((mark, use, traffic),) = re.findall(r"(\S+) local steps, \w+ [\d.]+ (\d+%) [\d.]+ (\S+ GB per hour)", output)
     assert mark == ">" and f"workers compute {use} of the time" in output and f"the first one {traffic}" in output
 
 

@@ -1,0 +1,84 @@
+"""The part of `gradkv doctor` that times the codec `auto` on a PyTorch device, for `gradkv plan --gpu-codec`.
+
+It runs in a process of its own, takes the device's name as its argument, and writes `CodecRates`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from kvstore.compression.codec import CHUNK_ELEMENTS, Context
+from kvstore.compression.policy import AUTO
+from kvstore.compression.registry import parse_params
+
+REPORT = "codec.json"
+CHUNKS = 25
+"""The timed gradient has this many chunks of 1 MiB, and so fills one of DDP's buckets."""
+COLUMNS = 1024
+REPEATS = 3
+
+
+class CodecRates(msgspec.Struct):
+    """The bytes of float32 gradients that a device encodes and decodes per second."""
+
+    encode: float
+    decode: float
+
+    def describe(self) -> list[str]:
+        """Return the lines of the doctor's report. The last one ends with the option to paste."""
+        encode, decode = (f"{rate / 1e9:.3g}" for rate in (self.encode, self.decode))
+        return [
+            f"The codec auto on the GPU: encodes {encode} GB/s of gradients, and decodes {decode} GB/s",
+            f"To predict with these rates: gradkv plan --gpu-codec {encode}GB/s,{decode}GB/s",
+        ]
+
+
+def measure_rates(device: str, chunks: int = CHUNKS) -> CodecRates:
+    """Time the batches with which the hook encodes and decodes, including the payloads' copies to and from the host."""
+    torch = importlib.import_module("torch")  # the doctor's own process imports this module, and must not load PyTorch
+    from kvstore.compression.batched.batch import Batch
+    from kvstore.compression.batched.transfers import to_host
+
+    shape = (chunks * CHUNK_ELEMENTS // COLUMNS, COLUMNS)
+    contexts = [
+        Context("gradient", CHUNK_ELEMENTS, chunk, offset=chunk * CHUNK_ELEMENTS, shape=shape)
+        for chunk in range(chunks)
+    ]
+    params = parse_params(AUTO)
+    batch = Batch([(params, context) for context in contexts], device)
+    gradient = torch.from_numpy(np.random.default_rng(0).standard_normal(batch.n, np.float32)).to(device)
+    decoded = torch.empty_like(gradient)
+
+    data, sizes = batch.encode(gradient, contexts)
+    (payloads,) = to_host([data])
+
+    # Each of these ends with a copy to the host, which waits until the device has finished.
+    def encode() -> None:
+        to_host([batch.encode(gradient, contexts).data])
+
+    def decode() -> None:
+        batch.decode(payloads, contexts, decoded, sizes)
+        to_host([decoded[-1:]])
+
+    return CodecRates(4 * batch.n / _least_seconds(encode), 4 * batch.n / _least_seconds(decode))
+
+
+def _least_seconds(call: Callable[[], None]) -> float:
+    """Return the time of the fastest of several calls. The first one may also load kernels."""
+    seconds = []
+    for _ in range(REPEATS):
+        start = time.perf_counter()
+        call()
+        seconds.append(time.perf_counter() - start)
+    return min(seconds)
+
+
+if __name__ == "__main__":
+    Path(REPORT).write_bytes(msgspec.json.encode(measure_rates(sys.argv[1])))

@@ -1,0 +1,91 @@
+"""What a codec costs in bytes and time, and which form a lossless pull of its sums takes. Pure.
+
+`gradkv plan` and `gradkv bench-codec` both predict pulls with `lossless_pull`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kvstore.compression.levels import MOST_LEVELS, packed_bytes
+
+HANDLING = 1.5
+"""CPU time of a round for each second in its codec: the rest goes to messages, checks and cache misses."""
+CPU_WEIGHT = 2
+"""In the choice of a pull's form, a second of the worker's CPU counts as much as this many seconds on its link."""
+SPARSE_ELEMENT_BYTES = 5
+"""Bytes for a non-zero element of a sparse sum: its float32 value, and the distance from the previous one."""
+_LEVEL_SAMPLE = 30
+"""A number of elements whose levels fill whole bytes, at 5, 3, 2 or 1 to a byte."""
+
+
+class GpuTimes(NamedTuple):
+    """The seconds that a GPU takes to encode and to decode, per byte of a float32 gradient."""
+
+    encode: float
+    decode: float
+
+
+@dataclass(frozen=True)
+class Coding:
+    """A measured codec.
+
+    Attributes:
+        share: the bytes that it sends, per byte of a float32 gradient.
+        encode: the CPU's seconds to encode, per byte of the gradient.
+        decode: the CPU's seconds to decode one payload, per byte of the gradient.
+        suits_hook: it works in `codec_hook`, since it needs no servers and keeps its whole residual.
+        two_stages: the hook sums a share on each worker and encodes the mean again, instead of all-gathering gradients.
+        density: the share of the elements that are non-zero in the decoded push of one worker.
+        has_levels: a sum of its pushes has only a few distinct values, as with `2bit`.
+        decodes_on_workers: servers may forward its payloads to the other workers.
+        gpu: its times on the workers' GPUs, if it runs there and they are known.
+    """
+
+    share: float = 1.0
+    encode: float = 0.0
+    decode: float = 0.0
+    suits_hook: bool = True
+    two_stages: bool = True
+    density: float = 1.0
+    has_levels: bool = False
+    decodes_on_workers: bool = True
+    gpu: GpuTimes | None = None
+
+
+UNCOMPRESSED = Coding()
+
+
+class Pull(NamedTuple):
+    """A form in which a worker receives a round's result.
+
+    `share` is its size, and `decode` the worker's CPU seconds for it. Both are per byte of the float32 values.
+    """
+
+    form: str
+    share: float
+    decode: float
+
+
+def lossless_pull(push: Coding, workers: int, rate: float) -> Pull:
+    """Predict the form in which a server on another host sends the exact sum of the workers' pushes.
+
+    Like the store, this takes the form that costs least: its time on a link of `rate` bytes per second, plus the
+    worker's weighted CPU time. It leaves out the checksum, which takes far less time than decoding.
+    """
+    forms = [Pull("plain", 1.0, 0.0)]
+
+    levels = 2 * workers + 1
+    if push.has_levels and levels <= MOST_LEVELS:
+        forms.append(Pull("levels", packed_bytes(_LEVEL_SAMPLE, levels) / (4 * _LEVEL_SAMPLE), push.decode))
+
+    # The workers are taken to select their elements independently. Where they agree, the sum is shorter.
+    density_of_sum = 1 - (1 - push.density) ** workers
+    forms.append(Pull("sparse", density_of_sum * SPARSE_ELEMENT_BYTES / 4, push.decode))
+
+    # A worker has its own payload already, but must decode that one too.
+    if push.decodes_on_workers:
+        forms.append(Pull("payloads", (workers - 1) * push.share, workers * push.decode))
+
+    return min(forms, key=lambda pull: pull.share / rate + CPU_WEIGHT * pull.decode)

@@ -1,0 +1,54 @@
+"""Times on this CPU what the predictions of `gradkv plan` depend on: codecs, the outer step, and PyTorch's hooks."""
+
+from __future__ import annotations
+
+import time
+from functools import cache
+
+import numpy as np
+
+from kvstore.compression.policy import CompressionPolicy, warm_up
+from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
+from kvstore.server.measure.codecs import measure, parse_codec
+from kvstore.server.measure.coding import UNCOMPRESSED, Coding
+from kvstore.server.measure.every_step import POWERSGD_RANK
+
+
+def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
+    """Measure pushes and pulls of a codec such as 'qsgd,bits=8' as `bench-codec` does, on two million normal numbers.
+
+    Without a `pull` codec, the second result is `UNCOMPRESSED`.
+
+    Raises ParameterError, UnknownNameError: a store of so many workers would refuse it.
+    """
+    policy = CompressionPolicy.parse(text)
+    policy.check_workers(workers)
+    warm_up(policy, announce=True)
+
+    sample = np.random.default_rng(0).standard_normal((2048, 1024), np.float32)
+    figure = measure([sample], parse_codec(text))
+    return figure.coding(), UNCOMPRESSED if figure.pull is None else figure.pull.coding()
+
+
+@cache
+def measure_merge() -> float:
+    """Return the seconds per byte of a model that the default outer step takes here."""
+    chunk, seconds = np.random.default_rng(0).standard_normal((256, 1024), np.float32), []
+    for _ in range(3):
+        start = time.perf_counter()
+        scaled_merge(chunk.reshape(-1), chunk.shape, 0, 2, ())
+        seconds.append(time.perf_counter() - start)
+    return min(seconds) / chunk.nbytes
+
+
+def measure_powersgd() -> float:
+    """Return the seconds per byte of a gradient that PowerSGD's products and error feedback take here."""
+    matrix = np.random.default_rng(0).standard_normal((2048, 1024), np.float32)
+    error, factor, seconds = np.zeros_like(matrix), matrix[:1024, :POWERSGD_RANK].copy(), []
+    for _ in range(3):
+        start = time.perf_counter()
+        error += matrix
+        basis = np.linalg.qr(error @ factor)[0]
+        error -= basis @ (error.T @ basis).T
+        seconds.append(time.perf_counter() - start)
+    return min(seconds) / matrix.nbytes
