@@ -1,7 +1,7 @@
-"""Accuracy curves of small models, trained in one process.
+"""Accuracy curves of small models, whose workers take turns in one process.
 
-The workers are the positions in the list that is pushed to a `device` store. The store encodes each position with a
-residual of its own, then decodes and sums them, as servers do.
+A setting with a `pull` codec trains with a real server, because only servers encode pulls. The others use a `device`
+store, which is faster.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from torch import Tensor
 
 import kvstore
 from scripts.published.models import LanguageModel, mlp, summed_gradients
+from scripts.published.stores import device_store, stores_with_server
 from scripts.training.data import CLASSES, load_images
 from scripts.training.model import shards
 
@@ -46,11 +47,15 @@ class Task:
 
 @dataclass(frozen=True)
 class Setting:
-    """`warm`: the number of uncompressed epochs at the start."""
+    """`warm`: the number of uncompressed epochs at the start.
+
+    `pulls_sums`: the optimizer runs on the workers, which pull sums of gradients instead of weights.
+    """
 
     label: str
     compression: Mapping[str, str] | None = None
     warm: int = 0
+    pulls_sums: bool = False
 
 
 class Curves(NamedTuple):
@@ -91,20 +96,32 @@ def train(task_name: str, setting: Setting, seed: int, epochs: int) -> tuple[lis
     model, (data, test) = task.model(), task.data(seed)
     keys, weights = list(model.state_dict()), list(model.state_dict().values())
     batch, accuracies = WORKERS * task.batch, []
-    with kvstore.create("device") as kv:
-        rescale = 1 / data.labels[:batch].numel()
-        kv.set_optimizer("sgd", learning_rate=task.rate, momentum=task.momentum, rescale_grad=rescale)
-        kv.init(keys, weights)
+    rescale = 1 / data.labels[:batch].numel()
+    sgd: dict[str, Any] = {"learning_rate": task.rate, "momentum": task.momentum, "rescale_grad": rescale}
+    compression = dict(setting.compression or {})
+
+    with stores_with_server(WORKERS) if "pull" in compression else device_store() as job, kvstore.create() as local:
+        # A `local` store stands for the workers' optimizer, so that the update rule is the same in both places.
+        if setting.pulls_sums:
+            local.set_optimizer("sgd", **sgd)
+            local.init(keys, weights)
+        else:
+            job.each(lambda store: store.set_optimizer("sgd", **sgd))
+        job.each(lambda store: store.init(keys, weights))
+        pulled = [torch.empty_like(weight) for weight in weights] if setting.pulls_sums else weights
+
         for epoch in range(epochs):
-            if setting.compression and epoch == setting.warm:
-                kv.set_gradient_compression({**setting.compression})
+            if compression and epoch == setting.warm:
+                job.each(lambda store: store.set_gradient_compression(compression))
             ranks = [shards(len(data.labels), batch, rank, WORKERS, seed, epoch) for rank in range(WORKERS)]
             for parts in zip(*ranks, strict=True):
                 by_worker = [summed_gradients(model, data.inputs[part], data.labels[part]) for part in parts]
-                kv.pushpull(keys, [list(by_key) for by_key in zip(*by_worker, strict=True)], out=weights)
+                job.pushpull(keys, by_worker, out=pulled)
+                if setting.pulls_sums:
+                    local.pushpull(keys, pulled, out=weights)
             with torch.no_grad():
                 accuracies.append(100 * float((model(test.inputs).argmax(-1) == test.labels).float().mean()))
-        total = kv.stats()["total"]
+        total = job.stores[0].stats()["total"]
     return accuracies, 32 * total["sent_bytes"] / total["raw_bytes"]
 
 

@@ -1,5 +1,6 @@
 """Reproduces the results of QSGD (Alistarh et al. 2017): its bounds, its speed and accuracy, and QSVRG's convergence.
 
+Also times top-k, 1bit, TernGrad and PowerSGD, and measures the accuracy of QSGD and top-k with lossy pulls.
 Prints Markdown tables, and writes qsgd.png. Needs root and iproute2. docs/measured/published.md explains the results.
 """
 
@@ -22,13 +23,34 @@ LEVELS = (1, 4, 16, 64, 256, 1024)
 CODINGS = ("elias_dense", "elias_dense_nz", "elias_sparse", "auto")
 
 QSGD = {f"{bits} bits": {"type": "qsgd", "bits": str(bits)} for bits in (8, 4, 2)}
-SETTINGS = [Setting("uncompressed"), *(Setting(label, params) for label, params in QSGD.items())]
-JOBS = {
-    **{setting.label: Job("MLP", setting.compression, "servers") for setting in SETTINGS},
-    **{
-        f'{label}, `"pull": "auto"`': Job("MLP", params | {"pull": "auto"}, "servers") for label, params in QSGD.items()
-    },
+TOP_K = {"type": "topk", "ratio": "0.01"}
+OTHERS = {
+    "top-k": TOP_K,
+    "`1bit`": {"type": "1bit"},
+    "TernGrad": {"type": "terngrad"},
+    "PowerSGD": {"type": "powersgd"},
 }
+LOSSY_QSGD = {f'{label}, `"pull": "auto"`': params | {"pull": "auto"} for label, params in QSGD.items()}
+JOBS = {
+    label: Job("MLP", params, "servers")
+    for label, params in {"uncompressed": None, **QSGD, **LOSSY_QSGD, **OTHERS}.items()
+}
+
+
+def _lossy_pulls(label: str, params: dict[str, str]) -> list[Setting]:
+    """Return a codec's settings with `"pull": "auto"`, for an optimizer on the servers and for one on the workers."""
+    label, params = f'{label}, `"pull": "auto"`', params | {"pull": "auto"}
+    return [Setting(f"{label} of weights", params), Setting(f"{label} of sums", params, pulls_sums=True)]
+
+
+TOP_K_SETTINGS = [Setting("top-k", TOP_K), *_lossy_pulls("top-k", TOP_K)]
+SETTINGS = [
+    Setting("uncompressed"),
+    *(Setting(label, params) for label, params in QSGD.items()),
+    *_lossy_pulls("4 bits", QSGD["4 bits"]),
+    *TOP_K_SETTINGS,
+]
+"""The rows of accuracies with momentum. The figure shows the first four."""
 
 METHODS = {"QSVRG": "diff", 'QSVRG, `snapshot="paper"`': "paper", "QSGD": "qsgd"}
 CONVEX_WORKERS, CONVEX_EPOCHS = 4, 30
@@ -85,7 +107,9 @@ def main(out: Path, workers: int, steps: int, seeds: int, epochs: int) -> None:
     results.draw_steps(training[0], "MLP of 47 MB, 100 Mbit/s", timed)
 
     curves = train_all(("MLP with momentum", "LSTM with momentum"), SETTINGS, seeds, epochs)
-    results.print_accuracies(curves)
+    # Top-k trains badly with momentum whatever its pulls, which could hide their effect.
+    without_momentum = train_all(("LSTM",), [Setting("uncompressed"), *TOP_K_SETTINGS], seeds, epochs)
+    results.print_accuracies(curves | without_momentum)
     for axes, (task, by_label) in zip(training[1:], curves.items(), strict=True):
         results.draw_curves(axes, task, by_label)
 

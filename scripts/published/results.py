@@ -49,8 +49,9 @@ def print_steps(title: str, steps: Mapping[str, Step]) -> None:
     rows = []
     for label, step in steps.items():
         times = (f"{number:.2f}" for number in (step.seconds, step.compute, first.seconds / step.seconds))
-        rows.append((label, *times, f"{step.sent / 1e6:.1f}", f"{step.received / 1e6:.1f}"))
-    print_table((title, "seconds per step", "of these, computing", "speed-up", "MB sent", "MB received"), rows)
+        rows.append((label, *times, f"{step.sent / 1e6:.1f}", f"{step.received / 1e6:.1f}", f"{step.bits:.2f}"))
+    traffic = ("MB sent", "MB received", "bits per element received")
+    print_table((title, "seconds per step", "of these, computing", "speed-up", *traffic), rows)
 
 
 def print_accuracies(curves: Mapping[str, Mapping[str, Curves]]) -> None:

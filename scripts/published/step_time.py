@@ -48,12 +48,16 @@ class Job:
 
 
 class Step(NamedTuple):
-    """Medians on the last machine. `compute`: seconds of the forward and backward pass. Bytes are the kernel's."""
+    """Medians on the last machine. `compute`: seconds of the forward and backward pass.
+
+    `sent` and `received` are bytes as the kernel counts them, with headers. `bits`: received per element of the model.
+    """
 
     seconds: float
     compute: float
     sent: float
     received: float
+    bits: float
 
 
 def check_network(link: Link = SLOW) -> None:

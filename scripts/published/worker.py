@@ -54,6 +54,7 @@ def main(model: str, compression: str | None, momentum: str | None, full_pulls: 
         else:
             kv.set_optimizer("sgd", learning_rate=RATE, momentum=MOMENTUM if momentum else 0.0, rescale_grad=rescale)
         kv.init(keys, weights)
+        elements = sum(weight.numel() for weight in weights)
         measured: list[dict[str, Any]] = []
         for _ in range(steps):
             start, before = time.perf_counter(), traffic()
@@ -65,7 +66,8 @@ def main(model: str, compression: str | None, momentum: str | None, full_pulls: 
                     weight.sub_(velocity.mul_(MOMENTUM).add_(total), alpha=RATE * rescale)
             received, sent = (now - then for now, then in zip(traffic(), before, strict=True))
             seconds = time.perf_counter() - start
-            measured.append({"seconds": seconds, "compute": compute, "sent": sent, "received": received})
+            bits = 8 * received / elements
+            measured.append({"seconds": seconds, "compute": compute, "sent": sent, "received": received, "bits": bits})
         print("steps:", json.dumps(measured), flush=True)
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import importlib
 import math
+import os
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
@@ -30,6 +32,8 @@ def short_training(monkeypatch):
     curves = command_module("curves")
     monkeypatch.setattr(curves, "TRAIN_SEQUENCES", 128)
     monkeypatch.setattr(curves, "ProcessPoolExecutor", lambda *_: ThreadPoolExecutor(1))
+    with patch.dict(os.environ):  # starting a server sets variables
+        yield
 
 
 def run(module, folder) -> str:
@@ -70,9 +74,10 @@ def test_two_bit(monkeypatch, tmp_path):
     output = run(twobit, tmp_path)
 
     assert "kvstore-server launch -n 2 --remote-workers 1 " in output
-    *_, sent, received = numbers(output, "job")
+    *_, sent, received, received_bits = numbers(output, "job")
     assert LSTM_MEGABYTES / 16 < sent < LSTM_MEGABYTES / 13, output
     assert 0 < received < LSTM_MEGABYTES / 6  # lossless pulls
+    assert received_bits == pytest.approx(32 * received / LSTM_MEGABYTES, abs=0.1)
 
     assert numbers(output, "MLP | uncompressed")[0] == 32
     bits, accuracy, _ = numbers(output, "MLP | `2bit`, threshold 0.5")
@@ -88,6 +93,8 @@ def test_qsgd(monkeypatch, tmp_path):
     qsgd = command_module("qsgd")
     job = Job("LSTM", None, "workers", beside=True, link=FAST)
     small = {"JOBS": {"job": job}, "ELEMENTS": 2**16, "LEVELS": (4, 256), "CONVEX_WORKERS": 2, "CONVEX_EPOCHS": 9}
+    # Each setting with a `pull` codec starts a job, so one is enough.
+    small |= {"SETTINGS": qsgd.SETTINGS[:5], "TOP_K_SETTINGS": qsgd.TOP_K_SETTINGS[:1]}
     for name, value in small.items():
         monkeypatch.setattr(qsgd, name, value)
     output = run(qsgd, tmp_path)
@@ -99,14 +106,31 @@ def test_qsgd(monkeypatch, tmp_path):
     assert numbers(output, "`elias_sparse`") == pytest.approx([2.755, 2.8], abs=0.01)
 
     # A machine pushes half of the model to the other's server, and its own server answers with the other half.
-    assert numbers(output, "job")[-2:] == pytest.approx([LSTM_MEGABYTES] * 2, rel=0.25)
+    assert numbers(output, "job")[-3:-1] == pytest.approx([LSTM_MEGABYTES] * 2, rel=0.25)
     bits = [numbers(output, f"MLP with momentum | {width} bits")[0] for width in (2, 4, 8)]
     assert bits == sorted(bits) and bits[-1] < 8.07
+    assert numbers(output, 'MLP with momentum | 4 bits, `"pull": "auto"` of weights')[1] > 80  # guessing gives 10
+    assert numbers(output, "LSTM | top-k")[0] < 0.44
 
     theorem, reduced, plain = (numbers(output, row) for row in ("the theorem's bound, 0.9^epoch", "QSVRG", "QSGD"))
     assert all(gap < bound for gap, bound in zip(reduced, theorem, strict=True))
     assert reduced[-1] < plain[-1] / 10
     assert (tmp_path / "qsgd.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_training")
+@pytest.mark.parametrize("pulls_sums", [False, True], ids=["weights", "sums"])
+def test_only_the_pull_codec_changes_a_curve_that_is_trained_with_a_server(pulls_sums):
+    curves = command_module("curves")
+
+    def accuracies(pulls_sums=False, **pull):
+        setting = curves.Setting("", {"type": "qsgd", **pull}, pulls_sums=pulls_sums)
+        return curves.train("LSTM with momentum", setting, seed=0, epochs=4)[0]
+
+    without_server = accuracies()
+    assert accuracies(pulls_sums, pull="none") == without_server
+    assert accuracies(pulls_sums, pull="auto") != without_server
 
 
 @pytest.mark.slow
