@@ -1,4 +1,4 @@
-"""Says once that uncompressed pulls set the time of a job whose pushes are compressed. Pure."""
+"""Suggests `"pull": "auto"` once, if a job waits for pulls that are much larger than its compressed pushes. Pure."""
 
 from __future__ import annotations
 
@@ -10,14 +10,25 @@ LEAST_ROUNDS = 2
 LEAST_SECONDS = 1.0
 """A period has at least so many rounds and seconds."""
 PERIODS = 3
-"""So many periods in a row must show it. The first lossless pulls are uncompressed too."""
+"""So many periods in a row must show it, because the first lossless pulls are uncompressed."""
 LEAST_SHARE = 0.4
 """Of its time, every worker waits at least this share after its pushes have arrived. A straggler would not."""
 LEAST_BYTES = 256 << 10
 """Of a round's pulls. Smaller ones wait for round trips, which compression does not shorten."""
 
+LOSSY_PULL_SIZE = 2.2 / 32
+"""The size of a pull with `"pull": "auto"`, as a fraction of float32 values."""
+MIN_PULL_SIZE = 0.2
+"""Smaller pulls may be lossy already: they are above `LOSSY_PULL_SIZE` with half precision or many short vectors."""
+MAX_PUSH_SIZE = 0.6
+"""A job with larger pushes, as a fraction of their uncompressed size, has not chosen to compress its gradients."""
+MIN_GAIN = 2.0
+"""Lossy pulls must divide a round's bytes by this factor. They cannot if two workers pull each other's payloads."""
+
 
 class PullNote:
+    """Compares the workers' reports period by period, and gives the suggestion at most once."""
+
     def __init__(self) -> None:
         self._since: Mapping[int, Report] = {}
         self._periods = 0
@@ -31,36 +42,52 @@ class PullNote:
         pairs = [(self._since[rank], last) for rank, last in reports.items()]
         if not pairs or not all(_spans_period(*pair) for pair in pairs):
             return None
+
         self._since = reports
-        limited = [pair for pair in pairs if _has_large_pulls(*pair)]
+        limited = [pair for pair in pairs if _gains_from_lossy_pulls(*pair)]
         share = min(_waiting_share(*pair) for pair in pairs)
         self._periods = self._periods + 1 if limited and share >= LEAST_SHARE else 0
-        if self._periods < PERIODS:
-            return None
-        first, last = limited[0]
-        rounds = last.round - first.round
-        pulled, sent = (last.pulled_bytes - first.pulled_bytes) / rounds, (last.sent_bytes - first.sent_bytes) / rounds
-        return (
-            f"uncompressed pulls set this job's speed: in a round, a worker pushes {sent / 1e6:.3g} MB and pulls "
-            f'{pulled / 1e6:.3g} MB, and waits for {100 * share:.0f} % of the time. Add "pull": "auto" to the '
-            "parameters of set_gradient_compression. That compresses the pulls too, and changes the results slightly"
-        )
+        return _describe(*limited[0], share) if self._periods == PERIODS else None
 
 
 def _spans_period(first: Report, last: Report) -> bool:
     return last.round - first.round >= LEAST_ROUNDS and last.seconds - first.seconds >= LEAST_SECONDS
 
 
-def _has_large_pulls(first: Report, last: Report) -> bool:
-    pulled, sent = last.pulled_bytes - first.pulled_bytes, last.sent_bytes - first.sent_bytes
-    return (
-        last.is_remote
-        and 0 < sent < 0.6 * (last.raw_bytes - first.raw_bytes)
-        and pulled > 0.6 * (last.raw_pulled_bytes - first.raw_pulled_bytes)
-        and pulled >= LEAST_BYTES * (last.round - first.round)
-    )
+def _remote_pulls(first: Report, last: Report) -> tuple[int, int]:
+    """Return the bytes that a worker pulled between two reports, and their uncompressed size."""
+    return last.pulled_bytes - first.pulled_bytes, last.raw_pulled_bytes - first.raw_pulled_bytes
+
+
+def _gains_from_lossy_pulls(first: Report, last: Report) -> bool:
+    """Return whether `"pull": "auto"` would have saved most of a worker's traffic between two reports."""
+    pulled, raw_pulled = _remote_pulls(first, last)
+    sent, raw_sent = last.sent_bytes - first.sent_bytes, last.raw_bytes - first.raw_bytes
+    if not last.is_remote or not 0 < sent < MAX_PUSH_SIZE * raw_sent:
+        return False
+    if raw_pulled <= 0 or pulled < max(MIN_PULL_SIZE * raw_pulled, LEAST_BYTES * (last.round - first.round)):
+        return False
+
+    # Sizes are fractions of the uncompressed size. Keys that are exempt from compression would be pulled as they are.
+    exempt = (last.sent.get("none", 0) - first.sent.get("none", 0)) / raw_sent
+    lossy_pull_size = exempt + (1 - exempt) * LOSSY_PULL_SIZE
+    push_size = sent / raw_sent
+    return push_size + pulled / raw_pulled >= MIN_GAIN * (push_size + lossy_pull_size)
 
 
 def _waiting_share(first: Report, last: Report) -> float:
     waited = (last.wait_seconds - first.wait_seconds) - (last.push_seconds - first.push_seconds)
     return min(waited / (last.seconds - first.seconds), 1.0)
+
+
+def _describe(first: Report, last: Report, waiting_share: float) -> str:
+    """Return the note's text. Its accuracies are from `scripts/reproduce qsgd`."""
+    pulled, raw_pulled = _remote_pulls(first, last)
+    push_size = (last.sent_bytes - first.sent_bytes) / (last.raw_bytes - first.raw_bytes)
+    return (
+        f"pulls set this job's speed: a worker's pushes take {100 * push_size:.2g} % of their uncompressed size, but "
+        f"its pulls over the network take {100 * pulled / raw_pulled:.0f} % "
+        f"({pulled / (last.round - first.round) / 1e6:.3g} MB per round), and it waits for {100 * waiting_share:.0f} % "
+        'of the time. With "pull": "auto" among the compression parameters, pulls take about 2 bits per element. That '
+        "is lossy, so check your accuracy: small models lost up to 0.3 points with 4-bit QSGD, and up to 3 with top-k"
+    )
