@@ -225,6 +225,10 @@ class Codec(ABC):
     pull_condition: ClassVar[str] = ""
     """If only some parameters suit pulls, the words that name them in messages, such as 'from 2 bits'."""
 
+    decodes_on_workers: ClassVar[bool] = True
+    """A worker may be sent other workers' payloads in place of their sum, and then decodes them in a background thread.
+    Set it to False if decoding has side effects, or may give other bits in another process."""
+
     suits_two_stages: bool | Literal["with_feedback"] = False
     """The DDP hook may encode the mean of decoded gradients again, so that its traffic does not grow with the ranks.
     That suits a dense codec whose error is small, unbiased or fed back. `suits_pulls` implies it, and `with_feedback`

@@ -100,7 +100,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         bandwidth-delay product; any other value is fixed.
     queue_bytes: `push` blocks while this many of the worker's bytes are unacknowledged.
     checksum: send a checksum with each array to detect corruption in transit.
-    lossless_pulls: with `2bit`, servers on other hosts send a round's result in a few bits per element, without loss.
+    lossless_pulls: servers on other hosts send the result of compressed pushes in a short form, without loss.
         With an optimizer on the servers, the worker then keeps a copy of the weights and of the optimizer's state.
     staleness: for asynchronous stores, how many rounds a worker may be ahead (`on_stale` block), or how many server
         updates old a gradient may be (drop and scale). Default: unbounded.

@@ -18,7 +18,7 @@ Number: TypeAlias = int | float | str
 Checked: TypeAlias = tuple[Payload, Context]
 
 _REQUIRED = ("params_type", "max_bytes", "encode", "check", "decode_add")
-_CLASS_ATTRIBUTES = ("params_type", "unit", "linear", "accumulates", "one_worker")
+_CLASS_ATTRIBUTES = ("params_type", "unit", "linear", "accumulates", "one_worker", "decodes_on_workers")
 
 
 class OnNonFinite(StrEnum):

@@ -65,12 +65,13 @@ class Destination:
 
     def pull(self, chunk: int, priority: int) -> Pull:
         key = self.key
+        server = key.server(chunk)
         return Pull(
-            server=key.server(chunk),
+            server=server,
             entry=self.entry(chunk),
             target=self.chunk(chunk),
             priority=priority,
-            receiver=self.receiver,
+            receiver=self.receiver.for_pull(server, chunk),
             counters=key.counters,
             contribution=key.contribution,
         )
@@ -116,13 +117,13 @@ class BucketDestination:
     """Where the pulled values of a bucket go: straight into `flats`, the memory of the caller's arrays.
 
     Only the uncompressed values of a synchronous store come in one frame. Compressed ones have a form for each key, and
-    asynchronous keys advance separately.
+    asynchronous keys advance separately. Keys with lossless pulls stay together where short answers would not pay.
     """
 
     def __init__(self, bucket: Bucket, flats: list[NDArray]) -> None:
         self.key = bucket
         self.flats = flats
-        self.parts = 1 if type(bucket.keys[0].receiver) is Receiver and bucket.keys[0].sync else len(flats)
+        self.parts = len(flats) if bucket.is_pulled_by_key() else 1
 
     def pulls(self, priority: int) -> Sequence[Pull]:
         """Return the parts that fill it."""
@@ -152,12 +153,16 @@ class BucketDestination:
             key.pulled_round = key.round
         return pulls
 
-    def single_pulls(self, entries: Sequence[ChunkEntry], priority: int) -> list[Pull]:
-        """Return a part for each key."""
+    def single_pulls(self, entries: Sequence[ChunkEntry], priority: int, is_split: bool = False) -> list[Pull]:
+        """Return a part for each key. `is_split`: they replace a `BucketPull`, and so take uncompressed values."""
+        server = self.key.server
         return [
-            Pull(self.key.server, entry, flat.view(np.uint8), priority, key.receiver, key.counters, key.contribution)
+            Pull(
+                server, entry, flat.view(np.uint8), priority,
+                key.receiver if is_split else key.receiver.for_pull(server, 0), key.counters, key.contribution,
+            )
             for key, entry, flat in zip(self.key.keys, entries, self.flats, strict=True)
-        ]
+        ]  # fmt: skip
 
 
 class BucketPull(Pull, kw_only=True):
@@ -176,7 +181,8 @@ class BucketPull(Pull, kw_only=True):
 
     def split(self) -> list[Pull]:
         """Return a part for each key."""
-        return self.operation.split(self, self.destination.single_pulls(self.asked.split(), self.priority))
+        pulls = self.destination.single_pulls(self.asked.split(), self.priority, is_split=True)
+        return self.operation.split(self, pulls)
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
         if frame_bytes(frame) != self.size:

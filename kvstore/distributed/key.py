@@ -14,7 +14,7 @@ from kvstore.compression.codec import Params
 from kvstore.compression.copies import LazyDifference
 from kvstore.compression.encoder import KeyEncoder, Prepared
 from kvstore.compression.policy import RAW, CompressionPolicy
-from kvstore.distributed.lossless import LosslessReceiver, suits_lossless_pulls
+from kvstore.distributed.lossless import LosslessContext, LosslessReceiver, suits_lossless_pulls
 from kvstore.distributed.receiver import HeldCopy, Receiver
 from kvstore.network.messages import ChunkEntry, KeyEntry
 from kvstore.shared_types import Key, OnStale
@@ -40,8 +40,8 @@ class DistKey:
 
     `entered` is False while servers do not wait for this worker's pushes yet (`startup/assign`); it then pulls
     the values as they are. `sent_as` counts the pushed bytes by codec. `staleness` is as in `Config`, with -1 for no
-    bound. With `extrapolated`, servers scale a sum up to make up for missing workers. With `lossless_pulls`, this
-    worker asks for such pulls where the compression allows them.
+    bound. With `extrapolated`, servers scale a sum up to make up for missing workers. With a `lossless` context,
+    this worker asks for lossless pulls where the compression allows them.
     """
 
     key: Key
@@ -62,7 +62,7 @@ class DistKey:
     sync: bool = True
     average: bool = False
     extrapolated: bool = False
-    lossless_pulls: bool = False
+    lossless: LosslessContext | None = None
     trainable: bool = True
     """False for a key that holds the sum of its last round: no optimizer or codec applies to it."""
     contribution: Contribution | None = None
@@ -131,16 +131,18 @@ class DistKey:
         elif codec is not None:
             if not isinstance(self.receiver, HeldCopy):
                 self.receiver = HeldCopy(self.key, self.elements, self.dtype, self.chunk_elements)
-        elif policy is not None and self._has_lossless_pulls(policy):
+        elif self.lossless is not None and self._has_lossless_pulls(policy):
             if not isinstance(self.receiver, LosslessReceiver):
-                self.receiver = LosslessReceiver(self.chunk_elements)
+                self.receiver = LosslessReceiver(
+                    self.lossless, self.key, self.rank, self.elements, self.dtype, self.chunk_elements
+                )
+            self.receiver.follow(self.params(policy))
         else:
             self.receiver = Receiver()
 
-    def _has_lossless_pulls(self, policy: CompressionPolicy) -> bool:
-        if not (self.lossless_pulls and self.sync) or self.template.row_sparse:
-            return False
-        return suits_lossless_pulls(policy.params_for(self.key, self.elements, self.dtype), self.elements, self.dtype)
+    def _has_lossless_pulls(self, policy: CompressionPolicy | None) -> bool:
+        is_dense_and_sync = self.sync and not self.template.row_sparse
+        return is_dense_and_sync and suits_lossless_pulls(self.params(policy), self.elements, self.dtype)
 
     @property
     def rounds_in_all(self) -> int:

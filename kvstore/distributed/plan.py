@@ -19,6 +19,7 @@ from kvstore.compression.concatenated import BucketEncoder, is_compressed
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.config import Config
 from kvstore.distributed.key import DistKey
+from kvstore.distributed.receiver import Receiver
 from kvstore.shared_types import MAX_ENTRIES, Key
 from kvstore.values.arrays import flat_memory
 from kvstore.values.chunks import group_by_size
@@ -48,6 +49,13 @@ class Bucket:
         self.nbytes = sum(key.nbytes for key in self.keys)
         self.params = self.keys[0].params(policy)
         self.encoder = BucketEncoder([key.encoder for key in self.keys], self.params)
+
+    def is_pulled_by_key(self) -> bool:
+        """Return whether each key needs an answer of its own, or the keys are expected to gain from that."""
+        first = self.keys[0]
+        if not first.sync or type(first.receiver) is Receiver:
+            return not first.sync
+        return sum([key.receiver.gain_by_itself(self.server, first.round) for key in self.keys]) > 0
 
 
 class Plan:

@@ -115,8 +115,9 @@ class Prefetcher:
             if room < 0:  # the pull of this key will prefetch the next ones
                 break
             target = np.empty(key.nbytes, np.uint8)
+            receiver = key.receiver.for_pull(key.server(0), 0)
             pulls[key] = Prefetch(
-                key.server(0), key.pull_entry(0), target, priority, key.receiver, key.counters, arrival=Handle("pull")
+                key.server(0), key.pull_entry(0), target, priority, receiver, key.counters, arrival=Handle("pull")
             )
 
         if pulls:

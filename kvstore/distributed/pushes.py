@@ -5,6 +5,7 @@ The push of a row-sparse key is in `rows/parts.py`. `traffic.py` and `prepare.py
 
 from __future__ import annotations
 
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
@@ -91,7 +92,9 @@ class DensePush(KeyPush):
 
         started = time.perf_counter()
         chunks: Iterable[EncodedChunk]
-        if len(key.chunks) == 1 and prepared.done is None and type(prepared.flat) is np.ndarray:
+        if (lock := key.receiver.codec_lock) is not None:
+            chunks = _each_holding(lock, steps_on(prepared.flat, key.encoder.encode(prepared)))
+        elif len(key.chunks) == 1 and prepared.done is None and type(prepared.flat) is np.ndarray:
             chunks = (key.encoder.encode_single(prepared),)
         else:
             chunks = steps_on(prepared.flat, key.encoder.encode(prepared))
@@ -106,6 +109,7 @@ class DensePush(KeyPush):
                 trace.add(ENCODE, key.key, self.round, started)
 
             push = self._part(chunk, priority)
+            key.receiver.note_push(push.server, push.entry, push.frame)
             parts: list[Part] = [push]
             if destination is not None:  # a chunk's result can arrive while later chunks are still being encoded
                 parts += [destination.pull(chunk.index + index, priority) for index in range(push.stands_for)]
@@ -167,6 +171,9 @@ class BucketPush(KeyPush):
             pushed = PushBucket(bucket.names, list(self.prepared.rounds), payload.sizes, payload.thresholds)
             entry = PushEntry(self.key.key, 0, self.round, payload.codec, terms=self.key.terms, bucket=pushed)
         push = Push(bucket.server, entry, frame_of(payload.data), priority, keys=len(bucket.keys))
+        if bucket.is_pulled_by_key():
+            for key, own in zip(bucket.keys, entry.split(push.frame), strict=True):
+                key.receiver.note_push(bucket.server, *own)
         yield [push], max(push.size, bucket.nbytes // 3)
 
 
@@ -204,6 +211,16 @@ class WithheldPush(KeyPush):
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         yield refusals([self.key], priority, self._error, _magnitude_of(self.key)), 0
+
+
+def _each_holding(lock: threading.Lock, chunks: Iterator[EncodedChunk]) -> Iterator[EncodedChunk]:
+    """Encode each chunk while holding `lock`. It is free in between, so that the other thread never waits for long."""
+    while True:
+        with lock:
+            chunk = next(chunks, None)
+        if chunk is None:
+            return
+        yield chunk
 
 
 def frame_of(data: Any) -> Frame:

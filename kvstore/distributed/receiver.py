@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+import threading
+
 import numpy as np
 import numpy.typing as npt
 from msgspec import structs
@@ -10,7 +13,7 @@ from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.copies import Difference, add_difference
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ProtocolError, UnknownNameError
-from kvstore.network.messages import ChunkEntry, ValueEntry
+from kvstore.network.messages import ChunkEntry, PushEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.shared_types import Frame, Key
 from kvstore.values.chunks import chunk_count, chunk_range
@@ -28,6 +31,19 @@ class Receiver:
     """The credit of pulls counts uncompressed bytes. These pulls get this many times as much."""
     late = False
     """Whether an answer has said that the key's rounds continue without this worker."""
+    codec_lock: threading.Lock | None = None
+    """What the key's codec must hold while it encodes, because this receiver decodes with it in another thread."""
+
+    def note_push(self, server: int, entry: PushEntry, frame: Frame) -> None:
+        """Note this worker's push of a chunk to a server, which the answer to its pull may build on."""
+
+    def for_pull(self, server: int, chunk: int) -> Receiver:
+        """Return the receiver for one pull of a chunk from a server."""
+        return self
+
+    def gain_by_itself(self, server: int, round: int) -> float:
+        """Return the bytes that a small key is expected to save if it is pulled by itself, and not in a bucket."""
+        return 0.0
 
     def lend(self) -> NDArray | None:
         """Return the copy of the value, if this receiver keeps one."""
@@ -81,6 +97,9 @@ class HeldCopy(Receiver):
         """The chunks that have moved out of `_values`, because it is lent and a pull had another target."""
         self._added: dict[int, Difference] | None = None
         """By chunk, for `take_differences`. None until its first call, so other borrowers keep no payloads."""
+
+    def gain_by_itself(self, server: int, round: int) -> float:
+        return math.inf  # the values of a bucket would not reach the copy
 
     def version(self, chunk: int) -> int:
         """Return the version of a chunk that is here, 0 for none."""

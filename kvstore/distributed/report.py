@@ -70,6 +70,7 @@ class Reporter:
             raw_bytes=sum(counts.raw_bytes for counts in counters), sent=dict(sent),
             raw_pulled_bytes=sum(key.raw_pulled_bytes for key in keys),
             pulled_bytes=sum(counts.pulled_bytes for counts in counters),
+            local_pulled_bytes=session.local_pulled_bytes if session else 0,
             only_zeros=bool(gradients) and all(key.encoder.sent.only_zeros for key in gradients),
             logged=self._logged.take(),
             groups=_groups(keys) if reports_groups else [], non_finite=self._logged.non_finite,

@@ -26,7 +26,7 @@ from kvstore.distributed.destination import finish_all
 from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.group import StoreGroup
 from kvstore.distributed.key import DistKey, collect
-from kvstore.distributed.lossless import crosses_network, wants_lossless_pulls
+from kvstore.distributed.lossless import LosslessContext, remote_servers
 from kvstore.distributed.prepare import check_placement
 from kvstore.distributed.report import Reporter
 from kvstore.distributed.settings import JobSettings
@@ -98,8 +98,11 @@ class DistStore(KVStore):
         self._checkpoints: DistCheckpoints = DistCheckpoints(
             config, state_machine, self._calls, self._settings, self._keys, self._opened, self._sync
         )
-        lossless_pulls = wants_lossless_pulls(config, self._member.servers)
-        common = KeySettings(self.rank, self._sync, average, lossless_pulls, lambda key: key in self._extrapolated)
+        remote = remote_servers(config, self._member.servers) if self._sync else frozenset()
+        lossless = LosslessContext.of(config, remote)
+        assert state_machine.session is not None
+        state_machine.session.watch_links(remote, None if lossless is None else lossless.costs)
+        common = KeySettings(self.rank, self._sync, average, lossless, lambda key: key in self._extrapolated)
         self._definitions = Definitions(
             config, common, self._keys, self._settings, self._assigner, self._comparer, self._counts, self._checkpoints
         )
@@ -111,9 +114,8 @@ class DistStore(KVStore):
         self._kept: list[Entry] = []
         self._member.step = lambda: self._participation.step
         self._member.raised_at = lambda: self._participation.raised_at
-        is_remote = self._sync and crosses_network(config, self._member.servers)
         self._member.report = Reporter(
-            lambda: [*self._keys.values()], self._logged, state_machine, self._participation, is_remote,
+            lambda: [*self._keys.values()], self._logged, state_machine, self._participation, bool(remote),
             self._checkpoints.failures.worst,
         )  # fmt: skip
         self._key_table = self._keys

@@ -49,7 +49,8 @@ class Report(Entry, frozen=True):
     `has_finished`, `first_step` and `straggler_seconds`: see `Participation`. `is_remote`: its store is synchronous,
     and reaches a server over a network. `failed_checkpoints`: how many of the latest have failed, and the last cause.
     `throughput`, `overhead_seconds` and `shortfall`: see `Participation` too. `link_seconds`: what the pushes take at
-    the link's best recent rate.
+    the link's best recent rate. `local_pulled_bytes`: the part of `pulled_bytes`, and of `raw_pulled_bytes`, that came
+    uncompressed from servers on its own host, if it has remote ones too.
     """
 
     seconds: float = 0.0
@@ -82,6 +83,7 @@ class Report(Entry, frozen=True):
     overhead_seconds: float = 0.0
     shortfall: str = ""
     link_seconds: float = 0.0
+    local_pulled_bytes: Count = 0
 
     @property
     def sent_bytes(self) -> int:

@@ -11,7 +11,7 @@ import sys
 from functools import lru_cache
 from typing import Any, TypeGuard
 
-import numpy as np
+import xxhash
 
 from kvstore.errors import ParameterError
 from kvstore.optimizer.adaptive import AdaGrad, Adam, AdamW, RmsProp
@@ -47,8 +47,11 @@ def rule_from_json(text: str) -> ElementwiseRule[Any]:
 
 
 def checksum(value: Array) -> int:
-    """Return the sum of a float32 array's bit patterns, modulo 2**32."""
-    return int(np.add.reduce(value.view(np.uint32), dtype=np.uint32))
+    """Return a 62-bit hash of a contiguous array's bytes.
+
+    A sum of the bit patterns would not do: two elements that are rounded in opposite directions would cancel out.
+    """
+    return xxhash.xxh3_64_intdigest(value.data) >> 2
 
 
 def has_standard_arithmetic() -> bool:

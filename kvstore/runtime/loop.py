@@ -13,9 +13,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Self
 
+from msgspec import structs
+
 from kvstore.config import Config, Throttle
 from kvstore.errors import KVStoreError, to_wire
-from kvstore.network.messages import Failed, Message
+from kvstore.network.messages import Ack, Failed, Message, Values
 from kvstore.network.transport import Transport
 from kvstore.network.wire import Wire
 from kvstore.runtime.state_machine import Action, Connect, Reconnect, Send, StateMachine
@@ -103,7 +105,10 @@ class Loop:
 
     def send(self, action: Send) -> bool:
         """Return False if no connection to the receiver stands."""
-        return self.transport.send(action.to, self.wire.encode(action.message, action.frames))
+        message = action.message
+        if type(message) in (Ack, Values):  # only now is the work done that a state machine's `now` preceded
+            message = structs.replace(message, sent_at=self._clock())
+        return self.transport.send(action.to, self.wire.encode(message, action.frames))
 
     def handle(self, sender: str, frames: Sequence[Frame]) -> None:
         """Give an arrived message to the state machine and do what it wants, or answer why the message was refused.

@@ -22,8 +22,12 @@ from kvstore.compression.codec import Codec, Context, Opened, Payload
 from kvstore.compression.codecs.none import NoneCodec
 from kvstore.compression.codecs.twobit import Quanta
 from kvstore.compression.levels import Grid, grid_of
+from kvstore.compression.registry import wire_name
+from kvstore.compression.sums import add_decoded
 from kvstore.errors import KVStoreError
-from kvstore.server.shard.lossless import CodedSum
+from kvstore.runtime.spare_memory import Reservation, SpareMemory
+from kvstore.server.shard.exact_forms import Pushed
+from kvstore.server.shard.lossless import Recipe
 from kvstore.server.shard.quorum import Attendance
 from kvstore.values.dtypes import accumulator
 from kvstore.values.update_terms import UpdateTerms
@@ -53,6 +57,39 @@ class Encoded(msgspec.Struct, frozen=True, eq=False, gc=False):
     opened: Opened = None
 
 
+class KeptPushes:
+    """The payloads of one round, kept after they were summed so that lossless pulls can forward them.
+
+    They are given up as soon as they cannot be forwarded, or even the shortest answer would exceed `max_bytes`.
+    """
+
+    def __init__(self, max_bytes: int, memory: SpareMemory) -> None:
+        self.pushed: dict[int, tuple[str, Payload]] | None = {}
+        self.max_bytes = max_bytes
+        self.memory = memory
+        self._reservations: list[Reservation] = []
+        self._kinds: set[bool] = set()
+        self._bytes = 0
+        self._largest = 0
+
+    def add(self, push: Encoded) -> None:
+        if self.pushed is None:
+            return
+        codec, size = push.codec, push.payload.nbytes
+        self._bytes += size
+        self._largest = max(self._largest, size)
+        self._kinds.add(codec.accumulates)  # increments and gradients are summed separately
+
+        is_forwardable = codec.decodes_on_workers and type(codec) is not NoneCodec and len(self._kinds) == 1
+        is_short = self._bytes - self._largest < self.max_bytes
+        if is_forwardable and is_short and (reservation := self.memory.reserve(size)) is not None:
+            self.pushed[push.context.rank] = wire_name(codec.params), push.payload
+            self._reservations.append(reservation)
+        else:
+            self.pushed = None
+            self._reservations.clear()
+
+
 class Aggregate(Attendance):
     """Pushes of one round. `add` checks a payload whole, so `finish` cannot fail for what it was given.
 
@@ -65,7 +102,8 @@ class Aggregate(Attendance):
         terms: by rank, those of its push.
         pull_bits: the most that a push has asked for, or 0.
         total: what the round came to, once it is complete: a sum, or why it is aborted.
-        coded: that sum for lossless pulls, if it has few levels.
+        kept: its payloads, if workers want lossless pulls.
+        recipe: for those pulls, once the round is complete.
     """
 
     def __init__(self, dtype: np.dtype[Any], new_array: NewArray = np.empty) -> None:
@@ -73,7 +111,8 @@ class Aggregate(Attendance):
         self.whole_key: Aggregate | None = None
         self.increments: Array | None = None
         self.total: Array | KVStoreError | None = None
-        self.coded: CodedSum | None = None
+        self.kept: KeptPushes | None = None
+        self.recipe: Recipe | None = None
         self.norms: dict[int, float] = {}
         self.work: dict[int, Work] = {}
         self.terms: dict[int, UpdateTerms] = {}
@@ -108,6 +147,8 @@ class Aggregate(Attendance):
             self._sent_indices[context.rank] = indices
         self.ranks.add(push.context.rank)
         self._has_increments |= codec.accumulates
+        if self.kept is not None:
+            self.kept.add(push)
         if len(self._held) < TOGETHER and not isinstance(codec, NoneCodec):
             return
         ready: list[Encoded] = []
@@ -156,6 +197,17 @@ class Aggregate(Attendance):
             return None
         thresholds = [push.opened.threshold for push in self._held.values() if isinstance(push.opened, Quanta)]
         return grid_of(thresholds) if len(thresholds) == len(self._held) else None
+
+    def forwardable(self) -> Pushed | None:
+        """Return the payloads that make up the whole sum, or None if they were not kept.
+
+        If they encode a whole key, the sum is a part of theirs.
+        """
+        kept = (self.whole_key or self).kept
+        ranks = self.ranks - self._empty
+        if kept is None or kept.pushed is None or not ranks or not ranks <= kept.pushed.keys():
+            return None
+        return {rank: kept.pushed[rank] for rank in ranks}
 
     def finish(self, writable: bool = True) -> Array:
         """Return the sum as a flat array of the accumulator's dtype; the aggregate is used up.
@@ -222,14 +274,11 @@ class Aggregate(Attendance):
 
     def _fold_encoded(self, pushes: list[Encoded]) -> None:
         codec, opened = pushes[0].codec, [push.opened for push in pushes]
-        if self._sum is None:
+        is_first = self._sum is None
+        if is_first:
             self._sum, self._owned = self._new_array(pushes[0].context.n, self._dtype), True
-            written = len(opened) if codec.linear else 1
-            codec.write_all(opened[:written], self._sum)
-            opened = opened[written:]
-        if opened:
-            self._make_writable()
-            codec.add_all(opened, self._sum)
+        self._make_writable()
+        add_decoded(codec, opened, self._sum, is_first)
 
     def _make_writable(self) -> None:
         if not self._owned and self._sum is not None:

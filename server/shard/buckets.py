@@ -17,18 +17,20 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 
 import msgspec
 import numpy as np
 
+from kvstore.compression.codec import Payload
 from kvstore.compression.concatenated import BucketPayload, count_shares, is_valid, joined_payload, sum_payloads
 from kvstore.compression.levels import grid_of
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import Push, PushEntry
 from kvstore.network.messages.data import PullBucket
 from kvstore.server.shard.aggregate import Aggregate
+from kvstore.server.shard.exact_forms import Pushed
 from kvstore.server.shard.keys import KeyTable
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
@@ -185,6 +187,8 @@ class HeldBuckets:
 
         for stored, chunk in found:
             stored.pulled_bytes += chunk.size * chunk.dtype.itemsize
+            if chunk.lossless.is_wanted:
+                chunk.lossless.note_terms(rank, None)
         values = np.concatenate([chunk.value for _, chunk in found])
         return sum([chunk.version for _, chunk in found]), values.view(np.uint8).data
 
@@ -229,16 +233,31 @@ def _apply(holds: Sequence[HeldBucket]) -> bool:
     complete.ranks.update(entries)
     complete.terms = {rank: entry.terms for rank, entry in entries.items() if entry.terms is not None}
 
-    # Only sums of `2bit` pushes lie on a grid, which allows lossless pulls.
+    # Lossless pulls can use the grid on which a sum of `2bit` pushes lies, or the pushes themselves.
     thresholds = zip(*(payload.thresholds for payload in payloads), strict=True)
     grids = list(map(_grid_of, thresholds)) or [None] * len(members)
+    by_rank = dict(zip(entries, payloads, strict=True))
     stop = 0
-    for (updates, chunk), size, grid in zip(members, payloads[0].sizes, grids, strict=True):
+    payload_stop = 0
+    for index, ((updates, chunk), size, grid) in enumerate(zip(members, payloads[0].sizes, grids, strict=True)):
         updates.stored.raw_bytes += 4 * chunk.size * len(payloads)
         updates.stored.received_bytes += size * len(payloads)
         stop += chunk.size
-        updates.apply_sum(chunk, complete, total[stop - chunk.size : stop].copy(), grid)  # a view would keep it all
+        payload_stop += size
+
+        is_forwardable = chunk.lossless.is_wanted and payloads[0].thresholds
+        pushed = _pushes_of_key(by_rank, index, slice(payload_stop - size, payload_stop)) if is_forwardable else None
+        own_total = total[stop - chunk.size : stop].copy()  # a view would keep it all
+        updates.apply_sum(chunk, complete, own_total, grid, pushed)
     return True
+
+
+def _pushes_of_key(by_rank: Mapping[int, BucketPayload], index: int, part: slice) -> Pushed:
+    """Return each rank's `2bit` push of the key that comes at `index` in a bucket, and has that `part` of its bytes."""
+    return {
+        rank: (payload.codec, Payload(memoryview(payload.data)[part], {"threshold": payload.thresholds[index]}))
+        for rank, payload in by_rank.items()
+    }
 
 
 def _payload(pushes: Sequence[HeldPush]) -> BucketPayload:

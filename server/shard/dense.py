@@ -14,11 +14,11 @@ from kvstore.compression.registry import codec_named
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import ChunkEntry, PushEntry, ReadState, ValueEntry, WriteState
 from kvstore.optimizer.replay import is_replayable
-from kvstore.optimizer.spec import Optimizer
+from kvstore.optimizer.spec import Optimizer, State
 from kvstore.runtime.state_machine import Send
-from kvstore.server.shard.aggregate import Aggregate, Array, Encoded, NewArray
+from kvstore.server.shard.aggregate import Aggregate, Array, Encoded, KeptPushes, NewArray
 from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
-from kvstore.server.shard.lossless import Recipe, lossless_answer, recipe_of_sum, recipe_of_update
+from kvstore.server.shard.lossless import Recipe, describe_update
 from kvstore.server.shard.publish import publish, value_for
 from kvstore.server.shard.stored import INTEGERS, JOINT, StoredChunk, StoredKey
 from kvstore.shared_types import Frame
@@ -30,7 +30,6 @@ class DenseChunk(StoredChunk):
     """A range of the flat key."""
 
     _digest = 0, ""  # a version, and the digest of its value
-    _recipe: Recipe | None = None  # of the latest round, for lossless pulls
 
     def new_round(self, new_array: NewArray) -> Aggregate:
         return Aggregate(self.dtype, new_array)
@@ -58,7 +57,7 @@ class DenseChunk(StoredChunk):
         if len(rounds) == 1:
             own_round.add(push)
         else:  # it is summed once for all chunks, and each takes its part of the sum
-            whole_key = own_round.whole_key or Aggregate(stored.dtype)
+            whole_key = own_round.whole_key or _round_of_whole_key(stored, own_round)
             whole_key.screen = own_round.screen
             whole_key.add(push)
             for chunk, open_round in rounds.items():
@@ -88,9 +87,12 @@ class DenseChunk(StoredChunk):
         return codec
 
     def store_sum(self, stored: StoredKey, total: Array) -> None:
-        coded = self._next_round(JOINT).coded if self.unsent is None else None  # `unsent` joins the sum
+        is_plain_sum = self.unsent is None and stored.pull_codec is None  # `unsent` would join the sum
+        recipe = self._next_round(JOINT).recipe if is_plain_sum else None
+        self.lossless.take_recipe()
         publish(stored, self, total, is_sum=True)
-        self._recipe = None if coded is None else recipe_of_sum(coded, self.version)
+        if recipe is not None:
+            self.lossless.finish_recipe(recipe, self.version, total)
         if stored.trainable:  # in a checkpoint, a float key with steps must have the optimizer's state
             self.step += 1
 
@@ -102,6 +104,7 @@ class DenseChunk(StoredChunk):
             rule.checked_update, key=stored.key, shape=stored.shape, offset=self.start, grad=total, step=self.step + 1
         )
         bits = self._next_round(owner).pull_bits
+        earlier = [(chunk.lossless.take_recipe(), chunk.state) for chunk in chunks]
         if stored.on_one_server:
             whole = np.concatenate([chunk.master for chunk in chunks])
             new, state = update(value=whole, state=stored.state)
@@ -110,14 +113,15 @@ class DenseChunk(StoredChunk):
                 publish(stored, chunk, new[chunk.span], is_sum=False, feedback=rule.pull_feedback, bits=bits)
                 chunk.state = {name: array[chunk.span] for name, array in state.items()}
         else:
-            before, self._recipe = self._recipe, None  # a rule that fails may have changed its state
-            coded = self._next_round(owner).coded if self.master is self._value else None  # workers have the value
             new, state = update(value=self.master, state=self.state)
             publish(stored, self, new, is_sum=False, feedback=rule.pull_feedback, bits=bits)
             self.state = state
-            if coded is not None and is_replayable(rule):
-                self._recipe = recipe_of_update(coded, self.version, rule, self.key, self.step + 1, new, state, before)
-        for chunk in chunks:
+
+        step = self.step + 1
+        for chunk, (earlier_recipe, earlier_state) in zip(chunks, earlier, strict=True):
+            recipe = chunk.open[owner, chunk.done[owner] + 1].recipe
+            if recipe is not None and stored.pull_codec is None:
+                _offer_update(chunk, recipe, rule, step, earlier_recipe, earlier_state)
             chunk.step += 1
 
     def _next_round(self, owner: int) -> Aggregate:
@@ -127,18 +131,19 @@ class DenseChunk(StoredChunk):
         """Nothing is kept of it: the answer to a pull does not depend on the push."""
 
     def answer(
-        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None
+        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None, rank: int = 0
     ) -> list[tuple[ValueEntry, Frame]]:
         if asked.rows is not None:
             raise ProtocolError(f"key {self.key!r} is dense, but a request treats it as row-sparse", key=self.key)
-        if asked.lossless >= 0:
-            self.lossless_wanted = True
+        if asked.lossless is not None or self.lossless.is_wanted:
+            self.lossless.note_terms(rank, asked.lossless)
         if asked.digest:
             digest = self._current_digest()
             if digest in (asked.digest, ZEROS):  # the worker needs no payload
                 return [(ValueEntry(asked, self.version, digest=digest), b"")]
-        if asked.lossless >= 0:
-            return [lossless_answer(asked, self._recipe, self.version, self.value, self.state)]
+        if asked.lossless is not None:
+            short = self.lossless.answer(asked, rank, self.version, self.master, self.state)
+            return [short or (ValueEntry(asked, self.version), self.value.view(np.uint8).data)]
         return [value_for(self, asked)]
 
     def _current_digest(self) -> str:
@@ -153,6 +158,34 @@ class DenseChunk(StoredChunk):
         self, message: WriteState, frames: Sequence[Frame], stored: StoredKey, optimizer: Optimizer[Any] | None
     ) -> None:
         write_state(message, frames, stored, self, optimizer)
+
+
+def _round_of_whole_key(stored: StoredKey, first: Aggregate) -> Aggregate:
+    """Return an empty round for pushes that encode a whole key. It keeps them if the `first` chunk's round would."""
+    whole_key = Aggregate(stored.dtype)
+    if first.kept is not None:
+        whole_key.kept = KeptPushes(stored.elements * stored.dtype.itemsize, first.kept.memory)
+    return whole_key
+
+
+def _offer_update(
+    chunk: StoredChunk,
+    recipe: Recipe,
+    rule: Optimizer[Any],
+    step: int,
+    earlier_recipe: Recipe | None,
+    earlier_state: State | None,
+) -> None:
+    """Let lossless pulls repeat the update that `rule` has just made to a chunk, if the rule allows that."""
+    if not is_replayable(rule):
+        return
+
+    # Workers hold the state that the previous recipe led to. The update may have started from another one.
+    if chunk.state and (earlier_recipe is None or earlier_recipe.state is not earlier_state):
+        recipe.is_repeatable = False
+    recipe.state = chunk.state
+    describe_update(recipe, rule, chunk.key, step)
+    chunk.lossless.finish_recipe(recipe, chunk.version, chunk.master)
 
 
 def _pushes_to(chunk: StoredChunk, owner: int) -> ChunkPushes:

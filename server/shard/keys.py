@@ -8,6 +8,7 @@ import numpy as np
 
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.errors import KeyNotInitializedError
+from kvstore.runtime.spare_memory import SpareMemory
 from kvstore.runtime.trace import Timer
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.async_updates import AsyncUpdates
@@ -25,7 +26,12 @@ class KeyTable:
     """Each key has an entry in `stored` and one in `updates`. `policy` is the compression setting in force."""
 
     def __init__(
-        self, quorum: Quorum, optimizers: Optimizers, new_array: NewArray = np.empty, timer: Timer | None = None
+        self,
+        quorum: Quorum,
+        optimizers: Optimizers,
+        new_array: NewArray = np.empty,
+        timer: Timer | None = None,
+        memory: SpareMemory | None = None,
     ) -> None:
         self.stored: dict[Key, StoredKey] = {}
         self.updates: dict[Key, Updates] = {}
@@ -35,6 +41,7 @@ class KeyTable:
         self._optimizers = optimizers
         self._new_array = new_array
         self._timer = timer
+        self._memory = memory
 
     def add(self, stored: StoredKey) -> Updates:
         """Add a key, or replace the one of that name."""
@@ -47,7 +54,9 @@ class KeyTable:
 
     def new_updates(self, stored: StoredKey) -> Updates:
         if stored.sync:
-            return SyncUpdates(stored, self._quorum, self._optimizers, self._new_array, self._timer)
+            return SyncUpdates(
+                stored, self._quorum, self._optimizers, self._new_array, self._timer, memory=self._memory
+            )
         return AsyncUpdates(stored, self._quorum, self._optimizers, self.staleness, self._new_array, self._timer)
 
     def set_policy(self, policy: CompressionPolicy | None, flush: bool) -> None:

@@ -33,6 +33,7 @@ from kvstore.network.shared import SharedTransport
 from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.loop import Loop, failure_of
 from kvstore.runtime.member import Member, MemberState, MemberStateMachine
+from kvstore.runtime.spare_memory import SpareMemory
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
 from kvstore.runtime.thread import avoid_preempting
 from kvstore.runtime.trace import Timer, Trace
@@ -67,9 +68,10 @@ class ServerStateMachine(MemberStateMachine):
         write: Submit = at_once,
         timer: Timer | None = None,
         run: RunTasks = in_order,
+        memory: SpareMemory | None = None,
     ) -> None:
         self.member = member
-        self.shard = Shard(config, member.roster, new_array, timer, run)
+        self.shard = Shard(config, member.roster, new_array, timer, run, memory)
         self._config = config
         self._mailbox = Mailbox()
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
@@ -265,7 +267,7 @@ def run_server(
             )  # fmt: skip
             server = ServerStateMachine(
                 config, member, transport.empty, compiler.submit, writer.submit, trace.step if trace else None,
-                in_parallel,
+                in_parallel, SpareMemory(),
             )  # fmt: skip
             loop = Loop.for_job(config, server, transport)
             loop.perform(server.member.join(time.monotonic()))

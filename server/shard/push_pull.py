@@ -215,7 +215,7 @@ class PushPull:
         left_out = rank in chunk.left_out.get(entry.round, ())
         # The round of a replacement may have its predecessor's push.
         pusher = None if entry.rows is None or self._quorum.roster.worker(rank).incarnation else rank
-        for value, frame in chunk.answer(entry, ids, updates.owner(rank), pusher):
+        for value, frame in chunk.answer(entry, ids, updates.owner(rank), pusher, rank):
             if value.missed:  # a worker that is catching up asks for the same differences again after a reconnection
                 chunk.history.note(rank, entry.held)
             else:

@@ -28,6 +28,7 @@ from kvstore.network.messages.broadcast import Supply
 from kvstore.network.messages.participation import AnnouncePosition
 from kvstore.network.messages.rows import ReadRows, WriteRows
 from kvstore.runtime.roster import RosterCopy
+from kvstore.runtime.spare_memory import SpareMemory
 from kvstore.runtime.state_machine import Action, Send
 from kvstore.runtime.trace import Timer
 from kvstore.server.shard.addresses import WorkerAddresses
@@ -56,15 +57,16 @@ class Shard:
         new_array: NewArray = np.empty,
         timer: Timer | None = None,
         run: RunTasks = in_order,
+        memory: SpareMemory | None = None,
     ) -> None:
-        """`run` applies the chunks of one message."""
+        """`run` applies the chunks of one message. `memory` limits what is kept for lossless pulls."""
         self.quorum = Quorum(config.num_workers, roster)
         self.addresses = WorkerAddresses(config.num_workers, roster)
         self.compression: str | None = None
         self._optimizers = Optimizers()
         self._installers: dict[Key | None, InstalledOptimizer] = {}
         """For the store's optimizer under None, and for those of single row-sparse keys."""
-        self._keys = KeyTable(self.quorum, self._optimizers, new_array, timer)
+        self._keys = KeyTable(self.quorum, self._optimizers, new_array, timer, memory)
         self.stored = self._keys.stored
         self.staleness = self._keys.staleness
         self._out = Outbox(config.message_bytes)

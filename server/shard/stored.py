@@ -20,6 +20,7 @@ from kvstore.optimizer.spec import Optimizer
 from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.aggregate import Aggregate, Array, NewArray
 from kvstore.server.shard.history import Difference, History
+from kvstore.server.shard.lossless import LosslessPulls
 from kvstore.shared_types import Frame, Key, Number, OnStale
 from kvstore.values.dtypes import accumulator, named_dtype
 from kvstore.values.rows import Rows
@@ -70,8 +71,6 @@ class StoredChunk(ABC):
     difference: Difference | None = None
     history: History = field(default_factory=History)
     unsent: Array | None = None
-    lossless_wanted: bool = False
-    """Whether a worker has asked for lossless pulls. Until then no sum is encoded for them."""
     after_round: Callable[[], None] | None = None
     """Called after each round or push that was applied: a periodic checkpoint waits for one."""
     _decode: Callable[[], Array] | None = None  # makes the value, if `defer_value` has put that off
@@ -79,6 +78,7 @@ class StoredChunk(ABC):
 
     def __post_init__(self) -> None:
         self.size, self.dtype = self._value.size, self._value.dtype
+        self.lossless = LosslessPulls(self._value.nbytes)
 
     @property
     def value(self) -> Array:
@@ -145,6 +145,7 @@ class StoredChunk(ABC):
     def forget_worker(self, rank: int) -> None:
         """Drop what is kept for the process that had this rank, so that it is not attributed to a replacement."""
         self.history.forget(rank)
+        self.lossless.forget_worker(rank, max([self.round, *(number for _, number in self.open)]))
 
     @abstractmethod
     def new_round(self, new_array: NewArray) -> Aggregate:
@@ -179,9 +180,9 @@ class StoredChunk(ABC):
 
     @abstractmethod
     def answer(
-        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None
+        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None, rank: int = 0
     ) -> list[tuple[ValueEntry, Frame]]:
-        """Return the answer to a pull, in one or more pieces. `ids` are the row numbers that came with it.
+        """Return the answer to a pull of `rank`, in one or more pieces. `ids` are the row numbers that came with it.
 
         `pusher` is the rank whose push of the round the receiver still holds. Raises ProtocolError or PayloadError.
         """

@@ -9,13 +9,17 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.compression.levels import Grid, encode_levels
+from kvstore.compression.levels import Grid
+from kvstore.compression.sums import rescaled
 from kvstore.errors import KVStoreError, PeerLeftError, PeerLostError, ServerError
 from kvstore.network.messages import Gone, PushEntry
+from kvstore.network.messages.data import ForwardedEntry, LosslessEntry
 from kvstore.optimizer.replay import is_replayable
 from kvstore.optimizer.spec import Optimizer
-from kvstore.server.shard.aggregate import Aggregate, Array, widest_integer
-from kvstore.server.shard.lossless import CodedSum
+from kvstore.runtime.spare_memory import SpareMemory
+from kvstore.server.shard.aggregate import Aggregate, Array, KeptPushes, widest_integer
+from kvstore.server.shard.exact_forms import Form, ForwardedPushes, Levels, Pushed, SparseSum
+from kvstore.server.shard.lossless import Recipe
 from kvstore.server.shard.publish import publish
 from kvstore.server.shard.stored import INTEGERS, JOINT, StoredChunk, StoredKey
 from kvstore.server.shard.updates import Updates, finish_round
@@ -27,14 +31,23 @@ log = logging.getLogger("kvstore.server")
 class SyncUpdates(Updates):
     """The value is the sum of the last round, or what the optimizer makes of the old value and that sum."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, memory: SpareMemory | None = None, **kwargs: Any) -> None:
+        """`memory` limits what is kept for lossless pulls. The other arguments are those of `Updates`."""
         super().__init__(*args, **kwargs)
+        self._memory = memory or SpareMemory.unlimited()
         self._saved_only: dict[int, tuple[int, KVStoreError]] = {}
         """By chunk, the first round that was completed only for a checkpoint, and the error that its pulls get."""
         self._has_warned_of_rounding = False
 
     def owner(self, rank: int) -> int:
         return JOINT
+
+    def _open_round(self, chunk: StoredChunk, owner: int, number: int) -> Aggregate:
+        if (open_round := chunk.open.get((owner, number))) is None:
+            open_round = super()._open_round(chunk, owner, number)
+            if chunk.lossless.is_wanted and self._has_lossless_pulls(self._rule()):
+                open_round.kept = KeptPushes(chunk.size * chunk.dtype.itemsize, self._memory)
+        return open_round
 
     def _admit(self, rounds: Iterable[Aggregate], rank: int, entry: PushEntry) -> None:
         if self.stored.average and self.stored.dtype.kind in INTEGERS:
@@ -73,64 +86,91 @@ class SyncUpdates(Updates):
 
     def _total(self, chunk: StoredChunk, complete: Aggregate) -> Array:
         rule = self._rule()
-        grid = complete.grid() if chunk.lossless_wanted or rule is not None else None
+        grid = complete.grid() if chunk.lossless.is_wanted else None
+        earlier_increments = complete.increments
         total = complete.finish(writable=rule is not None or self.stored.average)
-        return self._gradient(chunk, complete, total, grid, rule)
+        if chunk.lossless.is_wanted:
+            self._prepare_lossless(chunk, complete, total, grid, complete.forwardable(), earlier_increments)
+        complete.kept = None
+        return self._scaled(total, complete, rule)
 
-    def apply_sum(self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid | None) -> None:
-        """Apply the next round of a chunk of a bucket. `total` is its part of the sum of `complete`."""
+    def apply_sum(
+        self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid | None, pushed: Pushed | None
+    ) -> None:
+        """Apply the next round of a chunk of a bucket.
+
+        `total` is its part of the sum of `complete`. `grid` and `pushed` are for lossless pulls.
+        """
         stored = self.stored
         rule = self._rule()
-        if rule is None and not (chunk.lossless_wanted or stored.average or stored.extrapolated):
+        if rule is None and not (chunk.lossless.is_wanted or stored.average or stored.extrapolated):
             publish(stored, chunk, total, is_sum=True)  # as below, in a third of the time
             chunk.step += stored.trainable
             finish_round(chunk, JOINT, None)
             return
 
-        complete.coded = None
+        complete.recipe = None
         chunk.open[JOINT, chunk.done[JOINT] + 1] = complete
-        gradient = self._gradient(chunk, complete, total, grid, rule)
-        finish_round(chunk, JOINT, self._update([chunk], gradient, JOINT))
-
-    def _gradient(
-        self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid | None, rule: Optimizer[Any] | None
-    ) -> Array:
-        """Return the scaled sum, after encoding it for lossless pulls if it lies on a `grid`."""
-        # With an optimizer, the first lossless answer says how many levels the next ones may have.
-        if grid is not None and (chunk.lossless_wanted or rule is not None) and self._has_lossless_pulls(rule):
-            complete.coded = self._coded(chunk, complete, total, grid)
-        return self._scaled(total, complete, rule)
+        if chunk.lossless.is_wanted:
+            self._prepare_lossless(chunk, complete, total, grid, pushed, None)
+        finish_round(chunk, JOINT, self._update([chunk], self._scaled(total, complete, rule), JOINT))
 
     def _has_lossless_pulls(self, rule: Optimizer[Any] | None) -> bool:
+        """Return whether a worker can compute this key's value from the gradient of a round."""
         stored = self.stored
-        if stored.pull_codec is not None or stored.dtype != np.float32:
+        if stored.pull_codec is not None or stored.row_sparse or stored.dtype.kind in INTEGERS:
             return False
-        return rule is None or (is_replayable(rule) and not stored.on_one_server)
+        return rule is None or is_replayable(rule)
 
-    def _coded(self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid) -> CodedSum | None:
-        """Encode a sum for lossless pulls. Its table is scaled as the sum will be, so the two stay equal."""
-        if not chunk.lossless_wanted:
-            return CodedSum(2 * grid.reach + 1)
-        codes = encode_levels(total, grid)
-        if codes is None:
-            return None
-        table = self._scaled(grid.levels(), complete, self._rule())
-        return CodedSum(table.size, b"".join([table.data, codes.data]))
+    def _prepare_lossless(
+        self,
+        chunk: StoredChunk,
+        complete: Aggregate,
+        total: Array,
+        grid: Grid | None,
+        pushed: Pushed | None,
+        earlier_increments: Array | None,
+    ) -> None:
+        """Give a `complete` round the recipe for lossless pulls. `total` is its sum, which is not rescaled yet."""
+        rule = self._rule()
+        chunk.lossless.note_round()
+        if not self._has_lossless_pulls(rule):
+            return
+
+        number = chunk.done[JOINT] + 1
+        divisor, factor = self._scale(complete)
+        is_whole = complete.whole_key is not None
+        forms: list[Form] = []
+        if grid is not None and total.dtype == np.float32:
+            forms.append(Levels(total, grid, rescaled(grid.levels(), divisor, factor)))
+
+        # All chunks of a key that is pushed whole must choose alike, and only pushes bring new increments to a worker.
+        if not is_whole and complete.increments is None:
+            forms.append(SparseSum(total, divisor, factor))
+        if pushed is not None:
+            entry = LosslessEntry("pushes", len(pushed), divisor, factor, ForwardedEntry(number, is_whole))
+            share = chunk.size / self.stored.elements if is_whole else 1.0
+            forms.append(ForwardedPushes(pushed, entry, is_carrier=not (is_whole and chunk.index), share=share))
+
+        complete.recipe = Recipe(number, forms, self._memory, increments=complete.increments)
+        chunk.lossless.begin_recipe(complete.recipe, rule is not None, earlier_increments)
+
+    def _scale(self, complete: Aggregate) -> tuple[int, float]:
+        """Return the divisor that turns a round's sum into a mean, and the factor that makes up for missing workers."""
+        gradients = max(complete.gradients, 1)  # without any, the total is zero
+        if self.stored.average:
+            return gradients, 1.0
+        return 1, self._quorum.num_workers / gradients if self.stored.extrapolated else 1.0
 
     def _scaled(self, total: Array, complete: Aggregate, rule: Optimizer[Any] | None) -> Array:
         """Turn a round's sum into a mean, or make up for missing workers, where that is asked for; perhaps in place."""
-        stored = self.stored
         if rule is not None and rule.mean:
             return _divided(total, complete.senders())
-        gradients = max(complete.gradients, 1)  # without any, the total is zero
-        if stored.average and stored.dtype.kind in INTEGERS:
-            return self._mean_of_integers(total, gradients)
-        if stored.average:
-            return _divided(total, gradients)
-        if stored.extrapolated and gradients != self._quorum.num_workers:
-            factor = self._quorum.num_workers / gradients
-            return (total * factor).astype(total.dtype, copy=False)
-        return total
+        divisor, factor = self._scale(complete)
+        if self.stored.average and self.stored.dtype.kind in INTEGERS:
+            return self._mean_of_integers(total, divisor)
+        scaled: Array = rescaled(total, divisor, factor)
+        return scaled
 
     def _mean_of_integers(self, total: Array, count: int) -> Array:
         """Return total / count in the key's dtype: rounded down, or a logical or for booleans. Warn if that differs.

@@ -287,10 +287,11 @@ class _Model:
                 self.waiting[key, worker.rounds[key]].append(place)
 
     def max_bytes_of_pull(self, key: Key) -> int:
-        """A lossless pull may also fetch the optimizer's two moments, so that the worker can repeat updates."""
-        codec = self.codec_of(key) or {}
-        has_state = "rate_limit" in self.program.settings and codec.get("type") == "2bit" and self.optimizer is not None
-        return self.program.keys[key].nbytes * (3 if has_state else 1)
+        """A lossless pull may also fetch the optimizer's two moments, and the master weights of a half-precision key."""
+        spec = self.program.keys[key]
+        if "rate_limit" in self.program.settings and self.codec_of(key) is not None and self.optimizer is not None:
+            return 3 * max(spec.nbytes, 4 * spec.size)
+        return spec.nbytes
 
     def answer(self, place: Place, key: Key) -> None:
         if place in self.expected.errors:

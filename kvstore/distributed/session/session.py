@@ -50,13 +50,14 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from operator import attrgetter
 
 from kvstore.compression.kernels.threads import RunTasks, in_order
 from kvstore.config import Config
 from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, part_address
+from kvstore.distributed.pull_costs import LinkTimer, PullCosts
 from kvstore.distributed.receiver import PullAgainError
 from kvstore.distributed.session.lane import Lane
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
@@ -134,6 +135,15 @@ class Session:
         """The version of each chunk that was pulled last."""
         self._awaited: dict[int, Key] = {}
         """By rank, a key whose pull waits for a push of this worker, which has pushed nothing since."""
+        self._remote: frozenset[str] = frozenset()
+        self._link_timer: LinkTimer | None = None
+        self.local_pulled_bytes = 0
+        """The uncompressed bytes from servers on this host, in a job that also has remote ones."""
+
+    def watch_links(self, remote: Collection[int], costs: PullCosts | None) -> None:
+        """Note the ranks of the servers that lie across a network, and time their answers for lossless pulls."""
+        self._remote = frozenset(map(server_address, remote))
+        self._link_timer = None if costs is None else costs.link
 
     def queue(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
         """Queue parts of an operation, which may come in several batches, and return the requests among them.
@@ -177,8 +187,10 @@ class Session:
             raise ProtocolError(f"message from {sender}, which is not a server of this job")
         match message:
             case Values(entries=entries) if sender != SCHEDULER:
-                self._receive_values(lane, entries, frames, now)
+                self._receive_values(lane, entries, frames, message.sent_at, now)
             case Ack(sequences=sequences):
+                if self._link_timer is not None and sender in self._remote:
+                    self._link_timer.note_message(sender, message.sent_at, now)
                 for sequence in sequences:
                     self._receive_answer(lane, sequence, (message, ()), now)
             case AllGathered() | Piece() | Declared() | State() | Status():
@@ -281,7 +293,9 @@ class Session:
                 self.fail(operation, error)
             self._forget_ended()
 
-    def _receive_values(self, lane: Lane, entries: Sequence[ValueEntry], frames: Sequence[Frame], now: float) -> None:
+    def _receive_values(
+        self, lane: Lane, entries: Sequence[ValueEntry], frames: Sequence[Frame], sent_at: float, now: float
+    ) -> None:
         if len(entries) != len(frames):
             raise ProtocolError(f"{len(entries)} values but {len(frames)} frames from {lane.address}")
         fills: list[tuple[Pull, ValueEntry, Frame]] = []
@@ -303,6 +317,8 @@ class Session:
                 fills.append((pull, value, frame))
         if fills and (first := fills[0][0]).operation.pushed_bytes:
             self._downlink.deliver(first.departure, sum(map(frame_bytes, frames)), now)
+        if fills and self._remote:
+            self._note_transfer(lane, fills, sent_at, now)
         try:
             errors = self._fill_all(fills)
         except Exception:  # of a user's codec; the other workers still need this worker's later pushes
@@ -318,6 +334,18 @@ class Session:
             if error is not None:
                 self.fail(pull.operation, error)
             self._part_done(pull.operation, now)
+
+    def _note_transfer(
+        self, lane: Lane, fills: Sequence[tuple[Pull, ValueEntry, Frame]], sent_at: float, now: float
+    ) -> None:
+        """Count the values of one message, in a job with remote servers."""
+        if lane.address not in self._remote:
+            self.local_pulled_bytes += sum([frame_bytes(frame) for _, value, frame in fills if value.codec == "none"])
+        elif self._link_timer is not None:
+            chunks = [(value.asked.key, value.asked.chunk) for _, value, _ in fills if value.asked.lossless is not None]
+            size = sum([frame_bytes(frame) for _, _, frame in fills])
+            saved = sum([max(pull.size - frame_bytes(frame), 0) for pull, value, frame in fills if value.lossless])
+            self._link_timer.note_values(lane.address, sent_at, now, chunks, size, size + saved)
 
     def _fill_all(self, fills: Sequence[tuple[Pull, ValueEntry, Frame]]) -> list[KVStoreError | PullAgainError | None]:
         needs_decoding = any(value.codec not in ("none", ROWS) for _, value, _ in fills)

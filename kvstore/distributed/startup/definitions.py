@@ -10,6 +10,7 @@ from kvstore.distributed.checkpoint.interface import DistCheckpoints
 from kvstore.distributed.destination import Destination
 from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.key import DistKey
+from kvstore.distributed.lossless import LosslessContext
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.startup.assign import Assigner
@@ -32,7 +33,7 @@ class KeySettings(NamedTuple):
     rank: int
     sync: bool
     average: bool
-    lossless_pulls: bool
+    lossless: LosslessContext | None
     is_extrapolated: Callable[[Key], bool]
 
 
@@ -122,7 +123,7 @@ class Definitions:
             rank=common.rank, on_one_server=on_one_server, sync=common.sync, average=average,
             staleness=-1 if config.staleness is None else config.staleness,
             on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=common.is_extrapolated(key),
-            lossless_pulls=common.lossless_pulls, trainable=trainable,
+            lossless=common.lossless, trainable=trainable,
         )  # fmt: skip
         new.encoder.earlier = self._checkpoints.round_offset
         new.follow(self._settings.compression)

@@ -67,7 +67,7 @@ __all__ = [
     "Values", "Waiting", "WriteFinal", "WriteSnapshot", "WriteState",
 ]  # fmt: skip
 
-PROTOCOL_VERSION = 23
+PROTOCOL_VERSION = 24
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress

@@ -98,13 +98,31 @@ class PushEntry(Entry, frozen=True):
         ]
 
 
+class LosslessTerms(Entry, frozen=True):
+    """The terms on which a worker takes a short, exact form of a chunk (`server/shard/lossless.py`).
+
+    Attributes:
+        arrays: how many arrays of the chunk's size it takes in a copy, the weights included.
+        takes_pushes: whether it takes other workers' payloads.
+        has_own_push: whether it still holds its own payload of the round that it asks for.
+        price_of_decode: the bytes that its link carries in the time for which it decodes one payload or sum.
+        price_of_answer: the same for the rest of its work on a short answer, such as the optimizer's update.
+    """
+
+    arrays: Count = 0
+    takes_pushes: bool = True
+    has_own_push: bool = False
+    price_of_decode: Count = 0
+    price_of_answer: Count = 0
+
+
 class ChunkEntry(Entry, frozen=True):
     """A chunk at `round` pushes of the asking worker and `epoch` assignments. Used by `Pull` and echoed by `Values`.
     `report_aborts_after`: if a later round up to `round` was aborted, the answer is Failed.
     `held`: the version of the chunk that the worker has, 0 for none yet; -1: it keeps none, and takes raw values.
     `digest`: of bytes that the worker has, and need not be sent (`kvstore/values/digests`).
     `empty`: the worker only waits for the round, and the answer has no payload.
-    `lossless`: unless it is -1, the answer may have a `LosslessEntry`, with at most so many arrays of state.
+    `lossless`: unless it is None, the answer may have a `LosslessEntry`.
     `bucket`: the entry stands for the pulls of these keys. `key` is the first."""
 
     key: Key
@@ -116,7 +134,7 @@ class ChunkEntry(Entry, frozen=True):
     digest: str = ""
     rows: RowQuery | None = None
     empty: bool = False
-    lossless: Bound = -1
+    lossless: LosslessTerms | None = None
     bucket: PullBucket | None = None
 
 
@@ -129,26 +147,52 @@ class MissedEntry(Entry, frozen=True):
 
 
 class UpdateEntry(Entry, frozen=True):
-    """An update that a worker repeats: the `rule` as JSON, its `Rates`, and the `checksum` of the resulting value."""
+    """An update that a worker repeats: the `rule` as JSON, and its `Rates`."""
 
     rule: str
     lr: float
     wd: float
     step: Count
     powers: tuple[float, ...]
-    checksum: Count
+
+
+class ForwardedEntry(Entry, frozen=True):
+    """The pushes of one `round`, which a worker decodes and sums itself.
+
+    With `whole`, each encodes the whole key, and only the answer for chunk 0 carries them. With `lacks_own`, the
+    worker's own push is part of the sum, but not of the frame.
+    """
+
+    round: Count
+    whole: bool = False
+    lacks_own: bool = False
+
+
+INCREMENTS = "increments"
+"""In the `state` of a copy, the name of the running sum of a codec that accumulates."""
 
 
 class LosslessEntry(Entry, frozen=True):
-    """The form of a lossless pull (`server/shard/lossless.py`). All numbers in its frame are float32.
+    """Says what the frame of a lossless pull holds. Its numbers have the dtype in which servers sum the key.
 
-    With `levels`, the frame has a table of so many numbers, and then a code for each element. They give the value, or
-    the gradient of an `update` of version `base`. Without, the frame has the value and then the arrays that `state`
-    names, and the worker keeps them for the next update.
+    | form | frame |
+    |---|---|
+    | copy | the master weights and then the arrays that `state` names. The worker keeps them for the next round |
+    | levels | a table of `count` numbers, and a code for each element (`compression/levels.py`) |
+    | sparse | `count` non-zero elements and their indices (`compression/sums.py`) |
+    | pushes | the payloads that `forwarded` describes (`compression/sums.py`) |
+
+    The last three give a sum. It is divided by `divisor` or multiplied by `factor`, and is then the value, or the
+    gradient of an `update` of version `base`. The result must have the `checksum`.
     """
 
-    levels: Count = 0
+    form: Literal["copy", "levels", "sparse", "pushes"]
+    count: Count = 0
+    divisor: Count = 1
+    factor: float = 1.0
+    forwarded: ForwardedEntry | None = None
     update: UpdateEntry | None = None
+    checksum: Count = 0
     state: tuple[str, ...] = ()
 
 
@@ -230,9 +274,14 @@ class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):
 
 
 class Values(Tagged, frozen=True, kw_only=True, tag="values"):
-    """Values of chunks, one frame per entry: raw little-endian, or as their entry says."""
+    """Values of chunks, one frame per entry: raw little-endian, or as their entry says.
+
+    `sent_at` is the sender's clock as the message leaves, in seconds. With it, a worker can tell the time that the
+    message spent on the link from the time that its pull waited for other workers.
+    """
 
     entries: list[ValueEntry]
+    sent_at: float = 0.0
 
 
 class Overwritten(WorkerRequest, frozen=True, kw_only=True, tag="overwritten"):

@@ -19,9 +19,10 @@ from kvstore.values.throughput import Throughput
 
 
 class Ack(Tagged, frozen=True, kw_only=True, tag="ack"):
-    """Requests that were received (Push) or are done (all others)."""
+    """Requests that were received (Push) or are done (all others). For `sent_at`, see `Values`."""
 
     sequences: list[Count]
+    sent_at: float = 0.0
 
 
 class Again(Tagged, frozen=True, kw_only=True, tag="again"):

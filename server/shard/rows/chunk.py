@@ -153,7 +153,7 @@ class RowChunk(StoredChunk):
         return open_round
 
     def answer(
-        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None
+        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None, rank: int = 0
     ) -> list[tuple[ValueEntry, Frame]]:
         query = asked.rows
         if query is None:

@@ -132,7 +132,7 @@ def test_messages_reach_the_machine_and_its_actions_happen_in_order(bench: Bench
     bench.loop.step(1.0)
     assert bench.machine.received == [(PEER, Leave(sequence=5), [b"frame"], 100.0)]
     assert bench.transport.connected == {"server-0": "tcp://127.0.0.1:1"}
-    assert bench.transport.sent == [("server-0", Beat(), []), (PEER, Ack(sequences=[5]), [b"payload"])]
+    assert bench.transport.sent == [("server-0", Beat(), []), (PEER, Ack(sequences=[5], sent_at=100.0), [b"payload"])]
 
 
 def test_a_lost_connection_is_reported_and_reopened_if_the_state_machine_wants_that(bench: Bench) -> None:
@@ -283,7 +283,7 @@ def test_run_ends_when_the_machine_has_finished_or_stop_is_set(bench: Bench) -> 
     bench.machine.answer = finish
     bench.deliver(Leave(sequence=1))
     bench.loop.run()
-    assert bench.transport.sent[-1][1] == Ack(sequences=[1])
+    assert bench.transport.sent[-1][1] == Ack(sequences=[1], sent_at=100.0)
     bench.machine.finished = False
     stop = threading.Event()
     bench.machine.on_tick = lambda: stop.set() or []  # type: ignore[func-returns-value]
@@ -375,7 +375,8 @@ def test_hostile_input_over_a_real_socket_harms_nothing(tmp_path: Path, caplog: 
         friend.send_multipart([bytes(frame) for frame in Wire("job").encode(AskStatus(sequence=1))])
         while not friend.poll(0) and time.monotonic() < end:
             loop.step(0.05)
-        assert Wire("job").decode(friend.recv_multipart(zmq.NOBLOCK))[0] == Ack(sequences=[1])
+        answer, _ = Wire("job").decode(friend.recv_multipart(zmq.NOBLOCK))
+        assert answer == Ack(sequences=[1], sent_at=answer.sent_at)
         assert not caplog.records, "a refusal is no bug"
     finally:
         attacker.close(linger=0)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.distributed.lossless import STATE_EVERY
+from kvstore.distributed.lossless import STATE_EVERY, LosslessContext
 from kvstore.errors import NonFiniteError
 from kvstore.optimizer import spec
 from kvstore.optimizer.rules import Sgd
@@ -18,8 +18,8 @@ MakeCluster = Callable[..., Any]
 
 CHUNK, ELEMENTS = 600, 1800
 RAW = 4 * ELEMENTS
-SHORT = 3 * (4 * 5 + 600 // 3)
-"""For two workers, each chunk has a table of five levels, and three codes to a byte."""
+SHORT = 3 * (33 + 152)
+"""For two workers, each chunk has the other one's push: a header, and 16 codes to a word of four bytes."""
 TWO_BIT = {"type": "2bit", "threshold": 0.3}
 ROUGH = Faults(delay=(0.0002, 0.05), stall=0.02, stall_seconds=3.0, disconnect=0.02, duplicate=0.05)
 OPTIMIZERS: list[tuple[str, dict[str, Any], int]] = [
@@ -35,7 +35,7 @@ def start(make_cluster: MakeCluster, dtype: Any = np.float32, whole: bool = Fals
     cluster = make_cluster(**{"chunk_elements": CHUNK, "message_bytes": 4096, "credit_bytes": 4096} | settings)
     cluster.init("w", np.linspace(-1, 1, ELEMENTS).astype(dtype), on_one_server=whole)
     for worker in cluster.workers:
-        worker.keys["w"].lossless_pulls = True
+        worker.keys["w"].lossless = LosslessContext(range(len(cluster.servers)))
     cluster.set_compression(TWO_BIT)
     return cluster
 
@@ -67,12 +67,15 @@ def train(cluster: Any, rounds: int, codec: dict[str, Any] = TWO_BIT) -> list[in
 
 
 @pytest.mark.parametrize("average", [False, True])
-@pytest.mark.parametrize(("workers", "per_byte"), [(1, 5), (2, 3), (3, 2), (7, 2), (8, 1)])
-def test_sums_and_means(make_cluster: MakeCluster, workers: int, per_byte: int, average: bool) -> None:
+@pytest.mark.parametrize(
+    ("workers", "short"),
+    [(1, 0), (2, SHORT), (3, 3 * 4 * 7 + ELEMENTS // 2), (7, 3 * 4 * 15 + ELEMENTS // 2), (8, 3 * 4 * 17 + ELEMENTS)],
+)
+def test_sums_and_means(make_cluster: MakeCluster, workers: int, short: int, average: bool) -> None:
+    """From three workers on, a table of the sum's levels and their codes are shorter than the others' pushes."""
     cluster = start(make_cluster, workers=workers, average=average)
-    short = 3 * 4 * (2 * workers + 1) + ELEMENTS // per_byte
     assert train(cluster, 3) == [RAW, short, short]
-    assert not cluster.workers[0].keys["w"].receiver._held, "a sum needs no copy"
+    assert not cluster.workers[0].keys["w"].receiver._copies, "a sum needs no copy"
 
 
 @pytest.mark.parametrize(("name", "params", "arrays"), OPTIMIZERS)
@@ -84,14 +87,14 @@ def test_workers_repeat_updates(make_cluster: MakeCluster, name: str, params: di
     assert pull(cluster) == 0, "the worker has this version"
 
 
-def test_rounds_of_other_pushes_are_sent_uncompressed(make_cluster: MakeCluster) -> None:
+def test_rounds_with_an_uncompressed_push_are_sent_uncompressed(make_cluster: MakeCluster) -> None:
     cluster = start(make_cluster)
     cluster.set_optimizer("sgd")
     assert train(cluster, 2) == [RAW, SHORT]
-    assert train(cluster, 1, {}) + train(cluster, 1, {"type": "qsgd"}) == [RAW, RAW]
+    assert train(cluster, 2, {}) == [RAW, RAW]
     assert train(cluster, 2) == [RAW, SHORT]
     first, second = cluster.workers
-    for codec, expected in [({"threshold": 0.6}, 3 * 4 * 7 + ELEMENTS // 2), ({"threshold": 0.4}, RAW), (None, RAW)]:
+    for codec, expected in [({"threshold": 0.6}, SHORT), ({"threshold": 0.4}, SHORT), (None, RAW)]:
         first.push("w", gradient(first), **TWO_BIT)
         second.push("w", gradient(second), **(TWO_BIT | codec if codec else {}))
         assert pull(cluster) == expected
@@ -120,10 +123,10 @@ def test_a_worker_that_skips_rounds_seldom_fetches_the_state(make_cluster: MakeC
     cluster = start(make_cluster)
     cluster.set_optimizer("adam")
     sizes = []
-    for _ in range(STATE_EVERY + 1):
+    for _ in range(3 * STATE_EVERY + 1):
         push(cluster)
         sizes += train(cluster, 1)
-    assert sizes == [3 * RAW, *[RAW] * (STATE_EVERY - 1), 3 * RAW]
+    assert sizes == [3 * RAW, *[RAW] * (STATE_EVERY - 1), 3 * RAW, *[RAW] * (2 * STATE_EVERY - 1), 3 * RAW]
     assert train(cluster, 1) == [SHORT]
 
 
@@ -141,7 +144,7 @@ def test_an_update_with_another_result_is_pulled_again_before_the_next_push(
         cluster.set_optimizer("sgd", momentum=0.9)
         train(cluster, 2)
         if differs:
-            cluster.workers[-1].keys["w"].receiver._held[1].state["momentum"][0] += 1
+            cluster.workers[-1].keys["w"].receiver._copies[1].state["momentum"][0] += 1
         pulls = []
         for worker in cluster.workers * 3:  # nothing waits, so a push that is let go too early changes a pulled value
             worker.push("w", gradient(worker), **TWO_BIT)
@@ -151,7 +154,7 @@ def test_an_update_with_another_result_is_pulled_again_before_the_next_push(
 
     expected, sizes = run(differs=False)
     assert sizes == [SHORT] * 2
-    assert run(differs=True) == (expected, [(2 * SHORT + RAW) // 3] * 2)
+    assert run(differs=True) == (expected, [RAW] * 2)
     assert caplog.text.count("pulled uncompressed from now on") == 1
 
 
@@ -164,22 +167,22 @@ def test_a_users_rule_is_not_repeated(make_cluster: MakeCluster, monkeypatch: py
     cluster = start(make_cluster)
     cluster.set_optimizer("noisy")
     assert train(cluster, 3) == [RAW] * 3
-    assert not cluster.workers[0].keys["w"].receiver._held
+    assert not cluster.workers[0].keys["w"].receiver._copies
 
 
 @pytest.mark.parametrize(
-    ("settings", "size"),
+    ("settings", "sizes"),
     [
-        ({"dtype": np.float16}, RAW // 2),
-        ({"dtype": np.float64}, 2 * RAW),
-        ({"whole": True}, RAW),
-        ({"sync": False}, RAW),
+        ({"dtype": np.float16}, [RAW, SHORT, SHORT]),  # the copy has the master weights
+        ({"dtype": np.float64}, [2 * RAW, SHORT, SHORT]),
+        ({"whole": True}, [RAW, SHORT, SHORT]),
+        ({"sync": False}, [RAW] * 3),
     ],
 )
-def test_other_keys_are_sent_uncompressed(make_cluster: MakeCluster, settings: dict[str, Any], size: int) -> None:
+def test_other_kinds_of_keys(make_cluster: MakeCluster, settings: dict[str, Any], sizes: list[int]) -> None:
     cluster = start(make_cluster, **settings)
     cluster.set_optimizer("sgd")
-    assert train(cluster, 3) == [size] * 3
+    assert train(cluster, 3) == sizes
 
 
 def test_what_compressed_pulls_left_unsent_is_not_lost(make_cluster: MakeCluster) -> None:
@@ -202,7 +205,7 @@ def test_a_lost_worker_and_its_replacement(make_cluster: MakeCluster) -> None:
     joiner = cluster.add_joiner("joiner", lost.rank)
     cluster.run_until(lambda: cluster.session("joiner") is not None, 5.0, "the joiner's start")
     joiner.enter("w", lost)
-    joiner.keys["w"].lossless_pulls = True
+    joiner.keys["w"].lossless = LosslessContext(range(len(cluster.servers)))
     joiner.keys["w"].follow(lost.policy)
     cluster.workers.append(joiner)
     assert train(cluster, 2) == [2 * RAW, of_three]

@@ -34,9 +34,9 @@ def train(rounds, store="dist_sync", dies=False):
 
 def test_a_replacement_and_a_resumed_job_continue_bit_for_bit(run_job):
     expected, _ = train(20, "device")
-    folder, env = str(run_job.root / "checkpoints"), {"KVSTORE_RATE_LIMIT": "1000"}
+    folder, env = str(run_job.root / "checkpoints"), {"KVSTORE_RATE_LIMIT": "1000", "KVSTORE_TIMINGS": '{"step": 1}'}
     options = ["--max-restarts", "1", "--checkpoint-dir", folder, "--checkpoint-every", "12"]
     results = run_job(train, 2, 2, args={"rounds": 20, "dies": True}, options=options, env=env).ok()
-    assert results == [[expected, 4 * 5 + 3000 // 3]] * 2
+    assert results == [[expected, 34 + 752]] * 2  # the other's push, with its header
     results = run_job(train, 1, 1, args={"rounds": 20}, options=["--resume", folder], env=env).ok()
-    assert results == [[expected, 4 * 3 + 3000 // 5]]
+    assert results == [[expected, 0]]

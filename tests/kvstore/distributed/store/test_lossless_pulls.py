@@ -10,8 +10,9 @@ from kvstore.distributed.lossless import STATE_EVERY
 pytestmark = pytest.mark.slow
 
 SIZE = 6144
-RAW, SHORT = 4 * SIZE, 2 * (4 * 5 + SIZE // 2 // 3)
-SETTINGS = {"chunk_elements": SIZE // 2, "rate_limit": 10_000}
+RAW, SHORT = 4 * SIZE, 2 * (34 + SIZE // 2 // 4)
+SETTINGS = {"chunk_elements": SIZE // 2, "rate_limit": 10_000, "timings": '{"step": 1}'}
+"""With modeled timings, a worker takes the shortest form whatever the speed of this machine."""
 TWO_BIT = {"type": "2bit", "threshold": "0.5"}
 
 

@@ -1,0 +1,116 @@
+"""Sums of encoded pushes, and the exact forms in which a server can pass such a sum on to a worker.
+
+Floating-point addition depends on its order. A server and a worker get the same bits from the same pushes because both
+call `add_decoded`, in rank order. `levels.py` has one more exact form, for sums of 2-bit pushes.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from kvstore.compression.codec import Array, Codec, Opened, Payload
+from kvstore.compression.codecs.sparse import max_gap_bytes, pack_gaps, unpack_gaps
+from kvstore.errors import PayloadError
+from kvstore.shared_types import Count, Entry, Frame, Number, Rank
+
+
+def add_decoded(codec: Codec, opened: Sequence[Opened], out: Array, is_first: bool) -> None:
+    """Add consecutive ranks' pushes of one codec to the sum `out`. With `is_first`, `out` is not initialized yet."""
+    if is_first:
+        written = len(opened) if codec.linear else 1
+        codec.write_all(opened[:written], out)
+        opened = opened[written:]
+    if opened:
+        codec.add_all(opened, out)
+
+
+def rescaled(total: Array, divisor: int = 1, factor: float = 1.0) -> Array:
+    """Return a sum of floats divided by `divisor`, which happens in place, or else multiplied by `factor`."""
+    if divisor != 1:
+        return np.divide(total, total.dtype.type(divisor), out=total)
+    if factor != 1:
+        return (total * factor).astype(total.dtype, copy=False)
+    return total
+
+
+# --- a sparse sum: its non-zero values, and then the gaps between their indices ---------------------------------------
+
+
+def _bit_patterns(total: Array) -> Array:
+    """Return floats as unsigned integers, so that -0.0 counts as non-zero and keeps its sign."""
+    return total.view(f"u{total.itemsize}")
+
+
+def count_non_zeros(total: Array) -> int:
+    return int(np.count_nonzero(_bit_patterns(total)))
+
+
+def max_sparse_bytes(count: int, total: Array) -> int:
+    """Return an upper bound on the size of `encode_sparse(total)`, if `count` elements are non-zero."""
+    return count * int(total.itemsize) + max_gap_bytes(count, total.size)
+
+
+def encode_sparse(total: Array) -> bytes:
+    indices = np.flatnonzero(_bit_patterns(total) != 0)
+    return b"".join([total[indices].data, pack_gaps(indices, total.size).data])
+
+
+def decode_sparse(frame: Frame, count: int, out: Array) -> None:
+    """Write a sum with `count` non-zero elements to `out`. Raises PayloadError before anything is written."""
+    data = np.frombuffer(frame, np.uint8).copy()  # a frame need not be aligned
+    split = count * out.itemsize
+    indices = unpack_gaps(data[split:], count, out.size) if split <= data.size else None
+    if indices is None:
+        raise PayloadError(f"its {data.size} bytes are not {count} values with ascending indices below {out.size}")
+
+    out.fill(0)
+    out[indices] = data[:split].view(out.dtype)
+
+
+# --- forwarded pushes: for each, the length of its header, the header, and its payload --------------------------------
+
+_HEADER_LENGTH = struct.Struct("<I")
+
+
+class _Header(Entry, frozen=True):
+    """Says whose payload of `size` bytes follows, and how it is decoded. `codec` is a `wire_name`."""
+
+    rank: Rank
+    codec: str
+    meta: dict[str, Number | str]
+    size: Count
+
+
+_HEADER_DECODER = msgspec.msgpack.Decoder(_Header)
+
+
+def push_header(rank: int, codec: str, payload: Payload) -> bytes:
+    """Return the bytes that precede a forwarded payload.
+
+    They travel in the frame, because those of many workers and keys would exceed the limit of a message's header.
+    """
+    header = msgspec.msgpack.encode(_Header(rank, codec, dict(payload.meta), payload.nbytes))
+    return _HEADER_LENGTH.pack(len(header)) + header
+
+
+def read_pushes(frame: Frame) -> Iterator[tuple[int, str, Payload]]:
+    """Yield the rank, the codec's `wire_name` and the payload of each push in a frame. Raises PayloadError."""
+    data: np.ndarray[Any, Any] = np.frombuffer(frame, np.uint8)
+    start = 0
+    while start < data.size:
+        try:
+            (length,) = _HEADER_LENGTH.unpack_from(data.data, start)
+            start += _HEADER_LENGTH.size + length
+            header = _HEADER_DECODER.decode(data[start - length : start].data)
+        except (struct.error, msgspec.MsgspecError) as error:
+            raise PayloadError(f"the header of a forwarded push is corrupt: {error}") from None
+        if start + header.size > data.size:
+            raise PayloadError(f"the forwarded push of rank {header.rank} is truncated")
+
+        yield header.rank, header.codec, Payload(data[start : start + header.size].copy(), header.meta)
+        start += header.size

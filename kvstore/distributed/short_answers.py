@@ -1,0 +1,73 @@
+"""Computes a chunk's value from the short answer to a lossless pull, by the same steps as its server. Pure.
+
+`LosslessEntry` describes the answers. All functions raise ProtocolError or PayloadError if one is invalid, and a
+third-party codec may raise anything.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable
+
+import numpy as np
+
+from kvstore.compression.codec import Context, Payload
+from kvstore.compression.levels import MOST_LEVELS, are_valid, decode_levels, packed_bytes
+from kvstore.compression.registry import codec_named
+from kvstore.compression.sums import add_decoded
+from kvstore.distributed.receiver import refused
+from kvstore.network.messages import ValueEntry
+from kvstore.network.messages.data import UpdateEntry
+from kvstore.network.wire import frame_bytes
+from kvstore.optimizer.replay import rule_from_json
+from kvstore.optimizer.rules import Rates
+from kvstore.optimizer.spec import State
+from kvstore.shared_types import Frame
+from kvstore.values.dtypes import NDArray, accumulator
+
+
+def sum_of_levels(value: ValueEntry, levels: int, frame: Frame, elements: int) -> NDArray:
+    """Return the float32 sum that a frame holds as a table of so many `levels`, and codes."""
+    if not 3 <= levels <= MOST_LEVELS:
+        raise refused(value, f"it has {levels} levels, expected 3 to {MOST_LEVELS}")
+    expected = 4 * levels + packed_bytes(elements, levels)
+    if frame_bytes(frame) != expected:
+        raise refused(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
+    packed = np.frombuffer(frame, np.uint8, offset=4 * levels)
+    if not are_valid(packed, levels):
+        raise refused(value, f"it has a code beyond its {levels} levels")
+
+    total = np.empty(elements, np.float32)
+    decode_levels(packed, np.frombuffer(frame, np.float32, levels), total)
+    return total
+
+
+def sum_of_pushes(pushes: Iterable[tuple[str, Payload, Context]]) -> tuple[NDArray, bool]:
+    """Return the sum of a round's pushes, and whether they are increments of a codec that accumulates.
+
+    Each push comes with its codec's `wire_name` and its context. There must be at least one.
+    """
+    ordered = sorted(pushes, key=lambda push: push[2].rank)
+    context = ordered[0][2]
+    total = np.empty(context.n, accumulator(context.dtype))
+
+    for number, (name, group) in enumerate(itertools.groupby(ordered, key=lambda push: push[0])):
+        codec = codec_named(name)
+        opened = [codec.open(payload, context) for _, payload, context in group]
+        add_decoded(codec, opened, total, is_first=number == 0)
+    return total, codec.accumulates
+
+
+def repeat_update(
+    value: ValueEntry, update: UpdateEntry, weights: NDArray, gradient: NDArray, state: State
+) -> tuple[NDArray, State]:
+    """Return the weights and the optimizer's state after an update. `gradient` and `state` are overwritten."""
+    rule = rule_from_json(update.rule)
+    names = rule.create_state(0, gradient.dtype).keys()
+    if not names:
+        state = {}  # the optimizer before may have had some
+    if names != state.keys():
+        raise refused(value, f"optimizer {rule.spec.name!r} does not have the state {sorted(state)}")
+
+    rates = Rates(update.lr, update.wd, update.step, update.powers)
+    return rule.apply(weights, gradient, state, rates), state

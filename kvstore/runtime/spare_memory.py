@@ -1,0 +1,93 @@
+"""Limits the memory that a process spends on copies which only make it faster."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+
+from kvstore.runtime.resources import free_memory
+from kvstore.wording import describe_size
+
+log = logging.getLogger("kvstore")
+
+SHARE = 0.25
+"""The copies of a process may take this share of the memory that is still free beside them. Since each process looks
+again as its copies grow, any number of processes on one host leave some memory free."""
+_GROWTH_BETWEEN_LOOKS = 16 << 20
+_SECONDS_BETWEEN_LOOKS = 1.0
+
+
+def _free_bytes() -> float:
+    free = free_memory()
+    return math.inf if free is None else free.size
+
+
+class Reservation:
+    """A number of bytes that count as used for as long as this object lives. Keep it beside the copy that it is for."""
+
+    __slots__ = ("_owner", "_size")
+
+    def __init__(self, owner: SpareMemory, size: int) -> None:
+        self._owner = owner
+        self._size = size
+        owner.used += size
+
+    def __del__(self) -> None:
+        self._owner.used -= self._size
+
+
+class SpareMemory:
+    """Counts the bytes that lossless pulls keep in one process, and refuses more when the host has little free memory.
+
+    Args:
+        free_bytes: returns the memory that the host, or the process's container, has free.
+        clock: returns seconds.
+    """
+
+    def __init__(
+        self, free_bytes: Callable[[], float] = _free_bytes, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.used = 0
+        self._free_bytes = free_bytes
+        self._clock = clock
+        self._free = math.inf
+        self._next_look = -math.inf
+        self._used_at_look = 0
+        self._has_warned = False
+
+    @classmethod
+    def unlimited(cls) -> SpareMemory:
+        return cls(lambda: math.inf)
+
+    def room(self) -> float:
+        """Return how many more bytes may be reserved. That is negative if the free memory has shrunk."""
+        now = self._clock()
+        if now >= self._next_look or self.used >= self._used_at_look + _GROWTH_BETWEEN_LOOKS:
+            self._free = self._free_bytes()
+            self._next_look = now + _SECONDS_BETWEEN_LOOKS
+            self._used_at_look = self.used
+        return SHARE * self._free - self.used
+
+    @property
+    def is_overdrawn(self) -> bool:
+        """Whether the rest of the process has grown so much that copies should be given up."""
+        return self.used > self._free
+
+    def reserve(self, size: int) -> Reservation | None:
+        """Count `size` more bytes as used, or return None if there is no room for them."""
+        if size <= self.room():
+            return Reservation(self, size)
+        self.warn_once()
+        return None
+
+    def warn_once(self) -> None:
+        """Tell the user that pulls are longer than they could be, for lack of memory."""
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "only %s of host memory are free, too little for the copies that lossless pulls need. Some pulls are "
+                "uncompressed, which takes longer on a slow link but gives the same values",
+                describe_size(self._free),
+            )
