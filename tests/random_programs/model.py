@@ -287,7 +287,7 @@ class _Model:
                 self.waiting[key, worker.rounds[key]].append(place)
 
     def max_bytes_of_pull(self, key: Key) -> int:
-        """A lossless pull may also fetch the optimizer's two moments, and the master weights of a half-precision key."""
+        """A lossless pull may also fetch the optimizer's two moments, and a half-precision key's master weights."""
         spec = self.program.keys[key]
         if "rate_limit" in self.program.settings and self.codec_of(key) is not None and self.optimizer is not None:
             return 3 * max(spec.nbytes, 4 * spec.size)
