@@ -327,6 +327,7 @@ def plan(
     """
     from kvstore.server.measure import plan as planning
     from kvstore.server.measure.codecs import parse_bandwidth
+    from kvstore.server.measure.cpu_times import measure_copy
     from kvstore.server.tables import console
 
     if workers % gpus_per_machine or workers == gpus_per_machine:
@@ -353,6 +354,7 @@ def plan(
         given.get("first_bandwidth"),
         accumulation,
         trains_on_cpu=device == "cpu",
+        copy_seconds=measure_copy() if device == "cpu" else 0.0,
     )
 
     codecs = planning.measure_codecs(chosen, workers, gpu_times)

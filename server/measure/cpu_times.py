@@ -1,4 +1,4 @@
-"""Times on this CPU what the predictions of `gradkv plan` depend on: codecs, the outer step, and PyTorch's hooks."""
+"""Times on this CPU what the predictions of `gradkv plan` depend on: codecs, copies, the outer step, and PowerSGD."""
 
 from __future__ import annotations
 
@@ -39,6 +39,17 @@ def measure_merge() -> float:
         scaled_merge(chunk.reshape(-1), chunk.shape, 0, 2, ())
         seconds.append(time.perf_counter() - start)
     return min(seconds) / chunk.nbytes
+
+
+def measure_copy() -> float:
+    """Return the seconds that copying a byte takes here, in arrays of 64 MiB, which exceed most caches."""
+    source, target = np.ones((2, 1 << 24), np.float32)
+    seconds = []
+    for _ in range(3):
+        start = time.perf_counter()
+        target[:] = source
+        seconds.append(time.perf_counter() - start)
+    return min(seconds) / source.nbytes
 
 
 def measure_powersgd() -> float:

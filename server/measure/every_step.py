@@ -26,6 +26,10 @@ BUCKET = 25 << 20
 UNEVEN = 1.2
 """How much longer gloo's all-to-all takes than its bytes need: its streams share a link unevenly, and all wait for the
 slowest. A ring has one stream per link, and the servers' connections limit their buffers to prevent it."""
+GRADIENT_COPIES = 2
+"""Every method copies the gradients into its own buffers, and copies the results back."""
+LINK_COPIES = 3
+"""Passes over each byte on the link: TCP copies it when sending and when receiving, and then it is added or stored."""
 POWERSGD_RANK = 4
 _WRAPPED = "DistributedOptimizer(optimizer, model.named_parameters()"
 
@@ -35,6 +39,7 @@ class Way:
     """A way of training that exchanges gradients in every step. `code`: what switches it on.
 
     `computing` and `gpu_computing`: the seconds of a round's encoding and decoding on the CPU and on a GPU.
+    `conversions`: how often all gradients are converted to another dtype.
     `gathered`: the share of the gradients that is computed before the first of them leaves. `uneven`: see `UNEVEN`.
     `connections`: the most that a worker sends over. `for_comparison`: it is listed, but never recommended.
     `for_horovod`: nor is this one, since the hook does the same without servers.
@@ -51,6 +56,7 @@ class Way:
     for_comparison: bool = False
     for_horovod: bool = False
     gpu_computing: float = 0.0
+    conversions: int = 0
 
     @property
     def title(self) -> str:
@@ -67,8 +73,14 @@ class Way:
     def seconds(self, job: Job) -> float:
         """Predict the time of a step."""
         hidden = job.step / job.accumulation * BACKWARD * (1 - self.gathered)  # only the last batch sends gradients
-        competing = self.computing if job.trains_on_cpu else self.gpu_computing
-        return job.step + max(self.round_seconds(job) - hidden, competing)
+        return job.step + max(self.round_seconds(job) - hidden, self._competing_seconds(job))
+
+    def _competing_seconds(self, job: Job) -> float:
+        """Predict how long a round occupies the processor that trains. A GPU copies so fast that only codecs count."""
+        if not job.trains_on_cpu:
+            return self.gpu_computing
+        copied = (GRADIENT_COPIES + self.conversions) * 4 * job.elements + LINK_COPIES * self.bytes
+        return self.computing + copied * job.copy_seconds
 
     def speedup(self, job: Job) -> float:
         """Predict the throughput as a multiple of one machine's."""
@@ -90,7 +102,7 @@ def fp16_hook(job: Job) -> Way:
     """PyTorch's `fp16_compress_hook`: the same all-reduces with half of the bytes."""
     sent, trips = job.ring(2 * job.elements)
     bucket = _bucket_share(job)
-    return Way("fp16 hook", "", sent, trips / bucket, gathered=bucket, for_comparison=True)
+    return Way("fp16 hook", "", sent, trips / bucket, gathered=bucket, for_comparison=True, conversions=2)
 
 
 def codec_hook(job: Job, codec: str, push: Coding) -> Way:

@@ -24,6 +24,7 @@ class Job:
     first_bandwidth: that of the machine of `gradkv launch`, each way, if it differs from the others'.
     accumulation: the batches of a step, which local steps may divide.
     trains_on_cpu: the training step runs on the CPU, which the exchange needs too, and not on a GPU.
+    copy_seconds: that CPU's time to copy a byte in memory.
     """
 
     workers: int
@@ -37,6 +38,7 @@ class Job:
     first_bandwidth: float | None = None
     accumulation: int = 1
     trains_on_cpu: bool = False
+    copy_seconds: float = 0.0
 
     @property
     def parts(self) -> float:
