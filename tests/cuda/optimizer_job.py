@@ -288,7 +288,7 @@ threads_on_gpu = watch_new_threads()
 kv = kvstore.create("dist_sync")
 kv.expect_identical_pushes()  # that check would wait once
 os.environ["KVSTORE_KERNELS"] = "auto"
-exchange.FUSED = 1
+exchange.FUSED = exchange.MAX_FUSED = 1
 BindingKeys(kv)  # the first binding's compression would be the default of all scenarios
 run_scenarios(globals())
 assert not threads_on_gpu, threads_on_gpu

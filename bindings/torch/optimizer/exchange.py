@@ -37,6 +37,10 @@ _HOOKS: Any = WeakTensorKeyDictionary()
 
 FUSED = 65_536
 """Small gradients wait until they have this many elements together, because each call of the store takes time."""
+MAX_FUSED = 6_553_600
+"""Gradients on the host never wait for more elements than this: DDP's default bucket, 25 MiB of float32."""
+GROWTH = 3
+"""A batch waits for at most this many times the elements before it in the step, and as many times those after it."""
 DEVICE_CALLS = 4
 """On a device each call waits for it, so gradients are sent in at most this many calls per step, and a last one."""
 
@@ -67,7 +71,7 @@ class GradientExchange:
     """Replaces gradients by their mean over all workers, once per step.
 
     A step begins with the first gradient after `restart`. A parameter's gradient is ready when the step's last
-    backward pass has added to it. It is then sent at once (small ones in batches), with priority for the front
+    backward pass has added to it. It is then sent as soon as its batch is full, with priority for the front
     layers. At its end, that pass sends the rest and waits for all means, as under DDP. If there was no such pass,
     `finish` does. The step's flags are sent last: which parameters this rank has used, and those of `WeightSync`.
     Before that no other worker can complete the step, so this one can still abandon it, after Ctrl-C for example.
@@ -109,7 +113,10 @@ class GradientExchange:
         self._begun = self._awaited = self._finished = False
         self._priority = {name: -place for place, name in enumerate(parameters.tensors)}
         on_devices = sum(tensor.numel() for tensor in parameters.tensors.values() if not tensor.is_cpu)
-        self._fused = max(FUSED, on_devices // DEVICE_CALLS)
+        self._min_batch = max(FUSED, on_devices // DEVICE_CALLS)
+        self._elements = sum(tensor.numel() for tensor in parameters.tensors.values())
+        self._ready_elements = 0
+        self._sent_elements = 0
         self._flags: Piggyback | None = None
         self._flags_handle: Handle | None = None
         """The exchange that has this step's flags."""
@@ -245,6 +252,8 @@ class GradientExchange:
     def _forget(self) -> None:
         self._passes_seen.clear()
         self._sent.clear()
+        self._ready_elements = 0
+        self._sent_elements = 0
         self._versions.clear()
         self._unused.clear()
         self._flags_handle = None
@@ -294,10 +303,20 @@ class GradientExchange:
                 return
             self._make_ready(name)
             last = len(self._sent) + len(self._ready) == len(self._parameters.tensors)  # the flags will join these
-            enough = sum(gradient.numel() for gradient in self._ready.values()) >= self._fused
-            gradients = self._take() if enough and not last else {}
+            gradients = self._take() if self._is_batch_full() and not last else {}
         self._send(gradients)
         self._keys.advance()
+
+    def _is_batch_full(self) -> bool:
+        """Return whether the ready gradients have enough elements for a call of the store.
+
+        Each call interrupts backward, and wakes the sending thread and the servers, all with cold caches. So batches
+        are large in the middle of the pass. The first ones are small, so that the link starts early, and so are the
+        last ones, so that little is left to send after the pass.
+        """
+        to_come = self._elements - self._sent_elements - self._ready_elements
+        wanted = min(GROWTH * self._sent_elements, GROWTH * to_come, self._elements // 4, MAX_FUSED)
+        return self._ready_elements >= max(wanted, self._min_batch)
 
     def _backward_ended(self) -> None:
         """Send the rest. Wait only after all optimizers have, and in one order, since other ranks wait likewise."""
@@ -347,10 +366,13 @@ class GradientExchange:
             gradient.mul_(1 / self._scale)
         self._begun = True
         self._ready[name] = gradient
+        self._ready_elements += gradient.numel()
         self._note_versions({name: gradient})
 
     def _take(self) -> dict[str, Tensor]:
         gradients, self._ready = self._ready, {}
+        self._sent_elements += self._ready_elements
+        self._ready_elements = 0
         self._sent.update({name: (gradient, None) for name, gradient in gradients.items()})
         return gradients
 

@@ -90,3 +90,30 @@ def test_gradients_of_another_device_that_come_while_some_are_encoded(
     assert calls == [["parameter.0"], ["parameter.1"]]
     assert not first.any()
     assert not second.any()
+
+
+@pytest.mark.parametrize(
+    ("limit", "batches"),
+    [(1000, [1, 3, 12, 16, 16, 12, 3, 1]), (10, [1, 3, 10, 10, 10, 10, 10, 8, 2])],
+)
+def test_batches_are_small_at_both_ends_of_each_backward_pass(
+    limit: int, batches: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sizes count gradients of `FUSED` elements. A batch waits for at most `limit`, or a quarter of the 64."""
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", limit * FUSED)
+    weights = [torch.nn.Parameter(torch.zeros(FUSED)) for _ in range(64)]
+    optimizer = DistributedOptimizer(torch.optim.SGD(weights, 1.0), None, "device")
+    exchange, sizes = optimizer.kvstore.pushpull_async, []
+
+    def counted(key: Any, value: Any, out: Any, priority: int) -> Any:
+        sizes.append(len(key))
+        return exchange(key, value, out=out, priority=priority)
+
+    monkeypatch.setattr(optimizer.kvstore, "pushpull_async", counted)
+    for _ in range(2):
+        optimizer.zero_grad()
+        sum(weight.sum() for weight in weights).backward()
+        optimizer.step()
+
+    assert sizes == batches * 2
+    assert all((weight == -2).all() for weight in weights)

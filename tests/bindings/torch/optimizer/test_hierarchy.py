@@ -31,6 +31,7 @@ def on_machines(make_job, monkeypatch):
     here = threading.local()
     monkeypatch.setattr("kvstore.bindings.torch.communication.store.node_name", lambda: here.machine)
     monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", 1)
 
     def run(machines, train, **settings):
         def placed(store):

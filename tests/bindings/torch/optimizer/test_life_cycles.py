@@ -26,6 +26,7 @@ def sgd(parameters):
 def compare(make_job, regression, monkeypatch):
     """`compare(loop, ...)` runs `loop(net, optimizer, rank)` on two workers, and alone with the rank None."""
     monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", 1)
 
     def run(loop, make=sgd, average=False, tolerance=1e-5, **options):
         def train(store):
