@@ -51,6 +51,8 @@ class HostCoder:
 
     def __init__(self, flat: Tensor, memory: Memory, watch: SentWatch, rank: int, world_size: int) -> None:
         self._flat = flat
+        self._in_place: Array | None = flat.numpy() if flat.dtype in (torch.float32, torch.float64) else None
+        """The tensor's memory, if means can be summed in its dtype. NumPy slices it faster than PyTorch does."""
         self._memory = memory
         self._watch = watch
         self._rank = rank
@@ -101,7 +103,7 @@ class HostCoder:
         prepared = encoder.prepare(values, _for_encoder(piece.params, second), piece.round)
         if not second:
             self._watch.look([prepared])
-        (chunk,) = encoder.encode(prepared)
+        chunk = encoder.encode_single(prepared)
         data, nonfinite = chunk.payload.data, self._rank if prepared.nonfinite else -1
         if prepared.nonfinite:
             codec = make_codec(piece.params)
@@ -114,13 +116,12 @@ class HostCoder:
         return _Label(data.nbytes, chunk.codec != "none", nonfinite, dict(chunk.payload.meta)), data
 
     def _write(self, piece: Piece, parts: Sequence[_Part], first_rank: int) -> None:
-        target = self._flat[piece.start : piece.start + piece.n]
-        direct = target.dtype in (torch.float32, torch.float64)
-        mean = target.numpy() if direct else _scratch(piece)
+        span = slice(piece.start, piece.start + piece.n)
+        mean = _scratch(piece) if self._in_place is None else self._in_place[span]
         if (nonfinite := _average(piece, parts, mean, first_rank)) >= 0:
             self._nonfinite.add(nonfinite)
-        if not direct:
-            host_view(target, piece.key)[:] = _converted(mean, piece)
+        if self._in_place is None:
+            host_view(self._flat[span], piece.key)[:] = _converted(mean, piece)
 
 
 def _has_fixed_size(pieces: Pieces) -> bool:
@@ -183,9 +184,16 @@ def _average(piece: Piece, parts: Sequence[_Part], out: Array, first_rank: int =
         first.write(opened[0][1], out)
         for codec, payload in opened[1:]:
             codec.add(payload, out)
-    if len(parts) > 1:
-        out /= len(parts)
+    _divide(out, len(parts))
     return -1
+
+
+def _divide(values: Array, count: int) -> None:
+    """Divide in place. The inverse of a power of two is exact, so the faster multiplication gives the same bits."""
+    if count.bit_count() > 1:
+        values /= count
+    elif count > 1:
+        values *= 1 / count
 
 
 def _aligned(size: int) -> int:
