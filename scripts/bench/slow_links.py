@@ -13,6 +13,7 @@ connections, and KVSTORE_CHECKPOINT_DIR enables periodic checkpoints.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import statistics
@@ -20,7 +21,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,8 @@ WARM = 3
 """Rounds that are not timed: DDP makes its buckets anew, PowerSGD starts after two, kernels are loaded."""
 ALONE = "one machine"
 STEP_SYSTEMS = {ALONE: System(alone), **SYSTEMS}
+_JOB_NUMBERS = itertools.count()
+"""They keep apart the namespaces of jobs that exist at the same time."""
 
 
 # --- one worker -------------------------------------------------------------------------------------------------------
@@ -71,7 +74,7 @@ def make_step(system: System, options: dict[str, Any]) -> Callable[[], None]:
         labels = torch.randint(network.config.num_labels, (options["batch"],))
         value = model(images, labels=labels).loss
         if not value.isfinite():
-            raise SystemExit("the training has diverged, so its times would mean nothing: use fewer --rounds")
+            raise SystemExit("the training has diverged, so its times would mean nothing: use fewer --turns")
         return value
 
     training = system.make(network)
@@ -168,7 +171,9 @@ def _busy_seconds() -> float:
 @contextmanager
 def running(name: str, options: dict[str, Any]) -> Iterator[Job]:
     """Start one system, and yield it once its workers have warmed up."""
-    network = Network(f"slow{os.getpid()}", options["workers"], Link(congestion=options["congestion"]))
+    network = Network(
+        f"slow{os.getpid()}-{next(_JOB_NUMBERS)}", options["workers"], Link(congestion=options["congestion"])
+    )
     # Without -P, transformers would take kernels.py in this folder for the package of that name.
     program = [sys.executable, "-P", __file__, "worker", name, json.dumps(options)]
     with made(network), hosts(network) as started:
@@ -219,24 +224,37 @@ def exchange_command(rate: float, only: tuple[str, ...], **options: Any) -> None
     help="Sleep for so many seconds in place of the passes and the optimizer, as if a GPU ran them. Codecs and "
     "conversions to fp16 stay on the CPU.",
 )  # fmt: skip
-@click.option("--rounds", type=click.IntRange(1), default=9, help="Timed steps at each rate.")
+@click.option("--rounds", type=click.IntRange(1), default=4, help="Steps that a system makes in one turn.")
+@click.option("--turns", type=click.IntRange(1), default=5, help="Turns of each system at each rate.")
 @click.option("--congestion", default="cubic", help="TCP's congestion control.")
-def step_command(rates: tuple[float, ...], only: tuple[str, ...], **options: Any) -> None:
+def step_command(rates: tuple[float, ...], only: tuple[str, ...], turns: int, **options: Any) -> None:
     """Time whole training steps of a ResNet on two machines, each with one core and its own batch.
 
-    Two machines train more samples per second than one if their step takes less than twice as long.
+    Two machines train more samples per second than one if their step takes less than twice as long. The systems
+    take turns, so that changes of this computer's speed affect them all. Figures are medians over the turns. All
+    systems together need about 12 GB of memory.
 
     "CPU" is the time of all processes of the job, servers included, per step and machine. It has the kernel's work in
     their system calls, and in the interrupts that hit them, unless Linux has CONFIG_IRQ_TIME_ACCOUNTING. "busy" also
     has the rest of the kernel's network time, and any other program that runs on this computer.
     """
+    results: dict[tuple[str, float], list[dict[str, float]]] = {
+        (name, rate): [] for name in only or STEP_SYSTEMS for rate in ([0.0] if name == ALONE else rates)
+    }
+    with ExitStack() as stack:
+        jobs = {
+            name: stack.enter_context(running(name, options | {"trains": True, "workers": 1 if name == ALONE else 2}))
+            for name in dict.fromkeys(only or STEP_SYSTEMS)
+        }
+        for _ in range(turns):
+            for (name, rate), found in results.items():
+                found.append(jobs[name].measure(rate))
+
     table = Table("", "Mbit/s", "wall, s", "CPU, s", "busy, s", "MB out", title=f"a step of {options['model']}")
-    for name in only or STEP_SYSTEMS:
-        with running(name, options | {"trains": True, "workers": 1 if name == ALONE else 2}) as job:
-            for rate in [0.0] if name == ALONE else rates:
-                found = job.measure(rate)
-                seconds = [f"{found[kind]:.3f}" for kind in ("seconds", "cpu", "busy")]
-                table.add_row(name, f"{rate:g}" if rate else "-", *seconds, f"{found['sent'] / 1e6:.2f}")
+    for (name, rate), found in results.items():
+        median = {kind: statistics.median(turn[kind] for turn in found) for kind in found[0]}
+        seconds = [f"{median[kind]:.3f}" for kind in ("seconds", "cpu", "busy")]
+        table.add_row(name, f"{rate:g}" if rate else "-", *seconds, f"{median['sent'] / 1e6:.2f}")
     Console().print(table)
 
 
