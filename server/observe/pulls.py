@@ -55,8 +55,9 @@ def _spans_period(first: Report, last: Report) -> bool:
 
 
 def _remote_pulls(first: Report, last: Report) -> tuple[int, int]:
-    """Return the bytes that a worker pulled between two reports, and their uncompressed size."""
-    return last.pulled_bytes - first.pulled_bytes, last.raw_pulled_bytes - first.raw_pulled_bytes
+    """Return the bytes that a worker pulled from other hosts between two reports, and their uncompressed size."""
+    local = last.local_pulled_bytes - first.local_pulled_bytes
+    return last.pulled_bytes - first.pulled_bytes - local, last.raw_pulled_bytes - first.raw_pulled_bytes - local
 
 
 def _gains_from_lossy_pulls(first: Report, last: Report) -> bool:

@@ -15,20 +15,23 @@ def size(bits):
     return round(MODEL * bits / 32)
 
 
-def notes(pulled=MODEL, sent=MODEL // 16, waits=(3.9, 3.9), model=MODEL, is_remote=True, exempt=0, plain_rounds=0):
+def notes(
+    pulled=MODEL, sent=MODEL // 16, waits=(3.9, 3.9), model=MODEL, is_remote=True, exempt=0, local=0, plain_rounds=0
+):
     """Return by round what is said in 20 rounds of 4 s. Worker 0 is on the servers' host.
 
-    `exempt` bytes are pushed and pulled uncompressed, beside `sent` and `pulled`. In the first `plain_rounds`, a worker
-    pulls the weights and an optimizer's state.
+    `exempt` bytes are pushed and pulled uncompressed, beside `sent` and `pulled`. `local` bytes are pulled from the
+    worker's own host. In the first `plain_rounds`, a worker pulls the weights and an optimizer's state.
     """
     note, total, said = PullNote(), 0, {}
     for round in range(1, 21):
-        total += 3 * model if round <= plain_rounds else pulled + exempt
+        total += 3 * model if round <= plain_rounds else pulled + exempt + local
         reports = {
             rank: Report(
                 seconds=4.0 * round, round=round, wait_seconds=wait * round, push_seconds=0.3 * round,
                 raw_bytes=model * round, sent={"qsgd": sent * round, "none": exempt * round},
-                raw_pulled_bytes=model * round, pulled_bytes=total, is_remote=is_remote and rank > 0,
+                raw_pulled_bytes=model * round, pulled_bytes=total, local_pulled_bytes=local * round,
+                is_remote=is_remote and rank > 0,
             )
             for rank, wait in enumerate(waits)
         }  # fmt: skip
@@ -76,3 +79,11 @@ def test_jobs_whose_traffic_would_halve_are_told(job):
 )
 def test_other_jobs_are_told_nothing(job):
     assert notes(**job) == {}
+
+
+def test_plain_pulls_from_a_server_on_the_workers_own_host_do_not_count():
+    assert notes(sent=size(4.06), pulled=size(4.06) // 2, local=MODEL // 2) == {}
+    assert notes(pulled=0, local=MODEL) == {}
+
+    (text,) = notes(sent=size(3.3), pulled=size(23) // 2, local=MODEL // 2).values()
+    assert "take 72 % (16.9 MB per round)" in text
