@@ -2,6 +2,7 @@
 
 python -m tests.random_programs 0 200
 python -m tests.random_programs 0 200 --place simulator
+python -m tests.random_programs 0 119 --lossless
 python -m tests.random_programs 17 17 --show
 """
 
@@ -18,6 +19,7 @@ from pathlib import Path
 
 from tests.random_programs.checks import report
 from tests.random_programs.generator import generate
+from tests.random_programs.lossless_generator import generate_lossless
 from tests.random_programs.running import PLACES, findings_of, run_program
 
 
@@ -27,13 +29,14 @@ def main() -> int:
     parser.add_argument("last", type=int, help="the last seed")
     parser.add_argument("--place", choices=PLACES, default="threads", help="with processes, elastic jobs are left out")
     parser.add_argument("--torch", action="store_true", help="pass PyTorch's tensors in some calls; not with processes")
+    parser.add_argument("--lossless", action="store_true", help="draw programs for lossless pulls, of all codecs")
     parser.add_argument("--show", action="store_true", help="print the programs instead of running them")
     arguments = parser.parse_args()
-    logging.disable(logging.WARNING)
+    logging.basicConfig(handlers=[logging.NullHandler()])  # a check reads warnings, so they stay enabled
 
     failed = []
     for seed in range(arguments.first, arguments.last + 1):
-        program = generate(seed)
+        program = generate_lossless(seed) if arguments.lossless else generate(seed)
         if arguments.show:
             print(program)
             continue

@@ -26,6 +26,7 @@ class Fault(Enum):
     WRONG_COUNT = "wrong count"
     EXTRA_DOWNLOAD = "extra download"
     WRONG_FILE = "wrong file"
+    FAILED_PULL = "failed lossless pull"
 
 
 class Finding(NamedTuple):
@@ -66,12 +67,13 @@ def bits(array: np.ndarray) -> bytes:
 
 def check(run: Run) -> list[Finding]:
     """Return all that is wrong with a run, in the order of the steps."""
-    expected = predict(run.program)
+    expected, last_step = predict(run.program), len(run.program.steps) - 1
     findings = [
         *_check_errors(run, expected),
         *_check_reads(run, expected),
         *_check_stats(run, expected),
         *_check_files(run, expected),
+        *(Finding(Fault.FAILED_PULL, last_step, text) for log in run.logs for text in log.failed_pulls),
     ]
     return sorted(findings, key=lambda finding: finding.step)
 
@@ -164,8 +166,11 @@ def compare_with_key_by_key(run: Run) -> list[Finding]:
     folder = run.folder / "key-by-key"
     folder.mkdir()
     options = Options(unsplit_steps={number for number, _ in predict(run.program).errors})
-    plain = Run(run.program, run_in_threads(run.program, folder, options), folder)
+    return compare(run, Run(run.program, run_in_threads(run.program, folder, options), folder), "key by key")
 
+
+def compare(run: Run, plain: Run, name_of_plain: str) -> list[Finding]:
+    """Return how the values and the files of `run` differ from those of a plainer run of the same steps."""
     findings = []
     for rank, (log, plain_log) in enumerate(zip(run.logs, plain.logs, strict=True)):
         for number in log.reads.keys() & plain_log.reads.keys():
@@ -176,13 +181,14 @@ def compare_with_key_by_key(run: Run) -> list[Finding]:
     # `check` reports a read of an older value as such.
     stale = {finding.step for finding in _check_reads(run, predict(run.program)) if finding.fault is Fault.OLDER_VALUE}
     results = [
-        Finding(Fault.WRONG_VALUE, number, f"rank {rank} read key {key!r}, unlike key by key: {text}")
+        Finding(Fault.WRONG_VALUE, number, f"rank {rank} read key {key!r}, unlike {name_of_plain}: {text}")
         for number, rank, key, text in findings
         if number not in stale
     ]
     ours, theirs = ({(*place, bits(array)) for *place, array in each.saved_arrays()} for each in (run, plain))
     for number, name, key, part, _ in ours ^ theirs:
-        results.append(Finding(Fault.WRONG_FILE, number, f"the {part} of key {key!r} in {name} is unlike key by key"))
+        text = f"the {part} of key {key!r} in {name} is unlike {name_of_plain}"
+        results.append(Finding(Fault.WRONG_FILE, number, text))
     return sorted(results, key=lambda finding: finding.step)
 
 

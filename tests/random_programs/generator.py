@@ -49,7 +49,7 @@ def generate(seed: int, kind: Kind | None = None) -> Program:
     kind = kind or ("fixed", "fixed", "elastic", "fixed", "resumed", "fixed")[seed % 6]
     rng = random.Random(seed)
     codecs = MODELLED_CODECS + (OTHER_CODECS if rng.random() < 0.35 else [])
-    writer = _Writer(rng, _draw_job(rng, seed, workers=rng.randint(2, 4)), codecs)
+    writer = Writer(rng, draw_job(rng, seed, workers=rng.randint(2, 4)), codecs)
     {"fixed": writer.write_fixed, "elastic": writer.write_elastic, "resumed": writer.write_resumed}[kind]()
     return writer.program
 
@@ -58,12 +58,12 @@ def generate_for_codec(seed: int, codec: dict[str, Any], has_optimizer: bool) ->
     """Return a short program in which one codec meets each kind of round."""
     rng = random.Random(f"{seed} {codec}")
     workers = 1 if codec["type"] == "topsum" else rng.randint(2, 3)
-    writer = _Writer(rng, _draw_job(rng, seed, workers), [codec])
+    writer = Writer(rng, draw_job(rng, seed, workers), [codec])
     writer.write_for_codec(codec, has_optimizer)
     return writer.program
 
 
-def _draw_job(rng: random.Random, seed: int, workers: int) -> Program:
+def draw_job(rng: random.Random, seed: int, workers: int) -> Program:
     """Return a program without steps."""
     settings: dict[str, Any] = {"chunk_elements": p.CHUNK_ELEMENTS}
     if rng.random() < 0.3:
@@ -95,7 +95,7 @@ def _draw_keys(rng: random.Random) -> dict[Key, KeySpec]:
     return keys
 
 
-class _Writer:
+class Writer:
     """Appends steps to a program."""
 
     def __init__(self, rng: random.Random, program: Program, codecs: list[dict[str, Any]]) -> None:
@@ -125,7 +125,12 @@ class _Writer:
         self.start()
         if self.optimizer is None:  # servers that hold only sums write no checkpoints
             self.set_optimizer()
+        self.resume()
+        self.episodes(5)
+        self.finish()
 
+    def resume(self) -> None:
+        """Run a job's first rounds until it has a periodic checkpoint, and start another job from that."""
         # Each of these rounds pushes and pulls all keys, so the checkpoint's moment is the same for all ranks.
         for number in range(CHECKPOINT_EVERY + self.rng.randint(1, 2)):
             if number == CHECKPOINT_EVERY:
@@ -135,8 +140,6 @@ class _Writer:
 
         self.add(p.Resume(servers=self.rng.randint(1, 3)))
         self.repeat_start(self.ranks)
-        self.episodes(5)
-        self.finish()
 
     def write_elastic(self) -> None:
         workers = self.program.workers

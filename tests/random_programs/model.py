@@ -20,6 +20,8 @@ from tests.random_programs.program import Key, Program
 
 Place = tuple[int, int]
 """A step's number, and a rank that takes it."""
+LEAST_LOSSLESS_ELEMENTS = 256
+"""Smaller keys are always pulled uncompressed."""
 
 
 class Version(NamedTuple):
@@ -44,6 +46,9 @@ class Counts(NamedTuple):
     max_bytes: Counter[Key]
     predictable: set[Key]
     """The keys that it has pulled by themselves, and waited for. Only those may be prefetched."""
+    codecs: dict[Key, str]
+    """The type of each compressed key's codec."""
+    has_optimizer: bool
 
 
 @dataclass
@@ -116,6 +121,8 @@ class _Model:
         self.workers = {rank: _Worker() for rank in ranks}
         self.compression: p.SetCompression | None = None
         self.completed: Counter[Key] = Counter()
+        self.has_increments: set[Key] = set()
+        """The keys whose latest push was one of `ef21`, of which the servers keep a running sum."""
         self.pushed: defaultdict[tuple[Key, int], dict[int, np.ndarray | Abort | None]] = defaultdict(dict)
         """By key and round, each rank's decoded push: None if the model does not know the codec."""
         self.aborted: dict[Key, tuple[int, Abort]] = {}
@@ -213,6 +220,9 @@ class _Model:
     def encode(self, key: Key, rank: int, gradient: np.ndarray) -> np.ndarray | None:
         """Return what the servers decode of a gradient, and keep the rest as the rank's residual."""
         state, codec = self.keys[key], self.codec_of(key)
+        self.has_increments.discard(key)
+        if codec is not None and codec["type"] == "ef21":
+            self.has_increments.add(key)
         if codec is not None and codec.keys() - {"min_elements"} != {"type", "threshold"}:
             state.is_exact = False
             return None
@@ -287,11 +297,20 @@ class _Model:
                 self.waiting[key, worker.rounds[key]].append(place)
 
     def max_bytes_of_pull(self, key: Key) -> int:
-        """A lossless pull may also fetch the optimizer's two moments, and a half-precision key's master weights."""
-        spec = self.program.keys[key]
-        if "rate_limit" in self.program.settings and self.codec_of(key) is not None and self.optimizer is not None:
-            return 3 * max(spec.nbytes, 4 * spec.size)
-        return spec.nbytes
+        """A lossless pull may fetch all that a worker needs to repeat the next round, in the servers' precision.
+
+        That is the weights, each moment of the optimizer, and the running sum of `ef21`.
+        """
+        spec, codec = self.program.keys[key], self.codec_of(key)
+        if codec is None or "pull" in codec or codec["type"] == "auto" or spec.size < LEAST_LOSSLESS_ELEMENTS:
+            return spec.nbytes
+        if not self.program.has_lossless_pulls or (self.optimizer is None and key not in self.has_increments):
+            return spec.nbytes
+
+        arrays = 1 + (key in self.has_increments)
+        if self.optimizer is not None:
+            arrays += 2 if self.optimizer.name == "adam" else "momentum" in self.optimizer.params
+        return arrays * max(spec.nbytes, 4 * spec.size)
 
     def answer(self, place: Place, key: Key) -> None:
         if place in self.expected.errors:
@@ -315,7 +334,10 @@ class _Model:
         worker = self.workers[place[1]]
         max_bytes = worker.asked_bytes + worker.abandoned_bytes
         predictable = {key for key, count in worker.single_pulls.items() if count}
-        self.expected.counts[place] = Counts(worker.pushes.copy(), worker.pulls.copy(), max_bytes, predictable)
+        codecs = {key: codec["type"] for key in self.program.keys if (codec := self.codec_of(key))}
+        self.expected.counts[place] = Counts(
+            worker.pushes.copy(), worker.pulls.copy(), max_bytes, predictable, codecs, self.optimizer is not None
+        )
         worker.asked_bytes.clear()
 
     # --- other changes of values --------------------------------------------------------------------------------------

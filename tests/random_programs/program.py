@@ -198,6 +198,11 @@ class Program:
     keys: dict[Key, KeySpec]
     steps: list[Step] = field(default_factory=list)
 
+    @property
+    def has_lossless_pulls(self) -> bool:
+        """With a rate limit, workers treat the servers of their own host as remote ones."""
+        return "rate_limit" in self.settings
+
     def actions(self, kind: type[Action]) -> list[Any]:
         """Return the actions of one class."""
         return [action for _, action in self.steps if isinstance(action, kind)]

@@ -2,7 +2,7 @@
 
     python -m tests.random_programs.recorded TREE
 
-records them from the sources in TREE, such as a checkout of 0.9.0. That is needed only after a change to the generator.
+records them from the sources in TREE, such as a checkout of 0.9.0. That is needed only after a change to a generator.
 """
 
 from __future__ import annotations
@@ -13,12 +13,16 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import kvstore
+from tests.random_programs import program as p
 from tests.random_programs.checks import Fault, Run, check, digests, report
 from tests.random_programs.generator import generate_for_codec
+from tests.random_programs.lossless_generator import BRIEF_SEEDS, generate_lossless
+from tests.random_programs.plain_pulls import with_plain_pulls
 from tests.random_programs.program import Program
 from tests.random_programs.script import Options
 from tests.random_programs.threads import run_in_threads
@@ -53,17 +57,29 @@ def program_of(name: str, seed: int) -> Program:
     return generate_for_codec(seed, SETTINGS[name], has_optimizer=seed == 1)
 
 
+def depends_on_machine(program: Program) -> bool:
+    return program.actions(p.SetCompression)[0].params["type"] in DEPENDS_ON_MACHINE
+
+
+def recorded_programs() -> Iterator[tuple[str, Program]]:
+    """Yield each program with its name in the record. Those for lossless pulls are recorded with plain ones."""
+    for name in sorted(SETTINGS):
+        for seed in SEEDS:
+            yield f"{name}, seed {seed}", program_of(name, seed)
+    for seed in BRIEF_SEEDS:
+        yield f"lossless, seed {seed}", with_plain_pulls(generate_lossless(seed))
+
+
 def record() -> dict[str, Any]:
     """Return the digests that the imported gradkv gives."""
     programs = {}
-    for name in sorted(SETTINGS.keys() - DEPENDS_ON_MACHINE):
-        for seed in SEEDS:
-            program = program_of(name, seed)
+    for name, program in recorded_programs():
+        if not depends_on_machine(program):
             with tempfile.TemporaryDirectory() as folder:
                 run = Run(program, run_in_threads(program, Path(folder), Options()), Path(folder))
                 findings = [finding for finding in check(run) if finding.fault is not Fault.EXTRA_DOWNLOAD]
                 assert not findings, report(program, findings)
-                programs[f"{name}, seed {seed}"] = digests(run)
+                programs[name] = digests(run)
     return programs
 
 
@@ -75,7 +91,7 @@ def main(tree: Path) -> None:
         subprocess.run([sys.executable, "-P", __file__, str(tree)], env=os.environ | {"PYTHONPATH": path}, check=True)
         return
 
-    logging.disable(logging.WARNING)
+    logging.basicConfig(handlers=[logging.NullHandler()])
     lines = [f"  {json.dumps(name)}: {json.dumps(found)}" for name, found in record().items()]
     FIXTURE.write_text(f'{{"release": "{kvstore.__version__}", "programs": {{\n' + ",\n".join(lines) + "\n}}\n")
 

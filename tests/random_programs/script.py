@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -28,6 +30,25 @@ class Log:
     """The key and the rank that each NonFiniteError names."""
     stats: dict[int, dict[Key, tuple[int, int, int]]] = field(default_factory=dict)
     """Each key's pushes and pulls so far, and its `pulled_bytes` since the last such step."""
+    failed_pulls: list[str] = field(default_factory=list)
+    """The warnings that a lossless pull has failed. If the ranks are threads, rank 0 has those of all."""
+
+    @contextlib.contextmanager
+    def noting_failed_pulls(self) -> Iterator[None]:
+        """Collect this process's warnings of that kind. A worker then pulls plainly, so no value shows the fault."""
+
+        def note(record: logging.LogRecord) -> bool:
+            if record.getMessage().startswith("a lossless pull of key"):
+                self.failed_pulls.append(record.getMessage())
+            return True
+
+        logger = logging.getLogger("kvstore")
+        assert logger.isEnabledFor(logging.WARNING)
+        logger.addFilter(note)
+        try:
+            yield
+        finally:
+            logger.removeFilter(note)
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from tests.kvstore.conftest import Job
 from tests.random_programs import program as p
+from tests.random_programs import third_party
 from tests.random_programs.program import Program
 from tests.random_programs.script import Log, Options, Script
 
@@ -36,7 +37,11 @@ def run_in_threads(program: Program, folder: Path, options: Options, serve: Serv
     for numbers, servers, settings in jobs_of(program, folder):
         if "resume" in settings:  # as a launcher does
             settings["resume"] = resume_text(latest_whole(Path(settings["resume"])))
-        with serve(program.workers, servers, {"timeout": TIMEOUT, **settings}) as found:
+        with (
+            third_party.registered(),
+            logs[0].noting_failed_pulls(),
+            serve(program.workers, servers, {"timeout": TIMEOUT, **settings}) as found,
+        ):
             _run_ranks(program, numbers, found, logs, folder, options)
     return logs
 
