@@ -202,7 +202,7 @@ def _traits(encoders: Sequence[KeyEncoder], params: Params) -> Coding:
         # Sparse increments add up to a dense sum on the server.
         density=1.0 if codec.accumulates else share_of(encoder.sent for encoder in encoders),
         has_levels=isinstance(params, TwoBitParams),
-        decodes_on_workers=getattr(codec, "decodes_on_workers", True),
+        decodes_on_workers=codec.decodes_on_workers,
     )
 
 

@@ -9,11 +9,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvstore.compression.levels import MOST_LEVELS, packed_bytes
+from kvstore.distributed.pull_costs import CPU_WEIGHT
 
 HANDLING = 1.5
 """CPU time of a round for each second in its codec: the rest goes to messages, checks and cache misses."""
-CPU_WEIGHT = 2
-"""In the choice of a pull's form, a second of the worker's CPU counts as much as this many seconds on its link."""
 SPARSE_ELEMENT_BYTES = 5
 """Bytes for a non-zero element of a sparse sum: its float32 value, and the distance from the previous one."""
 _LEVEL_SAMPLE = 30
@@ -72,7 +71,7 @@ def lossless_pull(push: Coding, workers: int, rate: float) -> Pull:
     """Predict the form in which a server on another host sends the exact sum of the workers' pushes.
 
     Like the store, this takes the form that costs least: its time on a link of `rate` bytes per second, plus the
-    worker's weighted CPU time. It leaves out the checksum, which takes far less time than decoding.
+    worker's weighted CPU time. It leaves out the checksum of the result.
     """
     forms = [Pull("plain", 1.0, 0.0)]
 
