@@ -113,8 +113,8 @@ class GradientExchange:
         self._begun = self._awaited = self._finished = False
         self._priority = {name: -place for place, name in enumerate(parameters.tensors)}
         on_devices = sum(tensor.numel() for tensor in parameters.tensors.values() if not tensor.is_cpu)
-        self._min_batch = max(FUSED, on_devices // DEVICE_CALLS)
-        self._elements = sum(tensor.numel() for tensor in parameters.tensors.values())
+        self._min_batch: int = max(FUSED, on_devices // DEVICE_CALLS)
+        self._elements: int = sum(tensor.numel() for tensor in parameters.tensors.values())
         self._ready_elements = 0
         self._sent_elements = 0
         self._flags: Piggyback | None = None

@@ -117,3 +117,23 @@ def test_batches_are_small_at_both_ends_of_each_backward_pass(
 
     assert sizes == batches * 2
     assert all((weight == -2).all() for weight in weights)
+
+
+@pytest.mark.parametrize("codec", ["auto", "2bit"])
+def test_the_size_of_batches_changes_no_bit(codec: str, make_job: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def train(store: Any) -> Any:
+        generator = torch.Generator().manual_seed(store.rank)
+        weights = [torch.nn.Parameter(torch.zeros(shape)) for shape in [(256, 256), (256,), (16, 64)] * 16]
+        optimizer = DistributedOptimizer(sgd(weights), None, store, {"type": codec})
+        for _ in range(3):
+            optimizer.zero_grad()
+            torch.autograd.backward(weights, [torch.randn(weight.shape, generator=generator) for weight in weights])
+            optimizer.step()
+        return torch.cat([weight.detach().flatten() for weight in weights])
+
+    in_large_batches, _ = make_job(2, 2).parallel(train)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.MAX_FUSED", FUSED)
+    in_small_batches, _ = make_job(2, 2).parallel(train)
+
+    assert in_large_batches.any()
+    assert torch.equal(in_large_batches, in_small_batches)
