@@ -22,7 +22,7 @@ from kvstore.compression.codec import Context, Params, Payload
 from kvstore.compression.plugins import is_built_in
 from kvstore.compression.sums import decode_sparse, read_pushes, rescaled
 from kvstore.config import Config
-from kvstore.distributed.pull_costs import Prices, PullCosts, next_review
+from kvstore.distributed.pull_costs import PROHIBITIVE, Prices, PullCosts, next_review
 from kvstore.distributed.receiver import PullAgainError, Receiver, refused
 from kvstore.distributed.short_answers import repeat_update, sum_of_levels, sum_of_pushes
 from kvstore.network.addresses import is_on_another_host
@@ -190,16 +190,23 @@ class LosslessReceiver(Receiver):
 
     def ask_lossless(self, entry: ChunkEntry, own: _OwnPush | None, takes_pushes: bool) -> ChunkEntry:
         """Return the entry of a pull with this worker's terms. `own` is its latest push of the chunk."""
-        if self._has_failed or not has_standard_arithmetic():
+        memory, costs = self._context.memory, self._context.costs
+        start, stop = self._range(entry.chunk)
+        prices = Prices() if costs is None else costs.prices(self._kind, stop - start, entry.round)
+
+        if prices.answer == PROHIBITIVE:  # the copy is given up only to time the link, and may be fetched again at once
+            self._pulls_until_state.pop(entry.chunk, None)
+
+        # If not even an empty answer would pay, the server is spared the preparation of short forms.
+        cannot_pay = sum(prices) >= (stop - start) * self._dtype.itemsize
+        if cannot_pay or self._has_failed or not has_standard_arithmetic():
             return structs.replace(entry, held=-1, lossless=None)
 
-        memory, costs = self._context.memory, self._context.costs
         room = memory.room()
         if memory.is_overdrawn:
             self._copies.pop(entry.chunk, None)
         copy = self._copies.get(entry.chunk)
 
-        start, stop = self._range(entry.chunk)
         fitting = min(room / ((stop - start) * self._wide.itemsize), self._max_arrays)
         arrays = max(int(fitting), int(copy is not None), 0)
         if not arrays:
@@ -210,7 +217,6 @@ class LosslessReceiver(Receiver):
             takes_pushes = False
 
         has_own_push = own is not None and own.reservation is not None and own.entry.round == entry.round
-        prices = Prices() if costs is None else costs.prices(self._kind, stop - start, entry.round)
         terms = LosslessTerms(arrays, takes_pushes, has_own_push, *prices)
         return structs.replace(entry, held=0 if copy is None else copy.version, lossless=terms)
 
@@ -221,15 +227,15 @@ class LosslessReceiver(Receiver):
     ) -> None:
         """Write the chunk that has arrived. Raises PullAgainError or ProtocolError before anything is written."""
         chunk, entry = value.asked.chunk, value.lossless
-        if value.asked.lossless is None:
-            self.fill(value, frame, target)
-            return
-
         self.late |= value.late
         if self._pulls_until_state.get(chunk):
             self._pulls_until_state[chunk] -= 1
-        copy = self._copies.get(chunk)
+        if value.asked.lossless is None:
+            self.fill(value, frame, target)
+            self._note_plain_answer(value, own)
+            return
 
+        copy = self._copies.get(chunk)
         try:
             if copy is not None and copy.version == value.version:
                 weights = copy.weights
@@ -270,13 +276,16 @@ class LosslessReceiver(Receiver):
     def _note_plain_answer(self, value: ValueEntry, own: _OwnPush | None) -> None:
         chunk = value.asked.chunk
         self._copies.pop(chunk, None)
+        self._sum_of_key = None
 
-        # After a warm-up or a pause, short answers may come again at once.
-        if (own is not None and own.entry.codec == "none") or self._pulls_until_state.get(chunk):
+        # After a warm-up, a pause or the timing of the link, short answers may come again at once.
+        costs = self._context.costs
+        is_warm_up = own is not None and own.entry.codec == "none"
+        if costs is None or not costs.link.is_trusted or is_warm_up or self._pulls_until_state.get(chunk):
             return
         self._plain_answers += 1
-        if self._plain_answers >= PLAIN_ANSWERS and self._context.costs is not None:
-            self._gain = -self._context.costs.handling_price()
+        if self._plain_answers >= PLAIN_ANSWERS:
+            self._gain = -costs.handling_price()
             self._review_at = next_review(value.asked.round)
 
     def _keep(self, value: ValueEntry, names: Sequence[str], frame: Frame) -> NDArray:
@@ -427,6 +436,7 @@ class _LosslessPull(Receiver):
     """One lossless pull of a chunk. It holds the worker's `own` push, which later pushes would otherwise replace."""
 
     credit = LosslessReceiver.credit
+    times_link = True
 
     def __init__(self, receiver: LosslessReceiver, own: _OwnPush | None) -> None:
         self._receiver = receiver

@@ -28,6 +28,9 @@ from kvstore.values.keys import KeyTable, keys_of, known
 
 MAX_BUCKET_BYTES = 1 << 20
 """The uncompressed size of a bucket. Larger ones save little more time, and delay the first result on a slow link."""
+ROUNDS_TOGETHER = 16
+"""A bucket whose keys gain nothing from lossless pulls is not examined again for so many rounds, since that takes a
+twentieth of its time."""
 CACHED_PLANS_PER_KEY = 4
 """The cache is emptied when its plans hold this many times as many keys as the store has."""
 
@@ -49,13 +52,19 @@ class Bucket:
         self.nbytes = sum(key.nbytes for key in self.keys)
         self.params = self.keys[0].params(policy)
         self.encoder = BucketEncoder([key.encoder for key in self.keys], self.params)
+        self._together_until = 0
 
     def is_pulled_by_key(self) -> bool:
         """Return whether each key needs an answer of its own, or the keys are expected to gain from that."""
         first = self.keys[0]
         if not first.sync or type(first.receiver) is Receiver:
             return not first.sync
-        return sum([key.receiver.gain_by_itself(self.server, first.round) for key in self.keys]) > 0
+        if first.round < self._together_until:
+            return False
+
+        gains = sum([key.receiver.gain_by_itself(self.server, first.round) for key in self.keys]) > 0
+        self._together_until = 0 if gains else first.round + ROUNDS_TOGETHER
+        return gains
 
 
 class Plan:

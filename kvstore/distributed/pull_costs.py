@@ -19,6 +19,9 @@ from typing import NamedTuple
 CPU_WEIGHT = 2.0
 """A second of decoding counts as this many seconds on the link. The margin stands for the server's work on a short
 form, for the CPU that the script and other workers lose, and for the errors of both measurements."""
+COPYING_SECONDS_PER_BYTE = 1e-9
+"""About this much of a transfer's time is the CPU's, and grows when the CPU is busy, as it is with decoding. It does
+not count as a saving, so links of 8 Gbit/s and more get uncompressed values."""
 HANDLING_SECONDS = 30e-6
 """What a key costs a worker and its server if it is pulled by itself, and not in a bucket."""
 TRIAL_ANSWERS = 6
@@ -26,6 +29,10 @@ TRIAL_SECONDS = 1.0
 """Work is free of charge until it was timed this often or for this long, since nothing else would tell its price."""
 SURE_SECONDS = 1.0
 """A link that was timed for this long is slow beyond doubt, and is not timed again for its own sake."""
+FIRST_ROUNDS = 3
+FIRST_SECONDS = 0.2
+"""A link is timed for this many rounds or seconds before it is trusted. A first transfer takes several times as long as
+later ones, because it opens TCP's window and touches new memory."""
 PROHIBITIVE = 2**40
 """A price, in bytes, at which no short form is chosen."""
 _CLOCK_DRIFT = 1e-4
@@ -35,6 +42,12 @@ _CLOCK_DRIFT = 1e-4
 def next_review(round: int) -> int:
     """Return the round at which to repeat a measurement that begins in `round`. Reviews cost less and less."""
     return round + min(max(3 * round, 64), 2048)
+
+
+def price_in_bytes(seconds: float, link_seconds_per_byte: float) -> int:
+    """Return how many bytes a short form must save on a link to be worth so many `seconds` of a worker's CPU."""
+    saved_per_byte = link_seconds_per_byte - COPYING_SECONDS_PER_BYTE
+    return int(min(CPU_WEIGHT * seconds / saved_per_byte, PROHIBITIVE)) if saved_per_byte > 0 else PROHIBITIVE
 
 
 class Prices(NamedTuple):
@@ -71,6 +84,10 @@ class LinkTimer:
     def seconds_per_byte(self) -> float | None:
         """The best of the last few rounds, which ignores stalls. None if no round was mostly uncompressed yet."""
         return min(self._recent, default=None)
+
+    @property
+    def is_trusted(self) -> bool:
+        return len(self._recent) >= FIRST_ROUNDS or self.timed_seconds >= FIRST_SECONDS
 
     def note_message(self, server: str, sent_at: float, now: float) -> float:
         """Note any stamped message, and return when it would have arrived over an idle link of unlimited rate."""
@@ -150,23 +167,21 @@ class PullCosts:
         if work is None or round >= work.review_at:
             work = self._work[kind] = _WorkTimes(round)
 
-        seconds_per_byte = self.link.seconds_per_byte
         is_on_trial = not work.decode and not work.answer
         if self._reviews_link(round):
             return Prices(PROHIBITIVE, PROHIBITIVE)
         if is_on_trial:
             return Prices()
-        if seconds_per_byte is None:  # a joiner's first answers may have been short already
+        if not self.link.is_trusted:
             return Prices(PROHIBITIVE, PROHIBITIVE)
+        return Prices(self._in_bytes(work.decode * elements), self._in_bytes(work.answer * elements + HANDLING_SECONDS))
 
-        def in_bytes(seconds: float) -> int:
-            return int(min(CPU_WEIGHT * seconds / max(seconds_per_byte, 1e-15), PROHIBITIVE))
+    def handling_price(self) -> int:
+        """Return the price of `HANDLING_SECONDS`."""
+        return self._in_bytes(HANDLING_SECONDS)
 
-        return Prices(in_bytes(work.decode * elements), in_bytes(work.answer * elements + HANDLING_SECONDS))
-
-    def handling_price(self) -> float:
-        """Return `HANDLING_SECONDS` in bytes."""
-        return HANDLING_SECONDS / max(self.link.seconds_per_byte or math.inf, 1e-15)
+    def _in_bytes(self, seconds: float) -> int:
+        return price_in_bytes(seconds, self.link.seconds_per_byte or 0.0)
 
     def _reviews_link(self, round: int) -> bool:
         """Return whether this round is to be pulled uncompressed, in order to time the link again."""

@@ -31,6 +31,8 @@ class Receiver:
     """The credit of pulls counts uncompressed bytes. These pulls get this many times as much."""
     late = False
     """Whether an answer has said that the key's rounds continue without this worker."""
+    times_link = False
+    """Whether its answers tell a worker how fast its link is (`pull_costs.LinkTimer`)."""
     codec_lock: threading.Lock | None = None
     """What the key's codec must hold while it encodes, because this receiver decodes with it in another thread."""
 

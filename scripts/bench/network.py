@@ -285,11 +285,15 @@ class Hosts:
         """Confine the processes that each host starts from now on to one core; its own, if there are enough."""
         self._cores = sorted(os.sched_getaffinity(0))
 
-    def start_servers(self, **streams: Any) -> list[subprocess.Popen[str]]:
-        """Start the scheduler and a server on each host; return the servers. `streams` are the scheduler's."""
+    def start_servers(self, count: int | None = None, **streams: Any) -> list[subprocess.Popen[str]]:
+        """Start the scheduler, and a server on each host or on the first `count`. Return the servers.
+
+        `streams` are the scheduler's. With a `count`, set DMLC_NUM_SERVER among the variables too.
+        """
         command = [sys.executable, "-m", "kvstore.server"]
         self.start(0, [*command, "scheduler"], self._by_hand, **streams)
-        return [self.start(host, [*command, "server"], self._by_hand) for host in range(self._network.workers)]
+        with_server = range(count or self._network.workers)
+        return [self.start(host, [*command, "server"], self._by_hand) for host in with_server]
 
     def start_worker(self, rank: int, command: Sequence[str], **streams: Any) -> subprocess.Popen[str]:
         """Start a worker on its host, with pipes for its input and output unless `streams` replaces them."""

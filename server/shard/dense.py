@@ -181,7 +181,8 @@ def _offer_update(
         return
 
     # Workers hold the state that the previous recipe led to. The update may have started from another one.
-    if chunk.state and (earlier_recipe is None or earlier_recipe.state is not earlier_state):
+    known_state = None if earlier_recipe is None else earlier_recipe.state
+    if chunk.state and (known_state is None or known_state is not earlier_state):
         recipe.is_repeatable = False
     recipe.state = chunk.state
     describe_update(recipe, rule, chunk.key, step)

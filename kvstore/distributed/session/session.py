@@ -342,7 +342,7 @@ class Session:
         if lane.address not in self._remote:
             self.local_pulled_bytes += sum([frame_bytes(frame) for _, value, frame in fills if value.codec == "none"])
         elif self._link_timer is not None:
-            chunks = [(value.asked.key, value.asked.chunk) for _, value, _ in fills if value.asked.lossless is not None]
+            chunks = [(value.asked.key, value.asked.chunk) for pull, value, _ in fills if pull.receiver.times_link]
             size = sum([frame_bytes(frame) for _, _, frame in fills])
             saved = sum([max(pull.size - frame_bytes(frame), 0) for pull, value, frame in fills if value.lossless])
             self._link_timer.note_values(lane.address, sent_at, now, chunks, size, size + saved)

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.distributed.pull_costs import (
     CPU_WEIGHT,
+    FIRST_ROUNDS,
     HANDLING_SECONDS,
     PROHIBITIVE,
     TRIAL_ANSWERS,
@@ -85,11 +86,12 @@ def test_clocks_that_drift_apart_do_not_slow_the_link():
     assert 1 / timer.seconds_per_byte == pytest.approx(1e9, rel=0.01)
 
 
-def timed_costs(rate, first_seconds=0.002):
+def timed_costs(rate, first_seconds=0.002, plain_rounds=FIRST_ROUNDS):
     """Return costs whose trial is over: two decodes take 2 ms together, and the rest of an answer 3 ms."""
     costs = PullCosts()
     link = Link(costs.link, rate)
-    link.round()
+    for _ in range(plain_rounds):
+        link.round()
     link.round(size=1000)
     for seconds in [first_seconds] + [0.002] * (TRIAL_ANSWERS - 1):
         assert costs.prices("kind", ELEMENTS, 2) == Prices(0, 0)
@@ -97,11 +99,15 @@ def timed_costs(rate, first_seconds=0.002):
     return costs
 
 
-@pytest.mark.parametrize("rate", [1.25e7, 1.25e9])
-def test_prices_are_the_bytes_that_the_link_carries_during_the_work(rate):
+@pytest.mark.parametrize(("rate", "worth"), [(1e7, 1.01e7), (5e8, 1e9)])
+def test_prices_are_the_bytes_that_the_link_carries_during_the_work(rate, worth):
     prices = timed_costs(rate, first_seconds=0.5).prices("kind", ELEMENTS, 3)
-    expected = CPU_WEIGHT * 0.001 * rate, CPU_WEIGHT * (0.003 + HANDLING_SECONDS) * rate
+    expected = CPU_WEIGHT * 0.001 * worth, CPU_WEIGHT * (0.003 + HANDLING_SECONDS) * worth
     assert prices == pytest.approx(expected, rel=0.01)
+
+
+def test_no_work_pays_on_a_link_that_is_as_fast_as_the_cpu_copies():
+    assert timed_costs(1.25e9).prices("kind", ELEMENTS, 3) == Prices(PROHIBITIVE, PROHIBITIVE)
 
 
 def test_a_very_slow_decoder_ends_its_trial_early():
@@ -112,15 +118,13 @@ def test_a_very_slow_decoder_ends_its_trial_early():
     assert costs.prices("slow", ELEMENTS, 3).decode > 100 * MB
 
 
-def test_a_worker_that_never_got_uncompressed_values_asks_for_some():
-    costs = PullCosts()
-    for _ in range(TRIAL_ANSWERS):
-        costs.prices("kind", ELEMENTS, 500)
-        costs.note_work("kind", ELEMENTS, 2, 0.001, 0.001)
-    assert costs.prices("kind", ELEMENTS, 501).answer == PROHIBITIVE
+@pytest.mark.parametrize(("rate", "plain_rounds", "is_enough"), [(1e7, 0, False), (1e7, 1, True), (1e8, 2, False)])
+def test_a_link_that_was_hardly_timed_gets_uncompressed_pulls(rate, plain_rounds, is_enough):
+    prices = timed_costs(rate, plain_rounds=plain_rounds).prices("kind", ELEMENTS, 3)
+    assert (prices.answer < PROHIBITIVE) == is_enough
 
 
-@pytest.mark.parametrize(("rate", "times_link_again"), [(1e9, True), (1e6, False)])
+@pytest.mark.parametrize(("rate", "times_link_again"), [(1e8, True), (1e6, False)])
 def test_measurements_are_repeated_seldom(rate, times_link_again):
     costs, free, plain = timed_costs(rate), [], []
     for number in range(3, 10_000):

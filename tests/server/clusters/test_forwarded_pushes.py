@@ -131,6 +131,14 @@ def test_increments_of_an_aborted_round_are_not_missed(make_cluster, optimizer):
     assert fetched == 2 * RAW and short < RAW / 50
 
 
+def test_a_copy_of_increments_alone_does_not_suffice_for_a_new_optimizer(make_cluster):
+    job = Job(make_cluster, {"type": "ef21"})
+    job.train(17)
+    job.cluster.set_optimizer("adam")
+    fetched, short = job.train(2)
+    assert fetched == 4 * RAW and short < RAW / 50
+
+
 def test_a_replacement_is_sent_the_push_that_its_predecessor_made(make_cluster):
     job = Job(make_cluster, {"type": "int8"}, min_workers=1)
     short = job.train(2)[-1]
@@ -240,7 +248,7 @@ def test_nothing_is_kept_for_workers_to_whom_no_form_pays(make_cluster):
 
     assert job.train(20) == [RAW] * 20
     assert job.last.lossless.memory.used == 0
-    assert not any(form.frame for chunk in job.chunks() for form in chunk.lossless._recipe.forms)
+    assert not any(chunk.lossless.is_wanted for chunk in job.chunks())
 
 
 @pytest.mark.parametrize("name", ["topk", "powersgd"])
