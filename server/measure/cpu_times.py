@@ -13,6 +13,9 @@ from kvstore.server.measure.codecs import measure, parse_codec
 from kvstore.server.measure.coding import UNCOMPRESSED, Coding
 from kvstore.server.measure.every_step import POWERSGD_RANK
 
+_LARGE_SHAPE = (16384, 1024)
+"""That of 64 MiB of float32, which exceed most caches."""
+
 
 def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
     """Measure pushes and pulls of a codec such as 'qsgd,bits=8' as `bench-codec` does, on two million normal numbers.
@@ -42,8 +45,8 @@ def measure_merge() -> float:
 
 
 def measure_copy() -> float:
-    """Return the seconds that copying a byte takes here, in arrays of 64 MiB, which exceed most caches."""
-    source, target = np.ones((2, 1 << 24), np.float32)
+    """Return the seconds that copying a byte takes here, in arrays that exceed most caches."""
+    source, target = np.ones((2, *_LARGE_SHAPE), np.float32)
     seconds = []
     for _ in range(3):
         start = time.perf_counter()
@@ -52,14 +55,24 @@ def measure_copy() -> float:
     return min(seconds) / source.nbytes
 
 
+@cache
 def measure_powersgd() -> float:
-    """Return the seconds per byte of a gradient that PowerSGD's products and error feedback take here."""
-    matrix = np.random.default_rng(0).standard_normal((2048, 1024), np.float32)
-    error, factor, seconds = np.zeros_like(matrix), matrix[:1024, :POWERSGD_RANK].copy(), []
+    """Return the seconds per byte of a gradient that the steps of PyTorch's PowerSGD hook take here, done in NumPy.
+
+    The hook passes over all gradients in each of these steps, and allocates two new arrays of their size.
+    """
+    rng = np.random.default_rng(0)
+    gradient = rng.random(_LARGE_SHAPE, np.float32)
+    factor = rng.standard_normal((_LARGE_SHAPE[1], POWERSGD_RANK), np.float32)
+    error = np.zeros_like(gradient)
+
+    seconds = []
     for _ in range(3):
         start = time.perf_counter()
-        error += matrix
-        basis = np.linalg.qr(error @ factor)[0]
-        error -= basis @ (error.T @ basis).T
+        gradient += error
+        exact = gradient.copy()
+        basis = np.linalg.qr(gradient @ factor)[0]
+        np.matmul(basis, (gradient.T @ basis).T, out=gradient)
+        error = exact - gradient
         seconds.append(time.perf_counter() - start)
-    return min(seconds) / matrix.nbytes
+    return min(seconds) / gradient.nbytes

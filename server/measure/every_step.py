@@ -4,8 +4,9 @@ A round takes `bytes / bandwidth + trips * latency`, or longer if TCP's window l
 and retransmissions add to that, and so do encoding and decoding. Bytes are the busiest link's, in one direction.
 The workers of a machine share its link. Our methods sum among them first, which is taken to cost no time.
 
-Gradients that are sent during the backward pass overlap with it, which hides up to two thirds of a batch. But work on
-the processor that trains, be it the CPU or a GPU, only slows that pass down, and is never hidden.
+Gradients that are sent during the backward pass overlap with it, which hides up to two thirds of a batch. Two things
+are never hidden: the transfer of the last bucket, which is complete only when that pass ends, and work on the
+processor that trains, be it the CPU or a GPU.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Way:
 
     `computing` and `gpu_computing`: the seconds of a round's encoding and decoding on the CPU and on a GPU.
     `conversions`: how often all gradients are converted to another dtype.
-    `gathered`: the share of the gradients that is computed before the first of them leaves. `uneven`: see `UNEVEN`.
+    `gathered`: the share of the gradients that leave together, as one bucket. `uneven`: see `UNEVEN`.
     `connections`: the most that a worker sends over. `for_comparison`: it is listed, but never recommended.
     `for_horovod`: nor is this one, since the hook does the same without servers.
     """
@@ -65,15 +66,18 @@ class Way:
 
     def round_seconds(self, job: Job) -> float:
         """Predict the time of an exchange that overlaps with nothing."""
-        by_link = self.uneven * self.bytes / job.rate + self.trips * job.latency
-        by_window = self.bytes / job.throughput(self.connections)
-        transfer = max(by_link, by_window) + job.tcp_delay(self.bytes, self.connections)
-        return transfer + self.computing + self.gpu_computing
+        return self._transfer_seconds(job) + self.computing + self.gpu_computing
 
     def seconds(self, job: Job) -> float:
         """Predict the time of a step."""
         hidden = job.step / job.accumulation * BACKWARD * (1 - self.gathered)  # only the last batch sends gradients
-        return job.step + max(self.round_seconds(job) - hidden, self._competing_seconds(job))
+        never_hidden = self.gathered * self._transfer_seconds(job) + self._competing_seconds(job)
+        return job.step + max(self.round_seconds(job) - hidden, never_hidden)
+
+    def _transfer_seconds(self, job: Job) -> float:
+        by_link = self.uneven * self.bytes / job.rate + self.trips * job.latency
+        by_window = self.bytes / job.throughput(self.connections)
+        return max(by_link, by_window) + job.tcp_delay(self.bytes, self.connections)
 
     def _competing_seconds(self, job: Job) -> float:
         """Predict how long a round occupies the processor that trains. A GPU copies so fast that only codecs count."""

@@ -50,8 +50,10 @@ def test_the_hook_is_slower_than_its_bytes_where_streams_share_a_link(workers: i
     assert found["codec_hook, auto"] / found["servers, auto"] == pytest.approx(longer)
 
 
-def test_backward_hides_an_exchange_that_is_shorter() -> None:
-    assert seconds(replace(SLOW, bandwidth=1.25e9))["DistributedDataParallel"] == pytest.approx(0.4)
+def test_backward_hides_an_exchange_that_is_shorter_except_for_the_last_bucket() -> None:
+    found = seconds(replace(SLOW, bandwidth=1.25e9 * HEADERS))
+    assert found["servers, raw"] == pytest.approx(0.4)
+    assert found["DistributedDataParallel"] == pytest.approx(0.4 + 1.5 * (25 << 20) / 1.25e9)
 
 
 def test_only_the_last_batch_of_an_accumulation_hides_the_exchange() -> None:
@@ -228,27 +230,25 @@ def test_on_a_gpu_the_hook_encodes_and_decodes_but_the_servers_way_only_encodes(
 
 
 def test_backward_hides_only_the_work_of_another_processor() -> None:
-    job = replace(SLOW, workers=2, bandwidth=1e12)
+    job = replace(SLOW, workers=2, bandwidth=1e18)
     on_gpu = replace(TIMED, gpu=GpuTimes(TIMED.encode, TIMED.decode))
     coding = plan.HANDLING * 50e6 * (4e-10 + 2 * 2e-10)
-    assert codec_hook(job, "auto", TIMED).seconds(job) == 0.4
+    assert codec_hook(job, "auto", TIMED).seconds(job) == pytest.approx(0.4)
     assert codec_hook(job, "auto", on_gpu).seconds(job) == pytest.approx(0.4 + coding)
-    assert codec_hook(job, "auto", TIMED).seconds(replace(job, trains_on_cpu=True)) == pytest.approx(
-        0.4 + coding, abs=0.005
-    )
+    assert codec_hook(job, "auto", TIMED).seconds(replace(job, trains_on_cpu=True)) == pytest.approx(0.4 + coding)
 
 
 def test_a_cpu_that_trains_also_copies_the_gradients_and_the_bytes_on_the_link() -> None:
     """A pass over the 50 MB takes 0.05 s. Two workers send all of them, or half after two conversions."""
-    job = replace(SLOW, workers=2, bandwidth=1e12, trains_on_cpu=True, copy_seconds=1e-9)
+    job = replace(SLOW, workers=2, bandwidth=1e18, trains_on_cpu=True, copy_seconds=1e-9)
     assert seconds(job)["DistributedDataParallel"] == pytest.approx(0.4 + 0.05 * (2 + 3))
     assert seconds(job)["fp16 hook"] == pytest.approx(0.4 + 0.05 * (2 + 2 + 3 / 2))
-    assert seconds(replace(job, trains_on_cpu=False))["fp16 hook"] == 0.4
+    assert seconds(replace(job, trains_on_cpu=False))["fp16 hook"] == pytest.approx(0.4)
 
 
 def test_the_command_times_copies_for_a_cpu_that_trains(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cpu_times, "measure_copy", lambda: 1e-9)
-    assert "DistributedDataParallel 1.000" in run_plan("--workers 2 --bandwidth 100gbit --device cpu")
+    assert "DistributedDataParallel 1.000" in run_plan("--workers 2 --bandwidth 100TB/s --latency 0 --device cpu")
 
 
 def test_the_rates_of_a_gpu_apply_only_to_auto() -> None:
@@ -260,7 +260,7 @@ def test_the_rates_of_a_gpu_apply_only_to_auto() -> None:
 
 def test_the_command_predicts_with_the_rates_of_a_gpu() -> None:
     """One encoding and two decodings of 100 MB take 1 s, and the handling half as much again."""
-    output = run_plan("--workers 2 --step-time 10s --bandwidth 10gbit --gpu-codec 200MB/s,400MB/s")
+    output = run_plan("--workers 2 --step-time 10s --bandwidth 100TB/s --latency 0 --gpu-codec 200MB/s,400MB/s")
     assert "codec_hook, auto 11.500" in output and "the hook also decodes on the GPU" in output
 
 
