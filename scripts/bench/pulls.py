@@ -29,7 +29,7 @@ import kvstore
 from kvstore.distributed.pull_costs import TRIAL_ANSWERS
 from scripts.bench.network import PROFILES, Link, Network, hosts, made, traffic
 
-CODECS = ("2bit", "qsgd,bits=4", "1bit", "topk,ratio=0.01", "int8", "powersgd")
+CODECS = ("2bit", "qsgd,bits=4", "topk,ratio=0.01", "powersgd")
 WARM_UP = TRIAL_ANSWERS + 3
 """Rounds that are not timed. Workers fetch their copies in them, and measure the link and their own work."""
 COLUMNS = 256
@@ -121,8 +121,8 @@ def row(codec: str, link: Link, found: list[dict[str, Any]]) -> str:
 @click.option("--optimizer", help="An optimizer on the servers, such as adam.")
 @click.option("--codec", "codecs", multiple=True, default=CODECS, help="A setting of the compression; repeatable.")
 @click.option("--elements", type=click.IntRange(1), default=1 << 20, help="Of all keys together.")
-@click.option("--keys", type=click.IntRange(1), default=4)
-@click.option("--rounds", type=click.IntRange(1), default=5)
+@click.option("--keys", type=click.IntRange(1), default=16)
+@click.option("--rounds", type=click.IntRange(1), default=9)
 @click.option("--worker", hidden=True)
 def main(rate: float, profile: str | None, worker: str | None, **options: Any) -> None:
     if worker is not None:
