@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvstore.compression.levels import MOST_LEVELS, packed_bytes
-from kvstore.distributed.pull_costs import CPU_WEIGHT
+from kvstore.distributed.pull_costs import COPYING_SECONDS_PER_BYTE, CPU_WEIGHT
 
 HANDLING = 1.5
 """CPU time of a round for each second in its codec: the rest goes to messages, checks and cache misses."""
@@ -71,9 +71,13 @@ def lossless_pull(push: Coding, workers: int, rate: float) -> Pull:
     """Predict the form in which a server on another host sends the exact sum of the workers' pushes.
 
     Like the store, this takes the form that costs least: its time on a link of `rate` bytes per second, plus the
-    worker's weighted CPU time. It leaves out the checksum of the result.
+    worker's weighted CPU time. The part of a transfer that is the CPU's copying counts as no saving, so the fastest
+    links get plain values. The prediction leaves out the checksum of the result.
     """
     forms = [Pull("plain", 1.0, 0.0)]
+    saved_per_byte = 1 / rate - COPYING_SECONDS_PER_BYTE
+    if saved_per_byte <= 0:
+        return forms[0]
 
     levels = 2 * workers + 1
     if push.has_levels and levels <= MOST_LEVELS:
@@ -87,4 +91,4 @@ def lossless_pull(push: Coding, workers: int, rate: float) -> Pull:
     if push.decodes_on_workers:
         forms.append(Pull("payloads", (workers - 1) * push.share, workers * push.decode))
 
-    return min(forms, key=lambda pull: pull.share / rate + CPU_WEIGHT * pull.decode)
+    return min(forms, key=lambda pull: pull.share * saved_per_byte + CPU_WEIGHT * pull.decode)

@@ -19,10 +19,15 @@ def test_payloads_are_the_other_workers_but_all_are_decoded():
     assert lossless_pull(Coding(share=0.125, decode=1e-9), 4, SLOW_LINK) == ("payloads", 0.375, 4e-9)
 
 
-@pytest.mark.parametrize(("rate", "form"), [(2.1e8, "payloads"), (2.2e8, "plain")])
+@pytest.mark.parametrize(("rate", "form"), [(1.79e8, "payloads"), (1.8e8, "plain")])
 def test_the_cpu_counts_twice(rate, form):
-    """Payloads save 0.875 of the bytes and cost 2 x 2 ns for each, which is even at 219 MB/s."""
+    """Payloads save 0.875 of the bytes, less 1 ns of copying each, and cost 2 x 2 ns. That is even at 179.5 MB/s."""
     assert lossless_pull(Coding(share=0.125, decode=1e-9), 2, rate).form == form
+
+
+@pytest.mark.parametrize(("rate", "form"), [(0.99e9, "payloads"), (1e9, "plain"), (1e10, "plain")])
+def test_from_8_gbit_not_even_a_free_decoding_pays(rate, form):
+    assert lossless_pull(Coding(share=0.125), 2, rate).form == form
 
 
 def test_a_sparse_sum_has_the_elements_of_any_worker_and_is_decoded_once():
