@@ -22,7 +22,7 @@ from kvstore.compression.codec import Context, Params, Payload
 from kvstore.compression.plugins import is_built_in
 from kvstore.compression.sums import decode_sparse, read_pushes, rescaled
 from kvstore.config import Config
-from kvstore.distributed.pull_costs import PROHIBITIVE, Prices, PullCosts, next_review
+from kvstore.distributed.pull_costs import Prices, PullCosts
 from kvstore.distributed.receiver import PullAgainError, Receiver, refused
 from kvstore.distributed.short_answers import repeat_update, sum_of_levels, sum_of_pushes
 from kvstore.network.addresses import is_on_another_host
@@ -46,8 +46,10 @@ STATE_EVERY = 16
 and would otherwise receive several times the bytes of uncompressed pulls. The pause doubles while that goes on."""
 USEFUL_UPDATES = 4
 """A copy has paid for its transfer after this many rounds, since it has at most four arrays."""
-PLAIN_ANSWERS = 4
-"""After so many uncompressed answers in a row, a small key is not expected to get a short one."""
+PLAIN_ROUNDS = 4
+REST_ROUNDS = 32
+"""After `PLAIN_ROUNDS` without a short answer, a key asks for none in so many rounds. Its server then prepares none,
+which would take up to a tenth of a round that is limited by the CPU."""
 
 
 def remote_servers(config: Config, servers: Sequence[str]) -> frozenset[int]:
@@ -149,16 +151,18 @@ class LosslessReceiver(Receiver):
         self._sum_of_key: tuple[int, NDArray] | None = None
         """A round and its sum, while the chunks of a key that is pushed whole arrive."""
 
-        self._gain = math.inf
-        self._plain_answers = 0
-        self._review_at = 0
+        self._gain = math.inf, 0
+        """The bytes that a lossless pull of a chunk has saved, less its price, and the round in which it did."""
+        self._plain_since: int | None = None
+        self._rest_until = 0
 
     def follow(self, params: Params) -> None:
         """Note the parameters of the key's pushes."""
         self._kind = repr(params), self._chunk_size.bit_length()
         self.codec_lock = None if is_built_in(params) else self._context.codec_lock
-        self._gain = math.inf
-        self._plain_answers = 0
+        self._gain = math.inf, 0
+        self._plain_since = None
+        self._rest_until = 0
 
     def _range(self, chunk: int) -> tuple[int, int]:
         return chunk_range(chunk, self._elements, self._chunk_elements)
@@ -166,7 +170,7 @@ class LosslessReceiver(Receiver):
     # --- the thread that pushes ---------------------------------------------------------------------------------------
 
     def note_push(self, server: int, entry: PushEntry, frame: Frame) -> None:
-        if self._has_failed or server not in self._context.servers:
+        if self._has_failed or entry.round < self._rest_until or server not in self._context.servers:
             return
         reservation = None if entry.codec == "none" else self._context.memory.reserve(frame_bytes(frame))
         own = _OwnPush(entry, b"" if reservation is None else frame, reservation)
@@ -181,10 +185,8 @@ class LosslessReceiver(Receiver):
     def gain_by_itself(self, server: int, round: int) -> float:
         if self._has_failed or server not in self._context.servers:
             return 0.0
-        if self._plain_answers >= PLAIN_ANSWERS and round >= self._review_at:
-            self._gain = math.inf
-            self._plain_answers = 0
-        return self._gain
+        gain, found_in = self._gain
+        return gain if round <= found_in + REST_ROUNDS else math.inf
 
     # --- asking -------------------------------------------------------------------------------------------------------
 
@@ -194,13 +196,15 @@ class LosslessReceiver(Receiver):
         start, stop = self._range(entry.chunk)
         prices = Prices() if costs is None else costs.prices(self._kind, stop - start, entry.round)
 
-        if prices.answer == PROHIBITIVE:  # the copy is given up only to time the link, and may be fetched again at once
+        plain = structs.replace(entry, held=-1, lossless=None)
+        if prices is None:  # the copy is given up only to time the link, and may be fetched again at once
             self._pulls_until_state.pop(entry.chunk, None)
+            return plain
 
-        # If not even an empty answer would pay, the server is spared the preparation of short forms.
-        cannot_pay = sum(prices) >= (stop - start) * self._dtype.itemsize
-        if cannot_pay or self._has_failed or not has_standard_arithmetic():
-            return structs.replace(entry, held=-1, lossless=None)
+        cannot_pay = sum(prices) >= (stop - start) * self._dtype.itemsize  # not even if the answer were empty
+        if cannot_pay or entry.round < self._rest_until or self._has_failed or not has_standard_arithmetic():
+            self._gain = (0 if costs is None else -costs.handling_price()), entry.round
+            return plain
 
         room = memory.room()
         if memory.is_overdrawn:
@@ -278,15 +282,15 @@ class LosslessReceiver(Receiver):
         self._copies.pop(chunk, None)
         self._sum_of_key = None
 
-        # After a warm-up, a pause or the timing of the link, short answers may come again at once.
-        costs = self._context.costs
+        # After a warm-up or a pause, short answers may come again at once.
+        number = value.asked.round
         is_warm_up = own is not None and own.entry.codec == "none"
-        if costs is None or not costs.link.is_trusted or is_warm_up or self._pulls_until_state.get(chunk):
-            return
-        self._plain_answers += 1
-        if self._plain_answers >= PLAIN_ANSWERS:
-            self._gain = -costs.handling_price()
-            self._review_at = next_review(value.asked.round)
+        if value.asked.lossless is None or is_warm_up or self._pulls_until_state.get(chunk):
+            self._plain_since = None
+        elif self._plain_since is None:
+            self._plain_since = number
+        elif number - self._plain_since + 1 >= PLAIN_ROUNDS and self._context.costs is not None:
+            self._rest_until = number + 1 + REST_ROUNDS
 
     def _keep(self, value: ValueEntry, names: Sequence[str], frame: Frame) -> NDArray:
         """Keep the copy of a chunk that a frame holds, if there is room, and return its weights."""
@@ -404,9 +408,9 @@ class LosslessReceiver(Receiver):
         start, stop = self._range(value.asked.chunk)
         decodes = entry.count if entry.form == "pushes" else 1
 
-        self._plain_answers = 0
+        self._plain_since = None
         price = terms.price_of_answer + decodes * terms.price_of_decode
-        self._gain = (stop - start) * self._dtype.itemsize - size - price
+        self._gain = (stop - start) * self._dtype.itemsize - size - price, value.asked.round
         if costs is None:
             return
 

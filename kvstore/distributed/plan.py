@@ -19,6 +19,7 @@ from kvstore.compression.concatenated import BucketEncoder, is_compressed
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.config import Config
 from kvstore.distributed.key import DistKey
+from kvstore.distributed.pull_costs import next_review
 from kvstore.distributed.receiver import Receiver
 from kvstore.shared_types import MAX_ENTRIES, Key
 from kvstore.values.arrays import flat_memory
@@ -28,9 +29,6 @@ from kvstore.values.keys import KeyTable, keys_of, known
 
 MAX_BUCKET_BYTES = 1 << 20
 """The uncompressed size of a bucket. Larger ones save little more time, and delay the first result on a slow link."""
-ROUNDS_TOGETHER = 16
-"""A bucket whose keys gain nothing from lossless pulls is not examined again for so many rounds, since that takes a
-twentieth of its time."""
 CACHED_PLANS_PER_KEY = 4
 """The cache is emptied when its plans hold this many times as many keys as the store has."""
 
@@ -53,6 +51,7 @@ class Bucket:
         self.params = self.keys[0].params(policy)
         self.encoder = BucketEncoder([key.encoder for key in self.keys], self.params)
         self._together_until = 0
+        """The round until which the keys are pulled in one frame, because lossless pulls gained them nothing."""
 
     def is_pulled_by_key(self) -> bool:
         """Return whether each key needs an answer of its own, or the keys are expected to gain from that."""
@@ -63,7 +62,7 @@ class Bucket:
             return False
 
         gains = sum([key.receiver.gain_by_itself(self.server, first.round) for key in self.keys]) > 0
-        self._together_until = 0 if gains else first.round + ROUNDS_TOGETHER
+        self._together_until = 0 if gains else next_review(first.round)
         return gains
 
 

@@ -161,19 +161,17 @@ class PullCosts:
         self._work: dict[Hashable, _WorkTimes] = {}
         self._link_review_at: int | None = None
 
-    def prices(self, kind: Hashable, elements: int, round: int) -> Prices:
-        """Return the prices for the pull of a chunk after `round`."""
+    def prices(self, kind: Hashable, elements: int, round: int) -> Prices | None:
+        """Return the prices for the pull of a chunk after `round`, or None if it is needed to time the link."""
         work = self._work.get(kind)
         if work is None or round >= work.review_at:
             work = self._work[kind] = _WorkTimes(round)
 
         is_on_trial = not work.decode and not work.answer
-        if self._reviews_link(round):
-            return Prices(PROHIBITIVE, PROHIBITIVE)
+        if self._reviews_link(round) or not (is_on_trial or self.link.is_trusted):
+            return None
         if is_on_trial:
             return Prices()
-        if not self.link.is_trusted:
-            return Prices(PROHIBITIVE, PROHIBITIVE)
         return Prices(self._in_bytes(work.decode * elements), self._in_bytes(work.answer * elements + HANDLING_SECONDS))
 
     def handling_price(self) -> int:

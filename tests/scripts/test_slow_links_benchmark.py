@@ -54,3 +54,15 @@ def test_the_sleeping_model_spends_a_third_of_its_time_in_the_forward_pass(monke
     assert sleeps == [1]
     loss.backward()
     assert sleeps == [1, 1, 1]
+
+
+@needs_root
+def test_the_benchmark_of_pulls_counts_the_bytes_of_lossless_ones(monkeypatch):
+    monkeypatch.setenv("KVSTORE_TIMINGS", '{"step": 1}')  # so that the clock does not decide on the form
+    options = ["--rate", "1000", "--one-server", "--codec", "int8", "--keys", "2", "--rounds", "1"]
+    command = [sys.executable, SCRIPT.with_name("pulls.py"), *options]
+    output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=300).stdout
+
+    codec, pushed, received, *_ = output.splitlines()[-1].strip("| ").split(" | ")
+    assert (codec, float(pushed)) == ("int8", pytest.approx(8.125, abs=0.01))
+    assert 8.125 < float(received) < 9

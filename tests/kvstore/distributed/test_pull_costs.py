@@ -121,7 +121,7 @@ def test_a_very_slow_decoder_ends_its_trial_early():
 @pytest.mark.parametrize(("rate", "plain_rounds", "is_enough"), [(1e7, 0, False), (1e7, 1, True), (1e8, 2, False)])
 def test_a_link_that_was_hardly_timed_gets_uncompressed_pulls(rate, plain_rounds, is_enough):
     prices = timed_costs(rate, plain_rounds=plain_rounds).prices("kind", ELEMENTS, 3)
-    assert (prices.answer < PROHIBITIVE) == is_enough
+    assert (prices is not None) == is_enough
 
 
 @pytest.mark.parametrize(("rate", "times_link_again"), [(1e8, True), (1e6, False)])
@@ -129,7 +129,7 @@ def test_measurements_are_repeated_seldom(rate, times_link_again):
     costs, free, plain = timed_costs(rate), [], []
     for number in range(3, 10_000):
         prices = costs.prices("kind", ELEMENTS, number)
-        if prices.answer == PROHIBITIVE:
+        if prices is None:
             plain.append(number)
         elif prices == Prices(0, 0):
             free.append(number)

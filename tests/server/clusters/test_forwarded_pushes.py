@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.compression import registry
 from kvstore.compression.codec import Codec, CompressionType, Params, Payload
-from kvstore.distributed.lossless import LosslessContext
+from kvstore.distributed.lossless import PLAIN_ROUNDS, REST_ROUNDS, LosslessContext
 from kvstore.distributed.pull_costs import Prices, PullCosts
 from kvstore.errors import NonFiniteError
 from kvstore.runtime.spare_memory import SpareMemory
@@ -249,6 +249,18 @@ def test_nothing_is_kept_for_workers_to_whom_no_form_pays(make_cluster):
     assert job.train(20) == [RAW] * 20
     assert job.last.lossless.memory.used == 0
     assert not any(chunk.lossless.is_wanted for chunk in job.chunks())
+
+
+def test_a_key_without_short_answers_rests_and_then_asks_again(make_cluster):
+    job = Job(make_cluster, {"type": "fp16"}, workers=3)
+    for worker in job.workers:
+        worker.keys["w"].lossless.costs = FixedCosts()
+    assert job.train(PLAIN_ROUNDS + 1) == [RAW] * (PLAIN_ROUNDS + 1)
+    assert not any(chunk.lossless.is_wanted for chunk in job.chunks())
+
+    job.codec = TOP_K
+    *plain, short = job.train(REST_ROUNDS + 1)
+    assert set(plain) == {RAW} and short < RAW / 20
 
 
 @pytest.mark.parametrize("name", ["topk", "powersgd"])

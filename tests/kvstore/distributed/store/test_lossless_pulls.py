@@ -5,7 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from kvstore.compression import registry
+from kvstore.compression.codec import Codec, Params, Payload
 from kvstore.distributed.lossless import STATE_EVERY
+from kvstore.distributed.pull_costs import PROHIBITIVE, Prices, PullCosts
 
 pytestmark = pytest.mark.slow
 
@@ -100,3 +103,92 @@ def test_pulls_within_a_host_stay_uncompressed(make_job, transport):
         steps(3)
 
     assert sizes_of(make_job, program, rate_limit=None, transport=transport) == [RAW] * 3
+
+
+SMALL_KEYS, SMALL = list(range(12)), 4096
+
+
+def train_small_keys(kv, codec, rounds, by_key=False):
+    """Return the last values of keys that share a bucket, and the bits per element of each round's pulls."""
+    kv.set_gradient_compression(codec)
+    kv.set_optimizer("sgd", momentum=0.9)
+    outs, rng, bits = [np.zeros(SMALL, np.float32) for _ in SMALL_KEYS], np.random.default_rng(kv.rank), []
+    kv.init(SMALL_KEYS, outs)
+    for _ in range(rounds):
+        before = kv.stats()["total"]["pulled_bytes"]
+        gradients = [rng.standard_normal(SMALL, np.float32) for _ in SMALL_KEYS]
+        if by_key:
+            for key in SMALL_KEYS:
+                kv.push(key, gradients[key])
+            for key in SMALL_KEYS:
+                kv.pull(key, out=outs[key])
+        else:
+            kv.pushpull(SMALL_KEYS, gradients, out=outs)
+        bits.append(8 * (kv.stats()["total"]["pulled_bytes"] - before) / SMALL / len(SMALL_KEYS))
+    return np.concatenate(outs).tobytes(), bits
+
+
+SMALL_SETTINGS = SETTINGS | {"chunk_elements": SMALL}
+
+
+@pytest.mark.parametrize("by_key", [False, True])
+@pytest.mark.parametrize(("codec", "most_bits"), [("2bit", 2.1), ("1bit", 1.3)])
+def test_small_keys_get_the_other_workers_pushes(make_job, codec, most_bits, by_key):
+    def run(**settings):
+        return make_job(2, 1, **SMALL_SETTINGS, **settings).parallel(lambda kv: train_small_keys(kv, codec, 5, by_key))
+
+    (values, bits), (other_values, _) = run()
+    assert values == other_values == run(lossless_pulls=False)[0][0]
+    assert bits[0] == 64 and max(bits[1:]) < most_bits
+
+
+def test_small_keys_return_to_their_bucket_while_short_forms_do_not_pay(make_job):
+    class FastLink(PullCosts):
+        def prices(self, kind, elements, round):
+            asked.append(round)
+            return Prices(PROHIBITIVE, PROHIBITIVE)
+
+    def train(kv):
+        kv._definitions._common.lossless.costs = FastLink()
+        return train_small_keys(kv, "2bit", 90)[1]
+
+    asked = []
+    assert set(make_job(1, 1, **SMALL_SETTINGS).parallel(train)[0]) == {32}
+    assert sorted(set(asked)) == [1, 66]
+
+
+def test_a_third_party_codec_never_decodes_while_it_encodes(make_job, monkeypatch):
+    class CheckedParams(Params, frozen=True, tag="checked"):
+        pass
+
+    class Checked(Codec):
+        params_type = CheckedParams
+
+        def max_bytes(self, n, dtype):
+            return n
+
+        def encode(self, x, state, ctx):
+            if ctx.key == "w":
+                held.append(("encode", locks[0].locked()))
+            return Payload(x.astype(np.int8)), state
+
+        def open(self, payload, ctx):
+            if ctx.key == "w":
+                held.append(("decode", locks[0].locked()))
+            return payload.data
+
+        def add(self, opened, out):
+            out += opened
+
+    def train(kv):
+        locks.append(kv._definitions._common.lossless.codec_lock)
+        kv.set_gradient_compression("checked")
+        kv.init("w", np.zeros(SIZE // 2, np.float32))
+        for _ in range(2):
+            kv.pushpull("w", np.ones(SIZE // 2, np.float32))
+
+    held, locks = [], []
+    monkeypatch.setitem(registry._CODECS, "checked", Checked)
+    make_job(1, 1, **SETTINGS).parallel(train)
+    by_server, by_worker = ("decode", False), ("decode", True)
+    assert held == [("encode", True), by_server, ("encode", True), by_server, by_worker]
