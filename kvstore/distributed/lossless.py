@@ -268,9 +268,10 @@ class LosslessReceiver(Receiver):
     def _give_up(self, error: Exception) -> None:
         if not self._context.has_warned:
             self._context.has_warned = True
+            advice = ". If your codec's decoder is random or keeps state, give its class decodes_on_workers = False"
             log.warning(
                 "a lossless pull of key %r has failed: %s. Such keys are pulled uncompressed from now on, which gives "
-                "the same values", self._key, error,
+                "the same values%s", self._key, error, "" if self.codec_lock is None else advice,
             )  # fmt: skip
         self._has_failed = True
         self._copies.clear()

@@ -13,8 +13,10 @@ from typing import TypeAlias
 
 from msgspec import structs
 
-from kvstore.compression.codec import Array, Payload
+from kvstore.compression.codec import Array, Context, Payload
 from kvstore.compression.levels import Grid, encode_levels, packed_bytes
+from kvstore.compression.registry import codec_named
+from kvstore.compression.side_effects import may_decode_on_workers
 from kvstore.compression.sums import count_non_zeros, encode_sparse, max_sparse_bytes, push_header
 from kvstore.network.messages.data import ForwardedEntry, LosslessEntry, LosslessTerms
 from kvstore.shared_types import Frame, Limits
@@ -42,7 +44,7 @@ class Form(ABC):
 
     @abstractmethod
     def encode(self) -> None:
-        """Make `frame`, unless the gradient turns out not to have this form."""
+        """Make `frame`, unless the form turns out to be impossible."""
 
     @abstractmethod
     def release(self) -> None:
@@ -104,13 +106,16 @@ class ForwardedPushes(Form):
 
     Args:
         entry: describes the pushes. If they encode a whole key, only the answer for its chunk 0 carries them.
-        share: the part of their elements that this chunk has. All chunks of such a key then make the same choice.
+        context: that of their decoder, but for the rank.
+        chunk: the index and the size of the chunk whose pulls this answers.
     """
 
-    def __init__(self, pushed: Pushed, entry: LosslessEntry, is_carrier: bool, share: float) -> None:
+    def __init__(self, pushed: Pushed, entry: LosslessEntry, context: Context, chunk: tuple[int, int]) -> None:
+        self._pushed = pushed
         self._entry = entry
-        self._is_carrier = is_carrier
-        self._share = share
+        self._context = context
+        self._is_carrier = chunk[0] == context.chunk
+        self._share = chunk[1] / context.n  # so that all chunks of a key that is pushed whole choose alike
         self._records = [(push_header(rank, *pushed[rank]), pushed[rank][1]) for rank in sorted(pushed)]
 
         sizes = [len(header) + payload.nbytes for header, payload in self._records]
@@ -118,7 +123,7 @@ class ForwardedPushes(Form):
         self._spans = {
             rank: (stop - size, stop) for rank, size, stop in zip(sorted(pushed), sizes, accumulate(sizes), strict=True)
         }
-        self.nbytes = self._size + sum(sizes[:-2]) if is_carrier else 0
+        self.nbytes = self._size + sum(sizes[:-2]) if self._is_carrier else 0
 
     def _slice_for(self, own: int | None) -> slice:
         if own not in self._spans:
@@ -134,10 +139,15 @@ class ForwardedPushes(Form):
         return size * self._share + terms.price_of_answer + len(self._spans) * terms.price_of_decode
 
     def encode(self) -> None:
+        for rank, (name, payload) in self._pushed.items():
+            if not may_decode_on_workers(codec_named(name), payload, structs.replace(self._context, rank=rank)):
+                return
+
         records = self._records + self._records[:-2] if self._is_carrier else []
         self.frame = b"".join([part for header, payload in records for part in (header, payload.data)])
 
     def release(self) -> None:
+        self._pushed = {}
         self._records = []
 
     def answer(self, own: int | None) -> tuple[LosslessEntry, Frame]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from kvstore.compression.codec import Context
 from kvstore.compression.levels import Grid
 from kvstore.compression.sums import rescaled
 from kvstore.errors import KVStoreError, PeerLeftError, PeerLostError, ServerError
@@ -134,7 +135,7 @@ class SyncUpdates(Updates):
         """Give a `complete` round the recipe for lossless pulls. `total` is its sum, which is not rescaled yet."""
         rule = self._rule()
         chunk.lossless.note_round()
-        if not self._has_lossless_pulls(rule):
+        if not (chunk.size and self._has_lossless_pulls(rule)):
             return
 
         number = chunk.done[JOINT] + 1
@@ -149,8 +150,9 @@ class SyncUpdates(Updates):
             forms.append(SparseSum(total, divisor, factor))
         if pushed is not None:
             entry = LosslessEntry("pushes", len(pushed), divisor, factor, ForwardedEntry(number, is_whole))
-            share = chunk.size / self.stored.elements if is_whole else 1.0
-            forms.append(ForwardedPushes(pushed, entry, is_carrier=not (is_whole and chunk.index), share=share))
+            size, index, offset = (self.stored.elements, 0, 0) if is_whole else (chunk.size, chunk.index, chunk.start)
+            context = Context(chunk.key, size, index, offset, round=number, dtype=chunk.dtype)
+            forms.append(ForwardedPushes(pushed, entry, context, (chunk.index, chunk.size)))
 
         complete.recipe = Recipe(number, forms, self._memory, increments=complete.increments)
         chunk.lossless.begin_recipe(complete.recipe, rule is not None, earlier_increments)

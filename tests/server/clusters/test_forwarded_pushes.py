@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import gc
+import random
 
 import numpy as np
 import pytest
 
-from kvstore.compression import registry
+from kvstore.compression import registry, side_effects
 from kvstore.compression.codec import Codec, CompressionType, Params, Payload
 from kvstore.distributed.lossless import PLAIN_ROUNDS, REST_ROUNDS, LosslessContext
 from kvstore.distributed.pull_costs import Prices, PullCosts
@@ -185,6 +186,7 @@ class Halves(Codec):
 @pytest.fixture
 def halves(monkeypatch):
     monkeypatch.setitem(registry._CODECS, "halves", Halves)
+    monkeypatch.setattr(side_effects, "_verdicts", {})
     return {"type": "halves", "scale": 0.3}
 
 
@@ -196,6 +198,22 @@ def test_a_third_party_codec_needs_no_new_method(make_cluster, halves):
 def test_a_third_party_codec_may_decline(make_cluster, halves, monkeypatch):
     monkeypatch.setattr(Halves, "decodes_on_workers", False)
     assert Job(make_cluster, halves, "sgd").train(3) == [RAW] * 3
+
+
+def _seed_torch():
+    pytest.importorskip("torch").manual_seed(7)
+
+
+@pytest.mark.parametrize(
+    "seed", [lambda: np.random.seed(7), lambda: random.seed(7), pytest.param(_seed_torch, marks=pytest.mark.slow)]
+)
+def test_a_decoder_that_seeds_a_global_generator_stays_on_the_servers(make_cluster, halves, monkeypatch, seed):
+    def add(self, opened, out, original=Halves.add):
+        seed()
+        original(self, opened, out)
+
+    monkeypatch.setattr(Halves, "add", add)
+    assert Job(make_cluster, halves, "sgd").train(4) == [RAW] * 4
 
 
 @pytest.mark.parametrize("fault", ["rounds differently", "raises"])

@@ -1,0 +1,75 @@
+"""Finds third-party decoders that use a global random generator, and so must not run in a worker.
+
+Research codecs often seed NumPy's or PyTorch's global generator to recompute a mask. On a server that does no harm. In
+a worker it would change the script's random numbers, and give all ranks the same ones. Codecs that were written before
+`Codec.decodes_on_workers` existed cannot say so, and their programs have to keep their results.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from kvstore.compression.codec import Codec, Context, Params, Payload
+from kvstore.compression.plugins import is_built_in
+
+log = logging.getLogger("kvstore")
+
+_verdicts: dict[Params, bool] = {}
+
+
+class _Generator(NamedTuple):
+    get_state: Callable[[], Any]
+    set_state: Callable[[Any], object]
+    draw: Callable[[], float]
+
+
+def _global_generators() -> list[_Generator]:
+    generators = [
+        _Generator(random.getstate, random.setstate, random.random),
+        _Generator(np.random.get_state, np.random.set_state, np.random.random),
+    ]
+    if (torch := sys.modules.get("torch")) is not None:
+        generators.append(_Generator(torch.get_rng_state, torch.set_rng_state, lambda: float(torch.rand(()))))
+    return generators
+
+
+def _draws_around(action: Callable[[], object]) -> list[float]:
+    """Draw from each global generator, call `action`, and return the next draws. Leave the generators as they were.
+
+    The first draw is for a decoder that ran just before, and would bring a generator to the very same state again.
+    """
+    generators = _global_generators()
+    states = [generator.get_state() for generator in generators]
+    try:
+        for generator in generators:
+            generator.draw()
+        action()
+        return [generator.draw() for generator in generators]
+    finally:
+        for generator, state in zip(generators, states, strict=True):
+            generator.set_state(state)
+
+
+def may_decode_on_workers(codec: Codec, payload: Payload, context: Context) -> bool:
+    """Return whether a server may forward a codec's payloads. The first `payload` of a third-party codec is tried."""
+    if is_built_in(codec.params) or not codec.decodes_on_workers:
+        return codec.decodes_on_workers
+
+    def decode() -> None:
+        out = np.empty(context.n, np.float64 if context.dtype == np.float64 else np.float32)
+        codec.write_all([codec.open(payload, context)], out)
+
+    if codec.params not in _verdicts:
+        _verdicts[codec.params] = _draws_around(decode) == _draws_around(lambda: None)
+        if not _verdicts[codec.params]:
+            log.info(
+                "the decoder of %r uses a global random generator, so workers are not sent its payloads. Give it a "
+                "generator of its own to make their pulls shorter", codec.params.type,
+            )  # fmt: skip
+    return _verdicts[codec.params]
