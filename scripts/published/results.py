@@ -49,7 +49,7 @@ def print_steps(title: str, steps: Mapping[str, Step]) -> None:
     rows = []
     for label, step in steps.items():
         times = (f"{number:.2f}" for number in (step.seconds, step.compute, first.seconds / step.seconds))
-        rows.append((label, *times, f"{step.sent / 1e6:.1f}", f"{step.received / 1e6:.1f}", f"{step.bits:.2f}"))
+        rows.append((label, *times, f"{step.sent / 1e6:.2f}", f"{step.received / 1e6:.2f}", f"{step.bits:.2f}"))
     traffic = ("MB sent", "MB received", "bits per element received")
     print_table((title, "seconds per step", "of these, computing", "speed-up", *traffic), rows)
 

@@ -70,14 +70,15 @@ def test_two_bit(monkeypatch, tmp_path):
     twobit = command_module("twobit")
     monkeypatch.setattr(twobit, "JOBS", {"LSTM": {"job": Job("LSTM", twobit.TWO_BIT, link=FAST)}})
     # On a busy machine the server may seem far. The codes, nearly all zero, would then be deflated.
-    monkeypatch.setenv("KVSTORE_TIMINGS", '{"round_trip": 0}')
+    # Measured times could also make plain pulls seem cheaper.
+    monkeypatch.setenv("KVSTORE_TIMINGS", '{"step": 1}')
     output = run(twobit, tmp_path)
 
     assert "kvstore-server launch -n 2 --remote-workers 1 " in output
     *_, sent, received, received_bits = numbers(output, "job")
     assert LSTM_MEGABYTES / 16 < sent < LSTM_MEGABYTES / 13, output
     assert 0 < received < LSTM_MEGABYTES / 6  # lossless pulls
-    assert received_bits == pytest.approx(32 * received / LSTM_MEGABYTES, abs=0.1)
+    assert received_bits == pytest.approx(32 * received / LSTM_MEGABYTES, abs=0.02)
 
     assert numbers(output, "MLP | uncompressed")[0] == 32
     bits, accuracy, _ = numbers(output, "MLP | `2bit`, threshold 0.5")
