@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
+import mmap
 import time
 from functools import cache
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
@@ -70,9 +73,19 @@ def measure_powersgd() -> float:
     for _ in range(3):
         start = time.perf_counter()
         gradient += error
-        exact = gradient.copy()
+        exact = _allocate_as_pytorch()
+        exact[:] = gradient
         basis = np.linalg.qr(gradient @ factor)[0]
         np.matmul(basis, (gradient.T @ basis).T, out=gradient)
-        error = exact - gradient
+        error = np.subtract(exact, gradient, out=_allocate_as_pytorch())
         seconds.append(time.perf_counter() - start)
     return min(seconds) / gradient.nbytes
+
+
+def _allocate_as_pytorch() -> NDArray[np.float32]:
+    """Return a large array in new memory, of which each page faults when it is first written.
+
+    These faults can take several times as long as the writing. NumPy's own arrays avoid them by asking for huge pages.
+    """
+    memory = mmap.mmap(-1, 4 * math.prod(_LARGE_SHAPE), access=mmap.ACCESS_COPY)
+    return np.frombuffer(memory, np.float32).reshape(_LARGE_SHAPE)

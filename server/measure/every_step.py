@@ -29,8 +29,11 @@ UNEVEN = 1.2
 slowest. A ring has one stream per link, and the servers' connections limit their buffers to prevent it."""
 GRADIENT_COPIES = 2
 """Every method copies the gradients into its own buffers, and copies the results back."""
-LINK_COPIES = 3
-"""Passes over each byte on the link: TCP copies it when sending and when receiving, and then it is added or stored."""
+TCP_COPIES = 6
+"""Sending and receiving a byte take the CPU as long as this many copies, since TCP also handles packets. On an AMD EPYC
+with Linux, one thread took 0.70 ns per byte for both ends of a loopback connection, and 0.11 to 0.12 ns for a copy."""
+LINK_COPIES = TCP_COPIES + 1
+"""After TCP's work, each byte on the link is added or stored."""
 POWERSGD_RANK = 4
 _WRAPPED = "DistributedOptimizer(optimizer, model.named_parameters()"
 
@@ -40,7 +43,7 @@ class Way:
     """A way of training that exchanges gradients in every step. `code`: what switches it on.
 
     `computing` and `gpu_computing`: the seconds of a round's encoding and decoding on the CPU and on a GPU.
-    `conversions`: how often all gradients are converted to another dtype.
+    `passes`: the method's further passes over all gradients, which convert or divide them. Each counts as a copy.
     `gathered`: the share of the gradients that leave together, as one bucket. `uneven`: see `UNEVEN`.
     `connections`: the most that a worker sends over. `for_comparison`: it is listed, but never recommended.
     `for_horovod`: nor is this one, since the hook does the same without servers.
@@ -57,7 +60,7 @@ class Way:
     for_comparison: bool = False
     for_horovod: bool = False
     gpu_computing: float = 0.0
-    conversions: int = 0
+    passes: int = 0
 
     @property
     def title(self) -> str:
@@ -83,7 +86,7 @@ class Way:
         """Predict how long a round occupies the processor that trains. A GPU copies so fast that only codecs count."""
         if not job.trains_on_cpu:
             return self.gpu_computing
-        copied = (GRADIENT_COPIES + self.conversions) * 4 * job.elements + LINK_COPIES * self.bytes
+        copied = (GRADIENT_COPIES + self.passes) * 4 * job.elements + LINK_COPIES * self.bytes
         return self.computing + copied * job.copy_seconds
 
     def speedup(self, job: Job) -> float:
@@ -106,7 +109,7 @@ def fp16_hook(job: Job) -> Way:
     """PyTorch's `fp16_compress_hook`: the same all-reduces with half of the bytes."""
     sent, trips = job.ring(2 * job.elements)
     bucket = _bucket_share(job)
-    return Way("fp16 hook", "", sent, trips / bucket, gathered=bucket, for_comparison=True, conversions=2)
+    return Way("fp16 hook", "", sent, trips / bucket, gathered=bucket, for_comparison=True, passes=2)
 
 
 def codec_hook(job: Job, codec: str, push: Coding) -> Way:
@@ -137,6 +140,7 @@ def codec_hook(job: Job, codec: str, push: Coding) -> Way:
         gathered=bucket,
         uneven=UNEVEN if n > 2 and not is_far else 1.0,
         connections=_connections(job),
+        passes=1,  # the sum is divided by the number of machines
     )
 
 

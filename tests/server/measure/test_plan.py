@@ -241,14 +241,15 @@ def test_backward_hides_only_the_work_of_another_processor() -> None:
 def test_a_cpu_that_trains_also_copies_the_gradients_and_the_bytes_on_the_link() -> None:
     """A pass over the 50 MB takes 0.05 s. Two workers send all of them, or half after two conversions."""
     job = replace(SLOW, workers=2, bandwidth=1e18, trains_on_cpu=True, copy_seconds=1e-9)
-    assert seconds(job)["DistributedDataParallel"] == pytest.approx(0.4 + 0.05 * (2 + 3))
-    assert seconds(job)["fp16 hook"] == pytest.approx(0.4 + 0.05 * (2 + 2 + 3 / 2))
+    assert seconds(job)["DistributedDataParallel"] == pytest.approx(0.4 + 0.05 * (2 + 7))
+    assert seconds(job)["fp16 hook"] == pytest.approx(0.4 + 0.05 * (2 + 2 + 7 / 2))
+    assert seconds(job)["codec_hook, auto"] == pytest.approx(0.4 + 0.05 * (2 + 1 + 7 / 16)), "it also divides the sum"
     assert seconds(replace(job, trains_on_cpu=False))["fp16 hook"] == pytest.approx(0.4)
 
 
 def test_the_command_times_copies_for_a_cpu_that_trains(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cpu_times, "measure_copy", lambda: 1e-9)
-    assert "DistributedDataParallel 1.000" in run_plan("--workers 2 --bandwidth 100TB/s --latency 0 --device cpu")
+    assert "DistributedDataParallel 1.400" in run_plan("--workers 2 --bandwidth 100TB/s --latency 0 --device cpu")
 
 
 def test_the_rates_of_a_gpu_apply_only_to_auto() -> None:
