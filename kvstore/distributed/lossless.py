@@ -212,11 +212,11 @@ class LosslessReceiver(Receiver):
         copy = self._copies.get(entry.chunk)
 
         fitting = min(room / ((stop - start) * self._wide.itemsize), self._max_arrays)
-        arrays = max(int(fitting), int(copy is not None), 0)
-        if not arrays:
+        arrays = max(int(fitting), 0)
+        if not arrays and copy is None:
             memory.warn_once()
-        if self._pulls_until_state.get(entry.chunk):
-            arrays = min(arrays, 1)
+        if self._pulls_until_state.get(entry.chunk):  # then a new copy must be no larger than the plain value
+            arrays = min(arrays, int(self._wide == self._dtype))
         if own is not None and own.entry.whole and room < self._elements * self._wide.itemsize:
             takes_pushes = False
 
@@ -302,7 +302,7 @@ class LosslessReceiver(Receiver):
             raise refused(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
         arrays = np.frombuffer(frame, self._wide).reshape(1 + len(names), stop - start)
 
-        if names:
+        if expected > (stop - start) * self._dtype.itemsize:
             pause = self._next_pauses.get(chunk, STATE_EVERY)
             self._pulls_until_state[chunk] = pause - 1
             self._next_pauses[chunk] = min(2 * pause, 64 * STATE_EVERY)

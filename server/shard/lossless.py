@@ -106,7 +106,7 @@ class LosslessPulls:
 
     # --- a round ------------------------------------------------------------------------------------------------------
 
-    def begin_recipe(self, recipe: Recipe, has_optimizer: bool, earlier_increments: Array | None) -> None:
+    def begin_recipe(self, recipe: Recipe, earlier_increments: Array | None) -> None:
         """Encode those forms of a round's gradient that the workers would choose under their latest terms.
 
         This has to come before the update, which overwrites the gradient. `earlier_increments` is the running sum to
@@ -118,12 +118,10 @@ class LosslessPulls:
             recipe.is_repeatable = known is not None and known is earlier_increments
 
         forms = recipe.forms
-        needs_copy = has_optimizer or recipe.increments is not None
         for rank, terms in self._terms.items():
             own = rank if terms.has_own_push else None
-            while terms.arrays or not needs_copy:
-                form = cheapest(forms, terms, own, self._plain_bytes)
-                if form is None or form.frame is not None or self._encode(form, recipe):
+            while (form := cheapest(forms, terms, own, self._plain_bytes)) is not None:
+                if form.frame is not None or self._encode(form, recipe):
                     break
                 forms.remove(form)
 

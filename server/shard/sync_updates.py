@@ -155,7 +155,7 @@ class SyncUpdates(Updates):
             forms.append(ForwardedPushes(pushed, entry, context, (chunk.index, chunk.size)))
 
         complete.recipe = Recipe(number, forms, self._memory, increments=complete.increments)
-        chunk.lossless.begin_recipe(complete.recipe, rule is not None, earlier_increments)
+        chunk.lossless.begin_recipe(complete.recipe, earlier_increments)
 
     def _scale(self, complete: Aggregate) -> tuple[int, float]:
         """Return the divisor that turns a round's sum into a mean, and the factor that makes up for missing workers."""

@@ -130,6 +130,16 @@ def test_a_worker_that_skips_rounds_seldom_fetches_the_state(make_cluster: MakeC
     assert train(cluster, 1) == [SHORT]
 
 
+def test_a_worker_that_skips_rounds_seldom_fetches_master_weights(make_cluster: MakeCluster) -> None:
+    cluster = start(make_cluster, dtype=np.float16)
+    cluster.set_optimizer("sgd")
+    sizes = []
+    for _ in range(STATE_EVERY):
+        push(cluster)
+        sizes += train(cluster, 1)
+    assert sizes == [RAW, *[RAW // 2] * (STATE_EVERY - 1)]
+
+
 def test_values_that_are_not_finite_are_sent_uncompressed(make_cluster: MakeCluster) -> None:
     cluster = start(make_cluster)
     cluster.set_optimizer("sgd", learning_rate=1e30, rescale_grad=1e30)
