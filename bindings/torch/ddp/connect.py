@@ -22,6 +22,7 @@ import torch.distributed as dist
 from kvstore.bindings.torch.ddp.reduce.channel import BaseChannel, Channel, reporting, sending_device, uses_nccl
 from kvstore.bindings.torch.ddp.reduce.layout import Layout
 from kvstore.bindings.torch.ddp.reduce.machine import Machine
+from kvstore.bindings.torch.ddp.reduce.pair import PairChannel
 from kvstore.bindings.torch.ddp.streams.connect import chosen_interface, fastest, own_host
 from kvstore.bindings.torch.internals import gloo_options, nccl_options
 from kvstore.config import Config
@@ -103,6 +104,8 @@ class _Connector:
     def connect(self) -> tuple[BaseChannel, Machine | None]:
         layout = Layout.of(self._machines)
         everyone = self._gloo("all", range(layout.world_size))
+        if layout.world_size == 2:
+            everyone = PairChannel(everyone.backend, ranks=everyone.ranks)
         if layout.is_flat:
             return fastest(everyone, self._timeout), None
         machine, local_rank = layout.place(self._group.rank())

@@ -9,6 +9,7 @@
 | `all_reduce` | the order of encoding, exchanges and decoding |
 | `host`, `device` | encode and decode pieces in host memory, or on the gradients' device |
 | `channel` | the interface of exchanges, and the collectives that carry them between near ranks |
+| `pair` | the exchanges of exactly two near ranks, which use both directions of their link at once |
 | `checks` | compares the ranks' settings and first gradients |
 | `state` | the format of `state_dict` |
 """

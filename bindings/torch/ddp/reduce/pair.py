@@ -1,0 +1,47 @@
+"""Exchanges messages between two ranks over gloo, in both directions of their link at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+from kvstore.bindings.torch.ddp.reduce.channel import Channel, reporting
+from torch import Tensor
+
+_LEAST_SEGMENT = 2**21
+"""Segments are large, because each wakes threads and interrupts backward. More ranks need smaller ones to keep a slow
+link busy through both stages of their all-reduce."""
+_TAG = 0
+"""Gloo matches the messages of one tag in their order, and both ranks begin their exchanges in the same order."""
+
+
+class PairChannel(Channel):
+    """A `Channel` of two ranks that posts its receive before its send, in place of gloo's all-to-all.
+
+    Gloo sends a message only once its receiver has announced that it is ready. If a rank sends first, its announcement
+    waits behind its own message, and the two directions of the link take turns. A collective also passes through a
+    worker thread, which direct sends and receives do not.
+
+    Nothing else may use the backend's `send` and `recv`.
+    """
+
+    def segment_elements(self) -> float:
+        return max(super().segment_elements(), _LEAST_SEGMENT)
+
+    def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
+        peer = 1 - self.rank
+        own, sent = messages[self.rank], messages[peer].cpu().contiguous()
+        received = torch.empty(sizes[peer], dtype=torch.uint8, device="cpu")
+        self.bytes_sent += sent.numel()
+
+        with reporting(self.name):
+            receiving = self.backend.recv([received], peer, _TAG)
+            sending = self.backend.send([sent], peer, _TAG)
+
+        def wait() -> list[Tensor]:
+            with reporting(self.name):
+                receiving.wait()
+                sending.wait()
+            return [own if rank == self.rank else received.to(own.device) for rank in range(2)]
+
+        return wait
