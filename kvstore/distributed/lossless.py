@@ -42,8 +42,9 @@ log = logging.getLogger("kvstore")
 LEAST_ELEMENTS = 256
 """For smaller keys, the description of a short form takes about as many bytes as the form saves."""
 STATE_EVERY = 16
-"""A chunk's optimizer state is fetched at most once in so many pulls. A worker that often skips a round cannot use it,
-and would otherwise receive several times the bytes of uncompressed pulls. The pause doubles while that goes on."""
+"""A chunk's optimizer state is fetched at most once in so many pulls. A worker whose copy is often outdated, as by
+`set_value`, would otherwise receive several times the bytes of uncompressed pulls. The pause doubles while that goes
+on."""
 USEFUL_UPDATES = 4
 """A copy has paid for its transfer after this many rounds, since it has at most four arrays."""
 PLAIN_ROUNDS = 4
@@ -146,6 +147,8 @@ class LosslessReceiver(Receiver):
         self._has_failed = False
         self._own_pushes: dict[int, _OwnPush] = {}
         self._copies: dict[int, _Copy] = {}
+        self._answered_rounds: dict[int, int] = {}
+        """By chunk, the round of the latest pull that was answered; -1 while the first one is on its way."""
         self._pulls_until_state: dict[int, int] = {}
         self._next_pauses: dict[int, int] = {}
         self._sum_of_key: tuple[int, NDArray] | None = None
@@ -215,7 +218,12 @@ class LosslessReceiver(Receiver):
         arrays = max(int(fitting), 0)
         if not arrays and copy is None:
             memory.warn_once()
-        if self._pulls_until_state.get(entry.chunk):  # then a new copy must be no larger than the plain value
+
+        # A worker that skips rounds, or asks before it has the previous answer, could not use a copy. It takes only one
+        # that is no larger than the plain value.
+        is_in_step = self._answered_rounds.get(entry.chunk, entry.round - 1) == entry.round - 1
+        self._answered_rounds.setdefault(entry.chunk, -1)
+        if not is_in_step or self._pulls_until_state.get(entry.chunk):
             arrays = min(arrays, int(self._wide == self._dtype))
         if own is not None and own.entry.whole and room < self._elements * self._wide.itemsize:
             takes_pushes = False
@@ -232,6 +240,7 @@ class LosslessReceiver(Receiver):
         """Write the chunk that has arrived. Raises PullAgainError or ProtocolError before anything is written."""
         chunk, entry = value.asked.chunk, value.lossless
         self.late |= value.late
+        self._answered_rounds[chunk] = value.asked.round
         if self._pulls_until_state.get(chunk):
             self._pulls_until_state[chunk] -= 1
         if value.asked.lossless is None:

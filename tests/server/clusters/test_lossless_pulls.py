@@ -119,15 +119,24 @@ def test_a_new_optimizer_has_new_state(make_cluster: MakeCluster) -> None:
         assert train(cluster, STATE_EVERY) == [first] + [SHORT] * (STATE_EVERY - 1)
 
 
-def test_a_worker_that_skips_rounds_seldom_fetches_the_state(make_cluster: MakeCluster) -> None:
+def test_a_worker_that_skips_every_other_round_fetches_the_state_once(make_cluster: MakeCluster) -> None:
     cluster = start(make_cluster)
     cluster.set_optimizer("adam")
     sizes = []
-    for _ in range(3 * STATE_EVERY + 1):
+    for _ in range(2 * STATE_EVERY):
         push(cluster)
         sizes += train(cluster, 1)
+    assert sizes == [3 * RAW, *[RAW] * (2 * STATE_EVERY - 1)]
+    assert train(cluster, 2) == [3 * RAW, SHORT]
+
+
+def test_a_worker_whose_copies_are_of_little_use_fetches_them_more_and_more_seldom(make_cluster: MakeCluster) -> None:
+    cluster = start(make_cluster)
+    sizes = []
+    for _ in range(3 * STATE_EVERY + 1):
+        cluster.set_optimizer("adam")
+        sizes += train(cluster, 1)
     assert sizes == [3 * RAW, *[RAW] * (STATE_EVERY - 1), 3 * RAW, *[RAW] * (2 * STATE_EVERY - 1), 3 * RAW]
-    assert train(cluster, 1) == [SHORT]
 
 
 def test_a_worker_that_skips_rounds_seldom_fetches_master_weights(make_cluster: MakeCluster) -> None:
