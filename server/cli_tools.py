@@ -315,9 +315,11 @@ def _packet_loss(text: str) -> float:
     help="Rates of the codec auto on the workers' GPUs, such as 20GB/s,30GB/s, as gradkv doctor prints them. "
     "Without it, all codec times are this CPU's.",
 )  # fmt: skip
+@IMPORTS
 def plan(
     bandwidth: str, latency: float, loss: float, workers: int, params: float, step_time: float, chosen: tuple[str, ...],
-    gpus_per_machine: int, accumulation: int, device: str, gpu_codec: str | None, **rates: str | None,
+    gpus_per_machine: int, accumulation: int, device: str, gpu_codec: str | None, imports: tuple[str, ...],
+    **rates: str | None,
 ) -> int:  # fmt: skip
     """Recommend a training method for your network.
 
@@ -330,6 +332,7 @@ def plan(
     from kvstore.server.measure.cpu_times import measure_copy
     from kvstore.server.tables import console
 
+    import_modules(imports)
     if workers % gpus_per_machine or workers == gpus_per_machine:
         text = f"{gpus_per_machine}, allowed: a number that divides the {workers} --workers among two or more machines"
         raise click.BadParameter(text, param_hint="--gpus-per-machine")

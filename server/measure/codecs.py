@@ -278,14 +278,14 @@ def verdict(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_
     text = f"Compression helps at this bandwidth: {best.name} takes {share:.0%} of the uncompressed {raw * 1e3:.1f} ms"
     if accurate is best:
         return f"{text}."
-    of_accurate = f"{accurate.name} takes {accurate_share:.0%}" if accurate_share <= PAYS else "none helps"
+    of_accurate = f"{accurate.name} takes {accurate_share:.0%}" if accurate_share <= PAYS else "no codec helps"
     return f"{text}; among codecs with an NMSE up to {ACCURATE}, {of_accurate}."
 
 
 def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers: int = DEFAULT_WORKERS) -> None:
     """Print a row for each codec, best first, and whether compression pays."""
     raw = next(figure for figure in figures if figure.name == "none").raw_bytes
-    title = f"Codecs on {raw / 4e6:.1f} million elements at {asked}, with {workers} workers"
+    title = f"Codecs on {raw / 4e6:.1f} million elements at {asked}, with {workers} worker{'s' * (workers > 1)}"
     shown = table(title, ("codec",), ("push", "pull", "NMSE", "encode", "decode", "round"))
     for figure in best_first(figures, bandwidth, workers):
         if figure.error:

@@ -186,6 +186,7 @@ def describe_codec_times(job: Job, has_gpu_times: bool) -> str:
     if has_gpu_times:
         return (
             f"With {DEFAULT_CODEC}, workers encode at the rate of --gpu-codec, and the hook also decodes on the GPU. "
+            "That work adds to each step, while an idle CPU's can overlap with backward. "
             "All other codec times are this CPU's, including the servers' and the decoding of pulls."
         )
     return (

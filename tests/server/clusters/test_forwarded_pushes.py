@@ -128,8 +128,8 @@ def test_increments_of_an_aborted_round_are_not_missed(make_cluster, optimizer):
         job.cluster.pull_all("w")
     second.keys["w"].aborts_raised_until = 18
 
-    fetched, short = job.train(2)
-    assert fetched == 2 * RAW and short < RAW / 50
+    plain, fetched, short = job.train(3)
+    assert plain == RAW and fetched == 2 * RAW and short < RAW / 50
 
 
 def test_a_copy_of_increments_alone_does_not_suffice_for_a_new_optimizer(make_cluster):

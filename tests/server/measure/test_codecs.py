@@ -98,7 +98,7 @@ def test_the_error_of_a_pull_codec_counts() -> None:
     lossy = Figure(
         "fp8", nmse=0.001, sent_bytes=25, raw_bytes=100, pull=Figure("y", nmse=0.2, sent_bytes=5, raw_bytes=100)
     )
-    assert bench.verdict([raw, lossy], 1).endswith("none helps.")
+    assert bench.verdict([raw, lossy], 1).endswith("no codec helps.")
 
 
 def test_the_verdict_depends_on_the_bandwidth() -> None:
@@ -123,7 +123,7 @@ def test_the_verdict_names_the_best_that_loses_little() -> None:
     assert bench.verdict([raw, rough, fine], 1e8).endswith(
         "topk takes 1% of the uncompressed 2000.0 ms; among codecs with an NMSE up to 0.1, fp8 takes 25%."
     )
-    assert bench.verdict([raw, rough], 1e8).endswith("among codecs with an NMSE up to 0.1, none helps.")
+    assert bench.verdict([raw, rough], 1e8).endswith("among codecs with an NMSE up to 0.1, no codec helps.")
 
 
 def test_a_codec_that_fails_is_told_and_hides_no_other(monkeypatch: pytest.MonkeyPatch) -> None:

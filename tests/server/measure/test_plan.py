@@ -358,3 +358,10 @@ def test_a_doubtful_parameter_count_and_heavy_packet_loss_are_pointed_out():
     result = CliRunner().invoke(cli, ["plan", "--params", "500000", "--loss", "6%"])
     assert "for 500,000 parameters, write 0.5M" in result.stderr
     assert "Above 5 % packet loss" in result.stdout
+
+
+def test_plan_imports_the_modules_that_it_is_given(tmp_path):
+    module = tmp_path / "codec_for_plan.py"
+    module.write_text("from pathlib import Path\nPath(__file__).with_suffix('.seen').touch()\n")
+    assert "Recommended" in run_plan(f"--import {module}")
+    assert module.with_suffix(".seen").exists()

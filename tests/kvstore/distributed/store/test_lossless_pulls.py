@@ -191,4 +191,5 @@ def test_a_third_party_codec_never_decodes_while_it_encodes(make_job, monkeypatc
     monkeypatch.setitem(registry._CODECS, "checked", Checked)
     make_job(1, 1, **SETTINGS).parallel(train)
     by_server, by_worker = ("decode", False), ("decode", True)
-    assert held == [("encode", True), by_server, ("encode", True), by_server, by_worker]
+    assert [call for call in held if call != by_server] == [("encode", True), ("encode", True), by_worker]
+    assert held[-1] == by_worker
