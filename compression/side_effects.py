@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from kvstore.compression.codec import Codec, Context, Params, Payload
-from kvstore.compression.plugins import is_built_in
+from kvstore.compression.plugins import is_built_in, wrap_decoder
 
 log = logging.getLogger("kvstore")
 
@@ -61,15 +61,25 @@ def may_decode_on_workers(codec: Codec, payload: Payload, context: Context) -> b
     if is_built_in(codec.params) or not codec.decodes_on_workers:
         return codec.decodes_on_workers
 
-    def decode() -> None:
-        out = np.empty(context.n, np.float64 if context.dtype == np.float64 else np.float32)
-        codec.write_all([codec.open(payload, context)], out)
-
     if codec.params not in _verdicts:
-        _verdicts[codec.params] = _draws_around(decode) == _draws_around(lambda: None)
-        if not _verdicts[codec.params]:
-            log.info(
-                "the decoder of %r uses a global random generator, so workers are not sent its payloads. Give it a "
-                "generator of its own to make their pulls shorter", codec.params.type,
-            )  # fmt: skip
+        problem = _try_decoder(codec, payload, context)
+        _verdicts[codec.params] = not problem
+        if problem:
+            log.info("payloads of the codec %r stay on the servers, since its decoder %s", codec.params.type, problem)
     return _verdicts[codec.params]
+
+
+def _try_decoder(codec: Codec, payload: Payload, context: Context) -> str:
+    """Decode a payload once more, as a worker would, and return what speaks against that, or '' if nothing does."""
+
+    def decode() -> None:
+        # A new instance, so that no state of the server's own decoder changes.
+        decoder = wrap_decoder(type(codec)(codec.params))
+        out = np.empty(context.n, np.float64 if context.dtype == np.float64 else np.float32)
+        decoder.write_all([decoder.open(payload, context)], out)
+
+    try:
+        is_pure = _draws_around(decode) == _draws_around(lambda: None)
+    except Exception as error:  # it is foreign code, and the round has to go on
+        return f"has raised {error!r} in a new instance"
+    return "" if is_pure else "uses a global random generator. Give it one of its own for shorter pulls"

@@ -216,6 +216,19 @@ def test_a_decoder_that_seeds_a_global_generator_stays_on_the_servers(make_clust
     assert Job(make_cluster, halves, "sgd").train(4) == [RAW] * 4
 
 
+def test_trying_a_decoder_does_not_change_the_state_of_the_servers_own(make_cluster, halves, monkeypatch):
+    def add(self, opened, out, original=Halves.add):
+        if self is not servers_own:
+            raise RuntimeError("it lacks the state of the earlier rounds")
+        calls.append(opened.size)
+        original(self, opened, out)
+
+    servers_own, calls = registry.codec_named(registry.wire_name(registry.parse_params(halves))), []
+    monkeypatch.setattr(Halves, "add", add)
+    assert Job(make_cluster, halves).train(3) == [RAW] * 3
+    assert sum(calls) == 3 * 2 * RAW // 4, "each push of each round is decoded once"
+
+
 @pytest.mark.parametrize("fault", ["rounds differently", "raises"])
 @pytest.mark.parametrize("optimizer", [None, "adam"])
 def test_a_decoder_that_fails_on_workers_changes_no_value(make_cluster, halves, monkeypatch, optimizer, fault):
