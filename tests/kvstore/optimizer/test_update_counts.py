@@ -151,7 +151,8 @@ def test_lossless_pulls_repeat_the_update_of_a_late_and_rescaled_key(make_job):
         assert rates(kv, "ba") == [2, 2]
         assert kv.stats()["total"]["pulled_bytes"] - before < ONES.nbytes / 4
 
-    make_job(2, 2, average=True, rate_limit=10_000).parallel(program)
+    # With modeled timings, a worker takes the shortest form although this link is fast.
+    make_job(2, 2, average=True, rate_limit=10_000, timings='{"step": 1}').parallel(program)
 
 
 def test_unequal_batch_sizes_count_as_their_mean(make_job):
