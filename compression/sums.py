@@ -92,7 +92,7 @@ _HEADER_DECODER = msgspec.msgpack.Decoder(_Header)
 def push_header(rank: int, codec: str, payload: Payload) -> bytes:
     """Return the bytes that precede a forwarded payload.
 
-    They travel in the frame, because those of many workers and keys would exceed the limit of a message's header.
+    They are sent in the frame, because those of many workers and keys would exceed the limit of a message's header.
     """
     header = msgspec.msgpack.encode(_Header(rank, codec, dict(payload.meta), payload.nbytes))
     return _HEADER_LENGTH.pack(len(header)) + header

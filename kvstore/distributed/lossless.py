@@ -123,7 +123,8 @@ class LosslessReceiver(Receiver):
     the chunk is pulled again, and the key is uncompressed from then on: the cause, such as a server that rounds
     differently, is likely to stay.
 
-    The thread that pushes calls `note_push`, `for_pull` and `gain_by_itself`. The background thread does the rest.
+    The thread that pushes calls `note_push`, `for_pull` and `gain_outside_bucket`. All other methods run in the
+    background thread.
     """
 
     credit = 4
@@ -185,7 +186,7 @@ class LosslessReceiver(Receiver):
             return _PlainPull(self)
         return _LosslessPull(self, self._own_pushes.pop(chunk, None))
 
-    def gain_by_itself(self, server: int, round: int) -> float:
+    def gain_outside_bucket(self, server: int, round: int) -> float:
         if self._has_failed or server not in self._context.servers:
             return 0.0
         gain, found_in = self._gain

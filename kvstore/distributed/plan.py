@@ -61,7 +61,7 @@ class Bucket:
         if first.round < self._together_until:
             return False
 
-        gains = sum([key.receiver.gain_by_itself(self.server, first.round) for key in self.keys]) > 0
+        gains = sum([key.receiver.gain_outside_bucket(self.server, first.round) for key in self.keys]) > 0
         self._together_until = 0 if gains else next_review(first.round)
         return gains
 

@@ -23,7 +23,7 @@ COPYING_SECONDS_PER_BYTE = 1e-9
 """About this much of a transfer's time is the CPU's, and grows when the CPU is busy, as it is with decoding. It does
 not count as a saving, so links of 8 Gbit/s and more get uncompressed values."""
 HANDLING_SECONDS = 30e-6
-"""What a key costs a worker and its server if it is pulled by itself, and not in a bucket."""
+"""The CPU time that a worker and its server spend on a key that is pulled separately from its bucket."""
 TRIAL_ANSWERS = 6
 TRIAL_SECONDS = 1.0
 """Work is free of charge until it was timed this often or for this long, since nothing else would tell its price."""

@@ -43,8 +43,8 @@ class Receiver:
         """Return the receiver for one pull of a chunk from a server."""
         return self
 
-    def gain_by_itself(self, server: int, round: int) -> float:
-        """Return the bytes that a small key is expected to save if it is pulled by itself, and not in a bucket."""
+    def gain_outside_bucket(self, server: int, round: int) -> float:
+        """Return the bytes that a small key is expected to save if it is pulled separately from its bucket."""
         return 0.0
 
     def lend(self) -> NDArray | None:
@@ -100,7 +100,7 @@ class HeldCopy(Receiver):
         self._added: dict[int, Difference] | None = None
         """By chunk, for `take_differences`. None until its first call, so other borrowers keep no payloads."""
 
-    def gain_by_itself(self, server: int, round: int) -> float:
+    def gain_outside_bucket(self, server: int, round: int) -> float:
         return math.inf  # the values of a bucket would not reach the copy
 
     def version(self, chunk: int) -> int:

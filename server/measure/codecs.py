@@ -194,7 +194,10 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figur
 
 
 def _traits(encoders: Sequence[KeyEncoder], params: Params) -> Coding:
-    """Return what decides how the hook and lossless pulls treat a codec. The encoders have encoded their arrays."""
+    """Return a codec's `Coding` without its size and times, such as its density and whether the hook supports it.
+
+    The density comes from the `encoders`, which must have encoded their arrays already.
+    """
     codec = make_codec(params)
     return Coding(
         suits_hook=not codec.accumulates and codec.residual_decay == 1,

@@ -52,7 +52,7 @@ class Form(ABC):
 
     @abstractmethod
     def answer(self, own: int | None) -> tuple[LosslessEntry, Frame]:
-        """Return what a worker is sent of the encoded form."""
+        """Return the entry and the frame that answer a pull in this form. Call `encode` first."""
 
 
 class Levels(Form):
@@ -115,7 +115,7 @@ class ForwardedPushes(Form):
         self._entry = entry
         self._context = context
         self._is_carrier = chunk[0] == context.chunk
-        self._share = chunk[1] / context.n  # so that all chunks of a key that is pushed whole choose alike
+        self._share = chunk[1] / context.n  # so that all chunks of a key that is pushed whole choose one form
         self._records = [(push_header(rank, *pushed[rank]), pushed[rank][1]) for rank in sorted(pushed)]
 
         sizes = [len(header) + payload.nbytes for header, payload in self._records]

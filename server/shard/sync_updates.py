@@ -145,7 +145,8 @@ class SyncUpdates(Updates):
         if grid is not None and total.dtype == np.float32:
             forms.append(Levels(total, grid, rescaled(grid.levels(), divisor, factor)))
 
-        # All chunks of a key that is pushed whole must choose alike, and only pushes bring new increments to a worker.
+        # All chunks of a key that is pushed whole must choose the same form, which sparse sums of different sizes
+        # would prevent. A codec that accumulates needs the pushes too, since only they update a worker's running sum.
         if not is_whole and complete.increments is None:
             forms.append(SparseSum(total, divisor, factor))
         if pushed is not None:
