@@ -161,8 +161,9 @@ class RowSparseNDArray(RowSparse):
         if (rows.shape, rows.values.dtype) != (self.shape, self.dtype):
             raise ArrayError(
                 f"out of key {key!r} has shape {self.shape} and dtype {self.dtype}, but the key has shape "
-                f"{rows.shape} and dtype {rows.values.dtype}", key=key,
-            )  # fmt: skip
+                f"{rows.shape} and dtype {rows.values.dtype}",
+                key=key,
+            )
         self.indices, self.values = np.array(rows.indices).view(NDArray), np.array(rows.values).view(NDArray)
 
 
@@ -276,9 +277,12 @@ def _scheduled(name: str, scheduler: Scheduler, params: dict[str, Any]) -> Optim
     """
     if not isinstance(scheduler, Scheduler):
         raise wrong_parameter(f"optimizer {name!r}", "lr_scheduler", scheduler, "a schedule of mx.lr_scheduler")
-    spec, schedule = make_spec(name, **params), scheduler.schedule
-    own_rate, is_given = spec.params["learning_rate"], "learning_rate" in own_names(name, params)
-    base_rate, is_smooth = float(scheduler.base_lr), isinstance(schedule, Cosine | Poly)
+    spec = make_spec(name, **params)
+    schedule = scheduler.schedule
+    own_rate = spec.params["learning_rate"]
+    is_given = "learning_rate" in own_names(name, params)
+    base_rate = float(scheduler.base_lr)
+    is_smooth = isinstance(schedule, Cosine | Poly)
     has_warmup = schedule.warmup_steps > 0 and schedule.warmup_mode == "linear" and schedule.warmup_final_lr is UNSET
     if own_rate == base_rate:
         return make_spec(spec, schedule=schedule)
@@ -295,8 +299,11 @@ def _scheduled(name: str, scheduler: Scheduler, params: dict[str, Any]) -> Optim
     if has_warmup or scheduler.has_base_lr:
         log.warning(
             "as in MXNet, the optimizer's %slearning_rate=%g replaces the schedule's base_lr=%g%s: make them equal",
-            "" if is_given else "default ", own_rate, base_rate, " after the warm-up" if has_warmup else "",
-        )  # fmt: skip
+            "" if is_given else "default ",
+            own_rate,
+            base_rate,
+            " after the warm-up" if has_warmup else "",
+        )
     return make_spec(spec, schedule=replace(schedule, warmup_final_lr=base_rate) if has_warmup else schedule)
 
 
@@ -375,7 +382,8 @@ def row_sparse_array(arg1: Any, shape: Any = None, ctx: str | None = None, dtype
     elif all(isinstance(size, int | np.integer) for size in arg1):
         result = zeros(arg1, ctx, dtype, "row_sparse")
     else:
-        values, ids = array(arg1[0], ctx, dtype or getattr(arg1[0], "dtype", None)), _integer_ids(arg1[1])
+        values = array(arg1[0], ctx, dtype or getattr(arg1[0], "dtype", None))
+        ids = _integer_ids(arg1[1])
         return RowSparseNDArray(ids, values, shape or (int(ids.max(initial=-1)) + 1, *values.shape[1:]))
     if shape and tuple(np.atleast_1d(shape)) != result.shape:
         raise ArrayError(f"row_sparse_array: shape is {shape}, but the first argument gives {result.shape}; omit shape")
@@ -461,9 +469,15 @@ def _required_out(out: Any) -> Any:
 
 kv = kvstore = SimpleNamespace(create=create, KVStore=KVStore)
 nd = SimpleNamespace(
-    NDArray=NDArray, array=array, zeros=zeros, ones=ones, full=full, empty=zeros, waitall=waitall,
+    NDArray=NDArray,
+    array=array,
+    zeros=zeros,
+    ones=ones,
+    full=full,
+    empty=zeros,
+    waitall=waitall,
     sparse=SimpleNamespace(RowSparseNDArray=RowSparseNDArray, zeros=sparse_zeros, row_sparse_array=row_sparse_array),
-)  # fmt: skip
+)
 optimizer = _Optimizers()
 lr_scheduler = SimpleNamespace(
     FactorScheduler=_scheduler("factor", "step", "factor", "stop_factor_lr", "base_lr"),

@@ -38,8 +38,10 @@ def _gives_way(codec: Codec) -> bool:
     log.warning(
         "compression: chunk_elements is no multiple of %d, the default %s of %s, so each chunk ends with a shorter "
         "one. Set KVSTORE_CHUNK_ELEMENTS to a multiple of it",
-        codec.bucket_elements, _parameter(codec), codec.params.type,
-    )  # fmt: skip
+        codec.bucket_elements,
+        _parameter(codec),
+        codec.params.type,
+    )
     return True
 
 
@@ -57,7 +59,8 @@ def whole_reason(codec: Codec) -> str:
     """Return what a message about a key that is encoded whole adds if the buckets are the cause."""
     if codec.unit == "key":
         return ""
-    name, size = _parameter(codec), codec.bucket_elements
+    name = _parameter(codec)
+    size = codec.bucket_elements
     return (
         f". The key is encoded whole because its chunks would cut {name}={size}; that is not needed with a "
         f"{name} that divides both {BLOCK} and chunk_elements"

@@ -37,8 +37,11 @@ class LazyDifference:
     """
 
     def __init__(self, first: Array, second: Array) -> None:
-        self.shape, self.size, self.dtype = first.shape, first.size, first.dtype
-        self._first, self._second = first.reshape(-1), second.reshape(-1)
+        self.shape = first.shape
+        self.size = first.size
+        self.dtype = first.dtype
+        self._first = first.reshape(-1)
+        self._second = second.reshape(-1)
 
     def __getitem__(self, part: slice) -> Array:
         return kernels_for("outer", self._first).subtract(self._first[part], self._second[part])

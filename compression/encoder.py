@@ -133,7 +133,8 @@ class Prepared(msgspec.Struct, frozen=True, eq=False, gc=False):
     @property
     def whole_bytes(self) -> int:
         """The most bytes that a key encoded whole takes."""
-        encoder, raw = self.encoder, self.encoder.n * self.encoder.dtype.itemsize
+        encoder = self.encoder
+        raw = self.encoder.n * self.encoder.dtype.itemsize
         return raw if self.codec is None else min(self.codec.key_bytes(encoder.shape, encoder.dtype), raw)
 
     @property
@@ -240,7 +241,8 @@ class KeyEncoder:
         return [self._context(codec, round, index, at, min(length, self.n - at)) for index, at in enumerate(starts)]
 
     def _context(self, codec: Codec | None, round: int, chunk: int, offset: int, n: int) -> Context:
-        rank, seed = self.rank + self.place, 0 if codec is None else codec.params.seed
+        rank = self.rank + self.place
+        seed = 0 if codec is None else codec.params.seed
         return Context(self.key, n, chunk, offset, rank, round, seed, self.dtype, self.shape, self.earlier)
 
     def encode(self, prepared: Prepared) -> Iterator[EncodedChunk]:
@@ -271,7 +273,8 @@ class KeyEncoder:
     def _counted(self, prepared: Prepared, ctx: Context, name: str, payload: Payload) -> EncodedChunk:
         decoder = _RAW if prepared.codec is None or name == "none" else prepared.codec
         self.sent.count(decoder, payload, ctx)
-        raw_nbytes, whole = ctx.n * self.dtype.itemsize, ctx.n > self.chunk_elements
+        raw_nbytes = ctx.n * self.dtype.itemsize
+        whole = ctx.n > self.chunk_elements
         return EncodedChunk(ctx.chunk, ctx.offset, ctx.n, decoder, payload, raw_nbytes, whole)
 
     def _finish(self, prepared: Prepared) -> None:
@@ -306,7 +309,9 @@ class KeyEncoder:
 
     def forget_unsent(self) -> None:
         """Forget the residual and the momentum; the codec's state stays, which servers may count on."""
-        self.residual, self.momentum, self.bound = None, None, 0.0
+        self.residual = None
+        self.momentum = None
+        self.bound = 0.0
 
     def forget_codec(self) -> None:
         """Forget the codec's state; residual and momentum stay."""
@@ -411,10 +416,13 @@ class KeyEncoder:
         feedback, by the general rule                `encode`; the residual is what was left out
         no feedback                                  `encode`; a residual left by an earlier codec is sent along
         """
-        codec, part = prepared.codec, slice(ctx.offset, ctx.offset + ctx.n)
-        x, residual = prepared.flat, self.residual
+        codec = prepared.codec
+        part = slice(ctx.offset, ctx.offset + ctx.n)
+        x = prepared.flat
+        residual = self.residual
         if ctx.n < self.n or type(x) is not np.ndarray:
-            x, residual = x[part], None if residual is None else residual[part]
+            x = x[part]
+            residual = None if residual is None else residual[part]
         total = self._total(prepared.flat, prepared.momentum, part) if prepared.nonfinite else None
         finite = total is None or math.isfinite(kernels_for("dense", total).max_abs(total))
         if finite and prepared.clip != 1:

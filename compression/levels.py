@@ -56,9 +56,12 @@ def packed_bytes(elements: int, levels: int) -> int:
 @np.errstate(all="ignore")  # an infinite sum fails the comparison
 def encode_levels(total: Floats, grid: Grid) -> Bytes | None:
     """Return the packed codes of a sum; None unless each element equals one of the grid's levels, bit for bit."""
-    levels, unit, reach = 2 * grid.reach + 1, np.float32(grid.unit), np.float32(grid.reach)
+    levels = 2 * grid.reach + 1
+    unit = np.float32(grid.unit)
+    reach = np.float32(grid.reach)
     size = packed_bytes(total.size, levels)
-    packed, scratch = np.zeros(size, np.uint8), np.empty(size, np.float32)
+    packed = np.zeros(size, np.uint8)
+    scratch = np.empty(size, np.float32)
     for digit, start in enumerate(range(0, total.size, size)):
         run = total[start : start + size]
         work = np.divide(run, unit, out=scratch[: run.size])

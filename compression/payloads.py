@@ -98,7 +98,8 @@ def scales_and_codes(payload: Payload, scales: int, codes: int, largest: float, 
     PayloadError: another size, or a scale that is negative, NaN, or so large that a value would be infinite.
     """
     data = payload_bytes(payload, 4 * scales + codes, ctx)
-    floats, limit = data[: 4 * scales].view("<f4"), LARGEST / np.float32(largest)
+    floats = data[: 4 * scales].view("<f4")
+    limit = LARGEST / np.float32(largest)
     if scales and not (float(floats.min()) >= 0 and float(floats.max()) <= limit):  # false for NaN
         raise payload_error(ctx, f"a scale of the payload is not within 0..{limit:.3g}")
     return floats, data[4 * scales :]

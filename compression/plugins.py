@@ -97,8 +97,12 @@ def _check_size(codec: Codec, size: int, ctx: Context) -> None:
         log.warning(
             "the codec %r made %d bytes of data for %d elements of key %r, but its max_bytes returns %d. Correct "
             "max_bytes: message sizes and predictions rely on it",
-            codec.params.type, size, ctx.n, ctx.key, most,
-        )  # fmt: skip
+            codec.params.type,
+            size,
+            ctx.n,
+            ctx.key,
+            most,
+        )
 
 
 def _fault(codec: Codec, ctx: Context, field: str, given: object, allowed: str) -> ConfigError:
@@ -118,7 +122,8 @@ def wrap_decoder(codec: Codec) -> Codec:
 
 
 def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload, ctx: Context) -> Any:
-    data, meta = payload.data, dict(_as_made(name, value, ctx) for name, value in payload.meta.items())
+    data = payload.data
+    meta = dict(_as_made(name, value, ctx) for name, value in payload.meta.items())
     if not hasattr(data, "dtype"):
         data = np.frombuffer(data, np.uint8)
     if _ARRAY in meta:

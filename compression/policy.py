@@ -169,7 +169,9 @@ def _run_once(params: Params) -> None:
     """Encode, decode and sum arrays of every kind that takes a path of its own through the kernels."""
     if params.type == "none" or codec_class(params.type).unit == "key":
         return  # these are plain array arithmetic
-    varied, equal, sparse = np.sin(np.arange(_ELEMENTS)), np.ones(_ELEMENTS), np.eye(1, _ELEMENTS)[0]
+    varied = np.sin(np.arange(_ELEMENTS))
+    equal = np.ones(_ELEMENTS)
+    sparse = np.eye(1, _ELEMENTS)[0]
     for values in (varied, equal, sparse, np.linspace(-1, 1, 512)):
         x = values.astype(np.float32)
         threshold_for(x)  # `SentWatch` calls it for its warnings, with other codecs than 2bit too

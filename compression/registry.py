@@ -158,7 +158,8 @@ def codec_fields(setting: Setting) -> dict[str, object]:
         if name in fields:
             raise given_twice("compression", given_as[name], given)
         # Callers save and send these fields, and PyTorch loads only plain strings.
-        fields[name], given_as[name] = str(value) if isinstance(value, CompressionType) else value, given
+        fields[name] = str(value) if isinstance(value, CompressionType) else value
+        given_as[name] = given
     if isinstance(kind := fields.get("type"), str) and kind != "auto" and kind not in _CODECS:
         fields["type"] = canonical(kind, ["auto", *known_names()])
     return fields
@@ -176,9 +177,11 @@ def _pairs(text: str) -> list[tuple[str, object]]:
     for field, separator, _ in pairs:
         if not separator:
             raise ParameterError(
-                f"codec {text!r}: expected NAME=VALUE, got {field!r}", parameter="codec", given=text,
+                f"codec {text!r}: expected NAME=VALUE, got {field!r}",
+                parameter="codec",
+                given=text,
                 allowed="TYPE,NAME=VALUE",
-            )  # fmt: skip
+            )
     return [(field.strip(), value.strip()) for field, _, value in pairs]
 
 
@@ -291,7 +294,8 @@ def type_name(params: Params) -> str:
 
 def label(params: Params) -> str:
     """Return the type, and the parameters that differ from their defaults: 'qsgd bits=8'."""
-    name, texts = type_name(params), params_to_strings(params)
+    name = type_name(params)
+    texts = params_to_strings(params)
     defaults = params_to_strings(codec_named(params.type).params)
     if name == "auto":
         defaults |= {"bits": str(AUTO_MEANS["bits"]), "pull": texts["pull"]}

@@ -147,13 +147,15 @@ class SentWatch:
         for push in pushes:
             if not is_watched(push.round):
                 continue
-            codec, key = push.codec, push.encoder.key
+            codec = push.codec
+            key = push.encoder.key
             self._elements[key] = 0 if push.encoder.sent.only_zeros else push.encoder.n
             if not isinstance(codec, Scaled) or codec.params in self._warned:
                 continue
             self._unfit[codec.params].pop(key, None)
             if (unfit := self._judge(push, codec)) is not None:
-                self._unfit[codec.params][key], self._elements[key] = unfit, unfit.elements
+                self._unfit[codec.params][key] = unfit
+                self._elements[key] = unfit.elements
                 suspects[codec.params] = codec
         for params, codec in suspects.items():
             keys = self._unfit[params]
@@ -179,10 +181,18 @@ def _warn(codec: Scaled, unfit: Mapping[Key, _Unfit]) -> None:
     key, (_, share, threshold) = max(unfit.items(), key=lambda item: item[1].elements)
     others = f" and {len(unfit) - 1} more" if len(unfit) > 1 else ""
     if share > codec.usual_shares[1]:
-        fault, result = "saturates in", "so its updates are too small"
+        fault = "saturates in"
+        result = "so its updates are too small"
     else:
-        fault, result = "transmits only", "so training will barely progress"
+        fault = "transmits only"
+        result = "so training will barely progress"
     log.warning(
         "compression: %s %s %.3g %% of the gradient of key %r%s, %s. Its %s",
-        codec.params.type, fault, 100 * share, key, others, result, codec.advice(threshold),
-    )  # fmt: skip
+        codec.params.type,
+        fault,
+        100 * share,
+        key,
+        others,
+        result,
+        codec.advice(threshold),
+    )

@@ -218,10 +218,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 _FLAGS = {"root_uri": "--root-uri", "root_port": "--root-port", "num_workers": "--workers", "num_servers": "--servers"}
 """Those of `gradkv scheduler` and `gradkv server` for the required settings."""
 _OF_MXNET = {
-    "role": "DMLC_ROLE", "root_uri": "DMLC_PS_ROOT_URI", "root_port": "DMLC_PS_ROOT_PORT",
-    "num_workers": "DMLC_NUM_WORKER", "num_servers": "DMLC_NUM_SERVER", "interface": "DMLC_INTERFACE",
-    "node_host": "DMLC_NODE_HOST", "worker_id": "DMLC_WORKER_ID", "server_id": "DMLC_SERVER_ID",
-}  # fmt: skip
+    "role": "DMLC_ROLE",
+    "root_uri": "DMLC_PS_ROOT_URI",
+    "root_port": "DMLC_PS_ROOT_PORT",
+    "num_workers": "DMLC_NUM_WORKER",
+    "num_servers": "DMLC_NUM_SERVER",
+    "interface": "DMLC_INTERFACE",
+    "node_host": "DMLC_NODE_HOST",
+    "worker_id": "DMLC_WORKER_ID",
+    "server_id": "DMLC_SERVER_ID",
+}
 KEYWORDS = {"checkpoint_dir": "snapshot_dir", "checkpoint_every": "snapshot_every"}
 """Documented keywords of settings whose fields have an older name, which is accepted too."""
 _NAMED = {**_OF_MXNET, **{field: f"KVSTORE_{name.upper()}" for name, field in KEYWORDS.items()}}
@@ -387,8 +393,10 @@ class Throttle:
     """Logs at most one line in so many seconds, and says in the next one how many were left out."""
 
     def __init__(self, seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
-        self._seconds, self._clock = seconds, clock
-        self._next, self._left_out = -math.inf, 0
+        self._seconds = seconds
+        self._clock = clock
+        self._next = -math.inf
+        self._left_out = 0
 
     def log(self, text: str, *arguments: object, level: int = logging.WARNING, traceback: bool = False) -> None:
         now = self._clock()
@@ -396,7 +404,8 @@ class Throttle:
             self._left_out += 1
             return
         more = f" ({self._left_out} similar messages suppressed)" if self._left_out else ""
-        self._next, self._left_out = now + self._seconds, 0
+        self._next = now + self._seconds
+        self._left_out = 0
         log.log(level, text + more, *arguments, exc_info=traceback)
 
 

@@ -55,10 +55,20 @@ ALIASES = MappingProxyType(
 """Other names that MXNet's guide and examples use, and the store that each stands for."""
 
 StoreName: TypeAlias = Literal[
-    "local", "device", "dist_sync", "dist_async", "dist_device_sync", "dist_device_async",
-    "dist", "dist_sync_device", "dist_async_device",
-    "local_update_cpu", "local_allreduce_cpu", "local_allreduce_device", "nccl",
-]  # fmt: skip
+    "local",
+    "device",
+    "dist_sync",
+    "dist_async",
+    "dist_device_sync",
+    "dist_device_async",
+    "dist",
+    "dist_sync_device",
+    "dist_async_device",
+    "local_update_cpu",
+    "local_allreduce_cpu",
+    "local_allreduce_device",
+    "nccl",
+]
 """The names that editors suggest for `create`. Other strings are validated at run time."""
 _Store = TypeVar("_Store", bound=BaseStore)
 _JOINED: WeakValueDictionary[str, KVStore] = WeakValueDictionary()
@@ -138,7 +148,8 @@ class _Membership:
 
     def refuse_second_join(self, config: Config) -> None:
         """Raise JoinError if these settings ask for a place in the same job that cannot become free."""
-        own, store = self.config, self.store()
+        own = self.config
+        store = self.store()
         if (config.root_uri, config.root_port, config.job) != (own.root_uri, own.root_port, own.job):
             return
         if store is None or store._closed:
@@ -146,8 +157,10 @@ class _Membership:
             if self.is_fixed and config.job and config.local_rank is not None:
                 raise JoinError(
                     f"this process was worker {self.rank} of the job until it closed its store, and cannot join again: "
-                    "keep one store open for all of its work", role=str(Role.WORKER), rank=self.rank,
-                )  # fmt: skip
+                    "keep one store open for all of its work",
+                    role=str(Role.WORKER),
+                    rank=self.rank,
+                )
             return
         is_member = store._process == os.getpid() and store._thread.state_machine.member.error is None
         # Threads of one process may be different workers, of which one joins while the job runs.
@@ -193,8 +206,9 @@ def _job(settings: dict[str, Any], required: tuple[str, ...]) -> Iterator[Config
         if config.role is not Role.WORKER:
             raise NotSupportedError(
                 f"DMLC_ROLE is {config.role.value!r}, but only workers create a store; run `gradkv "
-                f"{config.role.value}` instead of this program", role=config.role.value,
-            )  # fmt: skip
+                f"{config.role.value}` instead of this program",
+                role=config.role.value,
+            )
         for earlier in _MEMBERSHIPS:
             earlier.refuse_second_join(config)
         yield config

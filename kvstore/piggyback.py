@@ -90,7 +90,8 @@ class Piggyback:
 def define_all(kv: KVStore, piggybacks: Sequence[Piggyback]) -> None:
     """`define` several in one broadcast, since each takes three round trips."""
     if piggybacks:
-        keys, tables = [one.key for one in piggybacks], [one.initial_table(kv) for one in piggybacks]
+        keys = [one.key for one in piggybacks]
+        tables = [one.initial_table(kv) for one in piggybacks]
         kv.broadcast(keys, tables, out=[one.table for one in piggybacks])
 
 

@@ -119,8 +119,12 @@ class QSVRG:
         shared = {"lr": lr, "epoch_len": epoch_len, "snapshot": snapshot, "sampling": sampling, "average": average}
         shared |= {"levels": str(levels), "seed": str(seed), "has objective": objective is not None}
         kv.group.check_settings("QSVRG", shared)
-        self.kv, self.lr, self.epoch_len = kv, lr, epoch_len
-        self._full_grad, self._sample_grad, self._objective = full_grad, sample_grad, objective
+        self.kv = kv
+        self.lr = lr
+        self.epoch_len = epoch_len
+        self._full_grad = full_grad
+        self._sample_grad = sample_grad
+        self._objective = objective
         self._names = list(keys)
         self._random = np.random.default_rng([seed, kv.rank])
         self.y: Values = {name: np.array(value) for name, value in keys.items()}
@@ -168,7 +172,8 @@ class QSVRG:
 
     def _sent(self, name: str, change: NDArray[Any]) -> NDArray[Any]:
         """What the others receive of this worker's push: encoding is a pure function of seed, rank, key and round."""
-        encoder, out = self._mirrors[name], np.zeros(change.size)
+        encoder = self._mirrors[name]
+        out = np.zeros(change.size)
         for chunk in encoder.encode(encoder.prepare(change, self._quantiser[name], self._round)):
             chunk.add_to(out, encoder)
         return out.reshape(change.shape).astype(change.dtype)
@@ -192,7 +197,10 @@ class QSVRG:
     def _set_compression(self, levels: int | str, seed: int) -> None:
         """The l2 quantiser for every message but the exact ones, with a bucket as large as what is encoded at once."""
         chunk = int(getattr(self.kv, "chunk_elements", CHUNK_ELEMENTS))
-        self._mirrors, self._alpha, self._quantiser, rules = {}, {}, {}, {_SCALARS: {"type": "none"}}
+        self._mirrors = {}
+        self._alpha = {}
+        self._quantiser = {}
+        rules = {_SCALARS: {"type": "none"}}
         for name, value in self.y.items():
             d = max(min(value.size, chunk_length(value.size, chunk)), 1)
             s = math.isqrt(d - 1) + 1 if levels == "sqrt" else int(levels)
@@ -207,7 +215,8 @@ class QSVRG:
 
     def _start(self, samples: int) -> None:
         """Make the keys, agree on where to start, and learn how many samples there are."""
-        kv, workers = self.kv, self.kv.num_workers
+        kv = self.kv
+        workers = self.kv.num_workers
         kv.init(_SCALARS, np.zeros(1))
         for name, value in self.y.items():
             kv.broadcast(f"inner/{name}", value, out=value)

@@ -190,7 +190,8 @@ class KVStore(BaseStore):
         """
         if not callable(callback):
             raise wrong_parameter("on_change", "callback", callback, "a function that takes the ranks")
-        self._known_workers, self._on_change = self.workers, callback
+        self._known_workers = self.workers
+        self._on_change = callback
 
     def _report_change_of_workers(self) -> None:
         if self._on_change is not None and (workers := self.workers) != self._known_workers:

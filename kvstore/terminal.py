@@ -10,7 +10,8 @@ log = logging.getLogger("kvstore")
 
 FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 ERASE_LINE = "\r\x1b[K"
-_DETAILED, _BRIEF = logging.Formatter(FORMAT), logging.Formatter("gradkv: %(message)s")
+_DETAILED = logging.Formatter(FORMAT)
+_BRIEF = logging.Formatter("gradkv: %(message)s")
 
 
 def write_line(text: str) -> None:

@@ -61,7 +61,8 @@ def store_of(group: Any) -> Any:
 def new_groups_meet_in(store: Any) -> Iterator[None]:
     """Have the process groups that are created meanwhile use this store, instead of the default group's."""
     dist = sys.modules["torch.distributed"]
-    groups, world = dist.distributed_c10d._world.pg_map, dist.group.WORLD
+    groups = dist.distributed_c10d._world.pg_map
+    world = dist.group.WORLD
     backend, own_store = groups[world]
     groups[world] = backend, store
     try:

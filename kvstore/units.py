@@ -27,11 +27,16 @@ def _spellings(factors: Mapping[str, str]) -> dict[str, Decimal]:
 
 
 _COUNTS = _spellings({"k thousand": "1e3", "m mn million": "1e6", "b bn g billion": "1e9", "t trillion": "1e12"})
-_SECONDS = _spellings({
-    "us \N{GREEK SMALL LETTER MU}s": "1e-6", "ms msec millisecond milliseconds": "1e-3",
-    "s sec secs second seconds": "1", "m min mins minute minutes": "60", "h hr hrs hour hours": "3600",
-    "d day days": "86400",
-})  # fmt: skip
+_SECONDS = _spellings(
+    {
+        "us \N{GREEK SMALL LETTER MU}s": "1e-6",
+        "ms msec millisecond milliseconds": "1e-3",
+        "s sec secs second seconds": "1",
+        "m min mins minute minutes": "60",
+        "h hr hrs hour hours": "3600",
+        "d day days": "86400",
+    }
+)
 
 
 class AmbiguousError(ValueError):

@@ -26,9 +26,15 @@ FLOAT32_MAX = 3.4028234663852886e38
 """Larger parameters would be infinite in the arithmetic of float32 values."""
 
 _SYNONYMS = {
-    "float16": "fp16", "half": "fp16", "bfloat16": "bf16", "float32": "fp32", "float8": "fp8", "twobit": "2bit",
-    "onebit": "1bit", "warn": "warning",
-}  # fmt: skip
+    "float16": "fp16",
+    "half": "fp16",
+    "bfloat16": "bf16",
+    "float32": "fp32",
+    "float8": "fp8",
+    "twobit": "2bit",
+    "onebit": "1bit",
+    "warn": "warning",
+}
 _BOOLEANS = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
 _MISSPELT = 0.85
 """The similarity, as `difflib` measures it, above which a name is taken for a misspelling of another."""
@@ -50,7 +56,8 @@ def convert_parameters(
 
     Raises ParameterError: unknown or missing name, wrong type, out of range, nan or infinity.
     """
-    variables, renamed = variables or {}, renamed or {}
+    variables = variables or {}
+    renamed = renamed or {}
     fields = {field.name: field for field in fields_of(struct)}
     values: dict[str, Any] = {}
     given_as: dict[str, str] = {}

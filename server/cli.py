@@ -46,17 +46,29 @@ TOKEN = "KVSTORE_TOKEN"
 PORT = click.IntRange(0, 65535)
 LAUNCH_GROUPS = {
     "Everyday options": (
-        "--workers", "--remote-workers", "--max-workers", "--host", "--checkpoint-dir", "--gpus-per-worker",
-        "--servers", "--local-steps", "--local-steps-option",
+        "--workers",
+        "--remote-workers",
+        "--max-workers",
+        "--host",
+        "--checkpoint-dir",
+        "--gpus-per-worker",
+        "--servers",
+        "--local-steps",
+        "--local-steps-option",
     ),
     "Checkpoints and failures": (
-        "--resume", "--checkpoint-every", "--max-restarts", "--min-workers", "--timeout", "--grace",
+        "--resume",
+        "--checkpoint-every",
+        "--max-restarts",
+        "--min-workers",
+        "--timeout",
+        "--grace",
     ),
     "Starting workers over ssh": ("--hosts", "--hostfile", "--ssh-command", "--remote-python", "--remote-dir"),
     "Network": ("--port", "--interface", "--transport", "--insecure"),
     "Environment": ("--env", "--worker-env", "--server-env", "--import"),
     "Output": ("--dashboard", "--log", "--no-prefix", "--no-token"),
-}  # fmt: skip
+}
 
 
 class Commands(click.Group):
@@ -67,17 +79,21 @@ class Commands(click.Group):
         try:
             text, code = "", super().invoke(ctx) or 0
         except ConfigError as error:
-            text, code = str(error), 2
+            text = str(error)
+            code = 2
         except KVStoreError as error:
-            text, code = str(error), 1
+            text = str(error)
+            code = 1
         except (click.ClickException, click.exceptions.Exit, click.Abort):
             raise
         except KeyboardInterrupt:
-            text, code = "interrupted", INTERRUPTED
+            text = "interrupted"
+            code = INTERRUPTED
         except Exception as error:
             if logging.getLogger().isEnabledFor(logging.DEBUG):
                 raise
-            text, code = f"{type(error).__name__}: {error} (set KVSTORE_LOG=debug for a traceback)", 1
+            text = f"{type(error).__name__}: {error} (set KVSTORE_LOG=debug for a traceback)"
+            code = 1
         if text:
             click.echo(remark(text), err=True)
         ctx.exit(code)
@@ -116,19 +132,25 @@ _READY_FD = click.option(
     "--ready-fd", type=int, hidden=True, help="Write the endpoint to this descriptor when listening."
 )
 _GPUS = click.option(
-    "--gpus-per-worker", type=click.IntRange(0), default=0, metavar="N",
+    "--gpus-per-worker",
+    type=click.IntRange(0),
+    default=0,
+    metavar="N",
     help="Give each worker N GPUs of its own, numbered from cuda:0.  [default: all GPUs are visible]",
-)  # fmt: skip
+)
 _SSH = together(
     click.option(
-        "-H", "--hosts", multiple=True, metavar="[USER@]HOST[:SLOTS],...",
+        "-H",
+        "--hosts",
+        multiple=True,
+        metavar="[USER@]HOST[:SLOTS],...",
         help="Start the workers on these hosts, over ssh; localhost needs no ssh.",
     ),
     click.option("--hostfile", metavar="FILE", help="Read the hosts from FILE, one per line: HOST [slots=N]."),
     click.option("--ssh-command", metavar="COMMAND", help="ssh and its options, such as 'ssh -p 2222'."),
     click.option("--remote-python", metavar="PATH", help="Python with gradkv on the hosts.  [default: this path]"),
     click.option("--remote-dir", metavar="DIR", help="Working directory on the hosts.  [default: the current one]"),
-)  # fmt: skip
+)
 
 
 @click.group(cls=Commands, invoke_without_command=True, context_settings=SETTINGS)
@@ -167,13 +189,17 @@ def cli(ctx: click.Context) -> int:
 @_TUNING
 @click.option("--gossip", is_flag=True, help="Coordinate the workers of a gossip job, which has no servers.")
 @click.option(
-    "--journal", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    "--journal",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
     help="With --gossip: the file from which a restarted scheduler resumes the job.",
-)  # fmt: skip
+)
 @_renamed(
-    "--dashboard", "--page", metavar="PORT|off",
+    "--dashboard",
+    "--page",
+    metavar="PORT|off",
     help="Port of the dashboard and /metrics, on localhost [KVSTORE_DASHBOARD].  [default: off]",
-)  # fmt: skip
+)
 @_READY_FD
 def scheduler(port: str | None, gossip: bool, journal: Path | None, ready_fd: int | None, **settings: Any) -> int:
     """Run the scheduler, which tracks the members of a job."""
@@ -208,30 +234,39 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 )
 @_SSH
 @_renamed(
-    "--remote-workers", "--elsewhere", metavar="N",
+    "--remote-workers",
+    "--elsewhere",
+    metavar="N",
     help="Number of these workers that join from other machines, with the printed command [KVSTORE_REMOTE_WORKERS].",
-)  # fmt: skip
+)
 @_GPUS
 @click.option("-s", "--servers", type=int, help="Number of servers.  [default: 1; a gossip job has none]")
 @click.option(
-    "--local-steps", is_flag=True,
+    "--local-steps",
+    is_flag=True,
     help="Train any Hugging Face Trainer in COMMAND with local steps, on all machines, and share its data among them.",
-)  # fmt: skip
+)
 @click.option(
-    "--local-steps-option", multiple=True, metavar="NAME=VALUE",
+    "--local-steps-option",
+    multiple=True,
+    metavar="NAME=VALUE",
     help="A setting of the attached LocalStepsCallback, such as sync_every=50 or auto_scale=false; repeatable.",
-)  # fmt: skip
+)
 @click.option("--gossip", is_flag=True, help="Run a job without servers, for create('dist_gossip').")
 @click.option(
-    "--host", metavar="HOST[:PORT]",
+    "--host",
+    metavar="HOST[:PORT]",
     help="Address at which others reach this machine. With remote workers it may be that of a router, a cloud or a "
     "container's host, with the port that is mapped to --port. With --hosts, traffic then bypasses ssh.  [default: "
     "127.0.0.1; with --remote-workers, the address of the default route]",
-)  # fmt: skip
+)
 @click.option(
-    "--port", type=PORT, default=0, metavar="PORT",
+    "--port",
+    type=PORT,
+    default=0,
+    metavar="PORT",
     help="Port to listen on. Remote workers need no other.  [default: that of --host, else any free port]",
-)  # fmt: skip
+)
 @click.option("--interface", metavar="NAME", help="Network interface to use [DMLC_INTERFACE].")
 @_TUNING
 @IMPORTS
@@ -241,47 +276,60 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option("--worker-env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for workers only.")
 @click.option("--server-env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for servers only.")
 @click.option(
-    "--grace", type=Amount(SECONDS, "duration"),
+    "--grace",
+    type=Amount(SECONDS, "duration"),
     help="Time that workers get to save and exit after a signal or a failure [KVSTORE_GRACE].  "
     "[default: twice --timeout after a signal, --timeout after a failure]",
-)  # fmt: skip
+)
 @click.option(
-    "--min-workers", metavar="N",
+    "--min-workers",
+    metavar="N",
     help="Continue without failed workers while at least N are left [KVSTORE_MIN_WORKERS].  "
     "[default: a failure ends the job; 1 with --max-restarts or --max-workers]",
-)  # fmt: skip
+)
 @click.option(
-    "--max-workers", metavar="N",
+    "--max-workers",
+    metavar="N",
     help="Make the job elastic: it starts with -n workers, and others may join and leave with the printed command, up "
     "to N at a time. For LocalSteps or --local-steps [KVSTORE_MAX_WORKERS].",
-)  # fmt: skip
+)
 @_renamed(
-    "--max-restarts", "--restarts", metavar="N",
+    "--max-restarts",
+    "--restarts",
+    metavar="N",
     help="Recover from up to N failures. A failed worker or scheduler is replaced; after a failed server, the job "
     "restarts from its last checkpoint [KVSTORE_MAX_RESTARTS].",
-)  # fmt: skip
+)
 @_renamed(
-    "--checkpoint-dir", "--snapshot-dir", metavar="DIR",
+    "--checkpoint-dir",
+    "--snapshot-dir",
+    metavar="DIR",
     help="Write checkpoints to DIR in the background, and resume from it if it holds one [KVSTORE_CHECKPOINT_DIR].",
-)  # fmt: skip
+)
 @_renamed(
-    "--checkpoint-every", "--snapshot-every", metavar="N",
+    "--checkpoint-every",
+    "--snapshot-every",
+    metavar="N",
     help="Rounds between checkpoints [KVSTORE_CHECKPOINT_EVERY].  [default: every 2 s to 15 min, by model size]",
-)  # fmt: skip
+)
 @click.option(
-    "--resume", metavar="PATH",
+    "--resume",
+    metavar="PATH",
     help="Resume from a file saved by kv.save, or from the last checkpoint in a directory; fail if there is none. New "
     "checkpoints go to that directory too, unless --checkpoint-dir is given [KVSTORE_RESUME].",
-)  # fmt: skip
+)
 @_renamed(
-    "--dashboard", "--page", metavar="PORT|off",
+    "--dashboard",
+    "--page",
+    metavar="PORT|off",
     help="Port of the dashboard and /metrics, on localhost [KVSTORE_DASHBOARD].  [default: any free port]",
-)  # fmt: skip
+)
 @click.option(
-    "--no-token", is_flag=True,
+    "--no-token",
+    is_flag=True,
     help="Keep the secret out of logs: print the join command with the address in place of the token. All machines "
     "then need KVSTORE_SECRET.",
-)  # fmt: skip
+)
 @click.option("--no-prefix", is_flag=True, help="Do not prefix output lines with the process name.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
 def launch(**options: Any) -> int:
@@ -309,15 +357,17 @@ def launch(**options: Any) -> int:
 @cli.command(context_settings=BEFORE_COMMAND)
 @_GPUS
 @click.option(
-    "--address", metavar="HOST[:PORT]",
+    "--address",
+    metavar="HOST[:PORT]",
     help="Connect here instead of the address in the token, for example to the local end of `ssh -L`.",
-)  # fmt: skip
+)
 @click.option("--proxy", metavar="URL", help="Connect through socks5://[USER:PASSWORD@]HOST:PORT [KVSTORE_PROXY].")
 @click.option(
-    "--no-local-checkpoints", is_flag=True,
+    "--no-local-checkpoints",
+    is_flag=True,
     help="With local steps, keep no copy of the job's checkpoints on this machine, which then cannot take over the job "
     "[KVSTORE_LOCAL_CHECKPOINTS=0].",
-)  # fmt: skip
+)
 @click.argument("token")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
 def join(
@@ -373,8 +423,11 @@ def join(
     if shutil.which(command[0]) is None:
         raise ConfigError(f"cannot run {command[0]!r}: not found, or not executable{hint_for(command)}")
     if token != "-" and not is_address and token in sys.orig_argv:  # else it would stay in the list of processes
-        os.execve(sys.executable, [sys.executable, *("-" if word == token else word for word in sys.orig_argv[1:])],
-                  {**os.environ, TOKEN: token})  # fmt: skip
+        os.execve(
+            sys.executable,
+            [sys.executable, *("-" if word == token else word for word in sys.orig_argv[1:])],
+            {**os.environ, TOKEN: token},
+        )
     with lasting_imports():
         from kvstore.server.launch.plan import joined_environment
         from kvstore.server.launch.remote.address import split_address

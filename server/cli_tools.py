@@ -45,7 +45,10 @@ class Amount(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generi
     def __init__(
         self, unit: Unit, name: str, *, positive: bool = False, limits: tuple[float, float] | None = None
     ) -> None:
-        self.name, self._unit, self._positive, self._limits = name, unit, positive, limits
+        self.name = name
+        self._unit = unit
+        self._positive = positive
+        self._limits = limits
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if self._unit is SECONDS and self._limits is None and str(value).lower() in ("inf", "infinity"):
@@ -67,14 +70,21 @@ ROOT = together(
     click.option("--root-port", metavar="PORT", help="Port of the scheduler [DMLC_PS_ROOT_PORT]."),
 )
 IMPORTS = click.option(
-    "--import", "imports", metavar="MODULE", multiple=True,
+    "--import",
+    "imports",
+    metavar="MODULE",
+    multiple=True,
     help="Python module or .py file that registers optimizers or codecs; repeatable.",
-)  # fmt: skip
+)
 _LONGEST_WAIT = 1e6  # seconds; a socket's timeout must fit into 31 bits of milliseconds
 _WAIT = click.option(
-    "--timeout", type=Amount(SECONDS, "duration", positive=True), default="5s", show_default=True,
-    callback=lambda context, option, seconds: min(seconds, _LONGEST_WAIT), help="Time to wait for an answer.",
-)  # fmt: skip
+    "--timeout",
+    type=Amount(SECONDS, "duration", positive=True),
+    default="5s",
+    show_default=True,
+    callback=lambda context, option, seconds: min(seconds, _LONGEST_WAIT),
+    help="Time to wait for an answer.",
+)
 _BANDWIDTH = "Bandwidth per worker, such as 100Mbit/s, 1gbit or 10MB/s."
 
 
@@ -145,9 +155,12 @@ def check(timeout: float, **root: Any) -> int:
 
 @click.command()
 @click.option(
-    "--timeout", type=Amount(SECONDS, "duration", positive=True), default="5min", show_default=True,
+    "--timeout",
+    type=Amount(SECONDS, "duration", positive=True),
+    default="5min",
+    show_default=True,
     help="Time after which a test job counts as failed.",
-)  # fmt: skip
+)
 def doctor(timeout: float) -> int:
     """Test fine-tuning and CuPy on this machine, and print a report.
 
@@ -200,18 +213,26 @@ def codecs(imports: tuple[str, ...]) -> int:
 @click.command("bench-codec")
 @click.option("--array", type=click.Path(dir_okay=False, path_type=Path), help="An .npy file with a gradient.")
 @click.option(
-    "--model", type=click.Choice(["resnet50"], case_sensitive=False),
+    "--model",
+    type=click.Choice(["resnet50"], case_sensitive=False),
     help="Use random gradients with this model's shapes.  [default: resnet50]",
-)  # fmt: skip
+)
 @click.option("--bandwidth", default="1gbit", show_default=True, metavar="RATE", help=_BANDWIDTH)
 @click.option(
-    "--codec", "chosen", metavar="TYPE[,NAME=VALUE...]", multiple=True,
+    "--codec",
+    "chosen",
+    metavar="TYPE[,NAME=VALUE...]",
+    multiple=True,
     help="Codec to measure; repeatable.  [default: all]",
-)  # fmt: skip
+)
 @click.option(
-    "--workers", type=click.IntRange(1, 1_000_000), default=2, show_default=True, metavar="N",
+    "--workers",
+    type=click.IntRange(1, 1_000_000),
+    default=2,
+    show_default=True,
+    metavar="N",
     help="Number of workers. Lossless pulls grow with it.",
-)  # fmt: skip
+)
 @click.option("--repeats", type=click.IntRange(1), default=3, show_default=True, help="Report the best of N runs.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @IMPORTS
@@ -281,46 +302,77 @@ def _packet_loss(text: str) -> float:
 )
 @click.option("--loss", type=_packet_loss, default="0%", metavar="PERCENT", help="Packet loss, such as 0.1%.")
 @click.option(
-    "--latency", "--rtt", type=Amount(MILLISECONDS, "duration", limits=(0, 600_000)), default="1ms",
+    "--latency",
+    "--rtt",
+    type=Amount(MILLISECONDS, "duration", limits=(0, 600_000)),
+    default="1ms",
     help="Round-trip time between workers, as ping shows it. A bare number is in ms.",
-)  # fmt: skip
+)
 @click.option("--workers", type=click.IntRange(2, 1_000_000), default=4, metavar="N", help="Number of workers.")
 @click.option(
-    "--gpus-per-machine", type=click.IntRange(1), default=1, metavar="N",
+    "--gpus-per-machine",
+    type=click.IntRange(1),
+    default=1,
+    metavar="N",
     help="How many of the workers share a machine, and with it one link.",
-)  # fmt: skip
+)
 @click.option(
-    "--params", type=_parameter_count, default="25M", metavar="COUNT",
+    "--params",
+    type=_parameter_count,
+    default="25M",
+    metavar="COUNT",
     help="Number of trained parameters, such as 125M, 7B or 7e9. A bare number below 1000000 is in millions.",
-)  # fmt: skip
+)
 @click.option(
-    "--step-time", type=Amount(SECONDS, "duration", positive=True, limits=(1e-6, 86_400)), default="0.5s",
+    "--step-time",
+    type=Amount(SECONDS, "duration", positive=True, limits=(1e-6, 86_400)),
+    default="0.5s",
     help="Compute time of one training step, such as 500ms.",
-)  # fmt: skip
+)
 @click.option(
-    "--accumulation", type=click.IntRange(1, 2**20), default=1, metavar="N",
+    "--accumulation",
+    type=click.IntRange(1, 2**20),
+    default=1,
+    metavar="N",
     help="Batches of gradient accumulation in that step. Local steps divide them, which makes rounds more frequent.",
-)  # fmt: skip
+)
 @click.option(
-    "--codec", "chosen", metavar="TYPE[,NAME=VALUE...]", multiple=True, default=["auto"],
+    "--codec",
+    "chosen",
+    metavar="TYPE[,NAME=VALUE...]",
+    multiple=True,
+    default=["auto"],
     help="Codec to measure and compare; repeatable. With auto or pull=auto, pulls are compressed too. Otherwise the "
     "rows for servers have lossless pulls, and local steps have uncompressed ones.",
-)  # fmt: skip
+)
 @click.option(
-    "--device", type=click.Choice(["gpu", "cpu"], case_sensitive=False), default="gpu",
+    "--device",
+    type=click.Choice(["gpu", "cpu"], case_sensitive=False),
+    default="gpu",
     help="What runs the training step. On a CPU, the exchange competes with it.",
-)  # fmt: skip
+)
 @click.option(
-    "--gpu-codec", metavar="ENCODE,DECODE",
+    "--gpu-codec",
+    metavar="ENCODE,DECODE",
     help="Rates of the codec auto on the workers' GPUs, such as 20GB/s,30GB/s, as gradkv doctor prints them. "
     "Without it, all codec times are this CPU's.",
-)  # fmt: skip
+)
 @IMPORTS
 def plan(
-    bandwidth: str, latency: float, loss: float, workers: int, params: float, step_time: float, chosen: tuple[str, ...],
-    gpus_per_machine: int, accumulation: int, device: str, gpu_codec: str | None, imports: tuple[str, ...],
+    bandwidth: str,
+    latency: float,
+    loss: float,
+    workers: int,
+    params: float,
+    step_time: float,
+    chosen: tuple[str, ...],
+    gpus_per_machine: int,
+    accumulation: int,
+    device: str,
+    gpu_codec: str | None,
+    imports: tuple[str, ...],
     **rates: str | None,
-) -> int:  # fmt: skip
+) -> int:
     """Recommend a training method for your network.
 
     Predicts each method's step time, utilization (the fraction of time spent computing), speed-up over one machine
@@ -344,7 +396,8 @@ def plan(
     given = {
         name: parse_bandwidth(text, "--" + name.replace("_", "-")) for name, text in rates.items() if text is not None
     }
-    upload, download = given.get("upload", both), given.get("download", both)
+    upload = given.get("upload", both)
+    download = given.get("download", both)
     job = planning.Job(
         workers,
         params,
@@ -372,28 +425,43 @@ def plan(
 
 @click.command("simulate-gossip")
 @click.option(
-    "-n", "--workers", type=click.IntRange(2, 4096), metavar="N",
+    "-n",
+    "--workers",
+    type=click.IntRange(2, 4096),
+    metavar="N",
     help="Number of workers.  [default: 32, or the size of the matrix]",
-)  # fmt: skip
+)
 @click.option(
-    "--matrix", default="uniform", show_default=True, metavar="uniform|cities|FILE",
+    "--matrix",
+    default="uniform",
+    show_default=True,
+    metavar="uniform|cities|FILE",
     help="Bandwidths between workers: random, or a CSV file in MB/s. The slower direction of a link counts.",
-)  # fmt: skip
+)
 @click.option("--compare", is_flag=True, help="Also simulate random pairing, and a ring that sends whole models.")
 @click.option(
-    "--b-thres", metavar="RATE|auto", default="auto", show_default=True,
+    "--b-thres",
+    metavar="RATE|auto",
+    default="auto",
+    show_default=True,
     help="Prefer links faster than this. A bare number is in MB/s.",
-)  # fmt: skip
+)
 @click.option("--t-thres", type=int, default=20, show_default=True, help="Rounds for which an exchange is recent.")
 @click.option(
-    "--variant", metavar="bridge|paper", default="bridge", show_default=True,
+    "--variant",
+    metavar="bridge|paper",
+    default="bridge",
+    show_default=True,
     help="How to reconnect groups of workers that have had no recent exchange.",
-)  # fmt: skip
+)
 @click.option("-c", type=int, default=100, show_default=True, metavar="C", help="Exchange 1 in C elements per round.")
 @click.option(
-    "--elements", type=Amount(ELEMENTS, "count", positive=True, limits=(0, 1e13)), default="1663370",
-    show_default=True, help="Number of float32 model parameters, such as 25M.",
-)  # fmt: skip
+    "--elements",
+    type=Amount(ELEMENTS, "count", positive=True, limits=(0, 1e13)),
+    default="1663370",
+    show_default=True,
+    help="Number of float32 model parameters, such as 25M.",
+)
 @click.option("--rounds", type=click.IntRange(1), default=3000, show_default=True, help="Number of rounds.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Random seed for bandwidths, pairing and masks.")
 @click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), help="Plot the result to a PNG file.")

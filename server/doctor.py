@@ -49,9 +49,19 @@ _LISTED = (*NEEDED, "trl", "unsloth", "bitsandbytes", "numpy", "numba", "pyzmq")
 _PARTS = ("round", "send", "wait", "apply", "checkpoint", "check_device")
 _KEPT = (KERNELS, "KVSTORE_THREADS")
 _OF_OTHER_JOBS = (
-    "KVSTORE_", "DMLC_", "ACCELERATE_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE", "LOCAL_RANK",
-    "LOCAL_WORLD_SIZE", "SLURM_", "OMPI_", "PMI_",
-)  # fmt: skip
+    "KVSTORE_",
+    "DMLC_",
+    "ACCELERATE_",
+    "TORCHELASTIC_",
+    "MASTER_",
+    "RANK",
+    "WORLD_SIZE",
+    "LOCAL_RANK",
+    "LOCAL_WORLD_SIZE",
+    "SLURM_",
+    "OMPI_",
+    "PMI_",
+)
 _NO_COMPILER = (
     "WARNING: there is no C compiler. Triton needs one, so `trl sft`, Unsloth and torch.compile will fail on this GPU: "
     "install gcc and libc6-dev, or point CC to a compiler"
@@ -95,7 +105,9 @@ class Job:
 
 def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, str]:
     """Return the verdict, and the report as Markdown."""
-    began, versions, gpus = time.monotonic(), _versions(), find_gpus(os.environ)
+    began = time.monotonic()
+    versions = _versions()
+    gpus = find_gpus(os.environ)
     jobs: list[Job] = []
     codec_lines: list[str] = []
     if missing := [name for name in NEEDED if name not in versions]:
@@ -223,9 +235,21 @@ def _own_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Job, CupyReport]:
     command = [
-        sys.executable, "-m", "kvstore.server", "launch", "-n", "1", "-s", "2", "--dashboard", "off", "--grace", "5",
-        "--", *CUPY_WORKER,
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "kvstore.server",
+        "launch",
+        "-n",
+        "1",
+        "-s",
+        "2",
+        "--dashboard",
+        "off",
+        "--grace",
+        "5",
+        "--",
+        *CUPY_WORKER,
+    ]
     with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         job = Job(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
@@ -251,10 +275,25 @@ def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -
     """The rounds are fixed, so that the job repeats bit for bit."""
     settings = ("sync_every=4", "delay=1", f"cpu_offload={str(cpu_offload).lower()}")
     command = [
-        sys.executable, "-m", "kvstore.server", "launch", "--local-steps", "-n", "2", "--dashboard", "off",
-        "--grace", "5", "--checkpoint-dir", "saved", "--checkpoint-every", "2",
-        *(f"--local-steps-option={setting}" for setting in settings), "--", *WORKER,
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "kvstore.server",
+        "launch",
+        "--local-steps",
+        "-n",
+        "2",
+        "--dashboard",
+        "off",
+        "--grace",
+        "5",
+        "--checkpoint-dir",
+        "saved",
+        "--checkpoint-every",
+        "2",
+        *(f"--local-steps-option={setting}" for setting in settings),
+        "--",
+        *WORKER,
+    ]
     with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         job = Job(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))

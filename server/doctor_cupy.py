@@ -71,12 +71,14 @@ def check(store: kvstore.KVStore) -> CupyReport:
         with cupy.cuda.Device(position % len(names)):
             return cupy.asarray(values)
 
-    report, warnings = CupyReport(cupy.__version__, devices=names), _Warnings()
+    report = CupyReport(cupy.__version__, devices=names)
+    warnings = _Warnings()
     logging.getLogger("kvstore").addHandler(warnings)
     # Under ROCm, only a store that compresses on the host works.
     for kv in [store] if cupy.cuda.runtime.is_hip else [kvstore.create("device"), store]:
         kv.set_gradient_compression(SETTINGS["fixed"], per_key={f"*/{name}/*": own for name, own in SETTINGS.items()})
-        expected, found = _rounds(kv, "numpy", lambda values, _: values), _rounds(kv, "cupy", put)
+        expected = _rounds(kv, "numpy", lambda values, _: values)
+        found = _rounds(kv, "cupy", put)
         report.differing[kv.type] = [name for name in expected if found[name] != expected[name]]
     report.on_host = next((text for text in warnings.texts if "on the GPU" in text), "")
     if not prefers_devices():
@@ -111,7 +113,9 @@ def _pip_command(cupy_version: str, cuda_major: int) -> str:
 def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -> dict[str, bytes]:
     """Push two arrays for each key, and return the bytes of all that was pulled."""
     sizes = {f"{name}/{size}": size for name in SETTINGS for size in SIZES}
-    keys, random, seen = [f"{library}/{name}" for name in sizes], np.random.default_rng(0), dict.fromkeys(sizes, b"")
+    keys = [f"{library}/{name}" for name in sizes]
+    random = np.random.default_rng(0)
+    seen = dict.fromkeys(sizes, b"")
     outs = [[put(np.zeros(size, np.float32), position) for position in range(2)] for size in sizes.values()]
     kv.init(keys, [own[0] for own in outs])
     for _ in range(ROUNDS):
@@ -138,7 +142,8 @@ def _throughputs(cupy: Any) -> tuple[float, float]:
     size = MOST_ELEMENTS >> 6
     while True:
         gradient = cupy.asarray(np.random.default_rng(0).standard_normal(size, np.float32))
-        residual, codes = cupy.zeros(size, np.float32), cupy.empty(packed_size(size), np.uint8)
+        residual = cupy.zeros(size, np.float32)
+        codes = cupy.empty(packed_size(size), np.uint8)
         kernel = seconds(kernels_for("twobit", gradient).quantise2, gradient, residual, 0.5, 0.5, codes)
         if kernel >= LONG_ENOUGH or size == MOST_ELEMENTS:
             copy = seconds(residual.data.copy_from_device_async, gradient.data, gradient.nbytes)

@@ -38,8 +38,10 @@ class GracePeriod:
             self._has_explained = True
             _log.warning(
                 "%s got %s; waiting up to %.0f s more for the workers to exit (KVSTORE_GRACE). SIGINT ends it now",
-                self._name, cause(signals).name, left,
-            )  # fmt: skip
+                self._name,
+                cause(signals).name,
+                left,
+            )
         return False
 
 

@@ -62,9 +62,11 @@ def table(title: str, texts: Sequence[str], numbers: Sequence[str] = ()) -> Tabl
 
 def size(count: Number) -> str:
     """Return bytes in decimal units: '1.50 MB'."""
-    amount, unit = float(count), 0
+    amount = float(count)
+    unit = 0
     while amount >= 1000 and unit < len(_UNITS) - 1:
-        amount, unit = amount / 1000, unit + 1
+        amount = amount / 1000
+        unit = unit + 1
     return f"{amount:.{1 + (amount < 100)}f} {_UNITS[unit]}" if unit else f"{count} B"
 
 

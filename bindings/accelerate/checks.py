@@ -72,8 +72,9 @@ def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
     if has_crossed and size > _SMALL_MODEL_BYTES and accelerator.is_main_process:
         log.warning(
             "accelerator.prepare has broadcast all %.0f MB of the model to the other machines. To send only what they "
-            "lack, call kvstore.bindings.accelerate.skip_initial_broadcast(accelerator) before it", size / 1e6,
-        )  # fmt: skip
+            "lack, call kvstore.bindings.accelerate.skip_initial_broadcast(accelerator) before it",
+            size / 1e6,
+        )
 
 
 def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:

@@ -67,7 +67,8 @@ class _DdpStandIn:
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        before, self._is_accumulating = self._is_accumulating, True
+        before = self._is_accumulating
+        self._is_accumulating = True
         try:
             yield
         finally:

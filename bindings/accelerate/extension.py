@@ -101,8 +101,9 @@ class Extension:
                 # A save that was cut off early does not tell its step, so it may be ahead of the job.
                 log.warning(
                     "a script that counts its steps from the name of %s may end before the job does: in that case "
-                    "move it out of its folder, and start the job again", directory,
-                )  # fmt: skip
+                    "move it out of its folder, and start the job again",
+                    directory,
+                )
             return False
         if not first_checkpoint_loads(cycle, flaw, script_counts):
             return False
@@ -129,8 +130,10 @@ class Extension:
 
     def _check_all_ranks_save(self, directory: Path) -> None:
         """Many scripts call `save_state` in the main process only, which loses the state of the others."""
-        ranks, cycles = range(self._accelerator.num_processes), self.cycles.values()
-        config, main = read_config(os.environ, ()), self._accelerator.is_main_process
+        ranks = range(self._accelerator.num_processes)
+        cycles = self.cycles.values()
+        config = read_config(os.environ, ())
+        main = self._accelerator.is_main_process
         timeout = max(start_timeout(config), 0 if main else config.peer_timeout or 0)  # rank 0 may be evaluating
         if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
             Rendezvous("accelerator.save_state", None, timeout).values(ranks, timeout)
@@ -163,4 +166,6 @@ class Extension:
 
     def _clear(self) -> None:
         self.patches.close()
-        self.cycles, self._metrics, self._has_chosen_checkpoint = {}, None, False
+        self.cycles = {}
+        self._metrics = None
+        self._has_chosen_checkpoint = False

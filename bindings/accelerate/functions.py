@@ -74,7 +74,8 @@ def compress_gradients(
     """
     _check_arguments(accelerator, model)
     checks.check_compression(accelerator, model)
-    extension, module = Extension.of(accelerator), unwrapped(model)
+    extension = Extension.of(accelerator)
+    module = unwrapped(model)
     compressor = Compressor(compression_params, exempt, number=extension.count(Compressor))
     if isinstance(extension.cycles.get(module), LocalTraining):
         raise ConfigError("this model uses local steps, which compress what they send: remove compress_gradients")
@@ -108,7 +109,8 @@ def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
     """
     _check_accelerator(accelerator)
     internals.check(accelerator)
-    job, prepared = find_job(), internals.prepared(accelerator)
+    job = find_job()
+    prepared = internals.prepared(accelerator)
     is_prepared = any(loader is other for other in prepared.loaders)
     if job is None:
         return loader if is_prepared else accelerator.prepare_data_loader(loader)
@@ -149,7 +151,8 @@ def use_local_steps(
     checks.check_local_steps(accelerator, model, cycle.settings.replica_size)
     if not any(optimizer is prepared for prepared in internals.prepared(accelerator).optimizers):
         raise refused("optimizer", type(optimizer).__name__, "an optimizer that accelerator.prepare returned")
-    extension, module = Extension.of(accelerator), unwrapped(model)
+    extension = Extension.of(accelerator)
+    module = unwrapped(model)
     if extension.count(LocalTraining):
         raise ConfigError(
             "this accelerator uses local steps already: call use_local_steps once, with one module that contains all "
@@ -199,7 +202,8 @@ class LocalStepsHandle(FixedSettings):
         self._cycle = local
         self._loader: JobLoader | None = None
         self._steps = 0
-        self._accelerator, self._optimizer = accelerator, optimizer
+        self._accelerator = accelerator
+        self._optimizer = optimizer
         self._extension = extension = Extension.of(accelerator)
         patches = extension.patches
         internals.around_update(patches, accelerator, optimizer, self._before_step, self._step)
@@ -252,8 +256,10 @@ class LocalStepsHandle(FixedSettings):
         Raises:
             ConfigError: the accelerator has `split_batches`. Otherwise as `LocalSteps.share_data`.
         """
-        accelerator, cycle = self._accelerator, self._cycle
-        patches, of_accelerator = self._extension.patches, accelerator.gradient_accumulation_steps
+        accelerator = self._accelerator
+        cycle = self._cycle
+        patches = self._extension.patches
+        of_accelerator = accelerator.gradient_accumulation_steps
         if accumulation_steps is None:
             accumulation_steps = of_accelerator
         divides = UNSET if divide_accumulation is None else divide_accumulation
@@ -267,7 +273,8 @@ class LocalStepsHandle(FixedSettings):
             internals.replace_skipping(patches, accelerator, alone, alone.skipping)
             return alone
         check_shared_data(accelerator)
-        given, loader = loader, unprepared(accelerator, loader)
+        given = loader
+        loader = unprepared(accelerator, loader)
         shared = cycle.share_data(
             loader,
             epochs=epochs,

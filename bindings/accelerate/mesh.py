@@ -49,8 +49,10 @@ def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None) -> 
     if spanning and replica_size is None and dist.get_rank() == 0:
         log.warning(
             "FSDP2 shards the model over the ranks %s of several machines, between which each layer is sent "
-            "uncompressed in every step. Unless fast links join them, %s", spanning[0], remedy(machines),
-        )  # fmt: skip
+            "uncompressed in every step. Unless fast links join them, %s",
+            spanning[0],
+            remedy(machines),
+        )
 
 
 def mesh_shape(machines: Sequence[Sequence[int]], replica_size: int | None = None) -> tuple[int, int] | None:

@@ -86,7 +86,9 @@ class JobLoader:
 
     def after_step(self, optimizer: Any) -> None:
         """Finish in the job's last step, since a script that leaves its pass there never gets to the pass's end."""
-        cycle, shared, steps = self._cycle, self._shared, self._cycle.local.steps
+        cycle = self._cycle
+        shared = self._shared
+        steps = self._cycle.local.steps
         if len(self._rates) <= _RATE_CHANGES:
             self._check_schedule(optimizer.param_groups[0])
         if steps < shared.total_steps or self._has_finished:
@@ -101,7 +103,8 @@ class JobLoader:
     def _check_schedule(self, group: dict[str, Any]) -> None:
         """Only a warning: a schedule that does not depend on the run's length is right as it is."""
         self._rates.append(float(group["lr"]) if "initial_lr" in group else 0.0)  # schedulers add that entry
-        local, passes = self._cycle.local, self._passes
+        local = self._cycle.local
+        passes = self._passes
         is_right = passes.drives_schedule or passes.has_announced_true_length or not self._shared.ends_by_data
         has_other_machines = local.num_replicas > 1 and not local.group_spans_replicas
         if len(set(self._rates)) > _RATE_CHANGES and has_other_machines and not is_right:
@@ -165,7 +168,8 @@ class SingleProcessLoader:
     def _batches(self) -> Iterator[Any]:
         count = 0
         while not self.is_done:
-            steps_before, count_before = self._steps(), count
+            steps_before = self._steps()
+            count_before = count
             for batch in self._loader:
                 count += 1
                 yield batch

@@ -86,9 +86,13 @@ def build(folder: Path) -> Path:
     builder.cdef('int free_stores_at_exit(void); extern "Python" void free_stores(void);')
     libraries = [str(sysconfig.get_config_var("LIBDIR"))]
     builder.set_source(
-        "_kvstore_c", SOURCE, include_dirs=[str(folder)], library_dirs=libraries, runtime_library_dirs=libraries,
+        "_kvstore_c",
+        SOURCE,
+        include_dirs=[str(folder)],
+        library_dirs=libraries,
+        runtime_library_dirs=libraries,
         define_macros=[("Py_InitializeEx", "kvstore_start_python"), ("PROGRAM", json.dumps(sys.executable))],
-    )  # fmt: skip
+    )
     builder.embedding_init_code(START.format(functions=functions(header)))
     return Path(builder.compile(tmpdir=str(folder), target="libkvstore.*"))
 

@@ -47,9 +47,13 @@ def _create(type: Any, out: Any) -> int:
 def _set_updater(store: int, updater: Any, str_updater: Any, updater_handle: Any) -> int:
     def update(key: Key, gradient: NDArray, value: NDArray) -> None:
         if isinstance(key, str):
-            function, name, c_key = str_updater, "str_updater", ffi.new("char[]", key.encode())
+            function = str_updater
+            name = "str_updater"
+            c_key = ffi.new("char[]", key.encode())
         else:
-            function, name, c_key = updater, "updater", key
+            function = updater
+            name = "updater"
+            c_key = key
         handles = handle_of(np.ascontiguousarray(gradient)), handle_of(value)
         try:
             address(function, f"key {key!r} needs {name}, which")(c_key, *handles, updater_handle)

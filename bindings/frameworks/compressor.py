@@ -69,7 +69,8 @@ class Compressor(LifeCycle):
             return False
         everyone = self.job_channel()
         if everyone is not None:
-            configuration, hyperparameters = describe_configuration(training.model), Hyperparameters()
+            configuration = describe_configuration(training.model)
+            hyperparameters = Hyperparameters()
             configuration.accepts = accepts_mismatch()
             compare_in(everyone, Subject.CONFIGURATION, configuration)
             if training.optimizers is not None:
@@ -95,12 +96,14 @@ class Compressor(LifeCycle):
             return True
         self._has_ddp = True
         if isinstance(model, nn.parallel.DistributedDataParallel):
-            self._hook, self._shards = self._hook_ddp(model), 1
+            self._hook = self._hook_ddp(model)
+            self._shards = 1
         elif groups := parameter_groups(model):
             self._hook = average_shards(model, None, self._compression_params, exempt=self._exempt)
             self._shards = groups[0].shards.size()
         elif is_alone and not sharding_of(model):
-            self._hook, self._shards = codec_hook(self._compression_params, model=model, exempt=self._exempt), 1
+            self._hook = codec_hook(self._compression_params, model=model, exempt=self._exempt)
+            self._shards = 1
             self._hook._stop_watching()
             self._has_ddp = False
         else:
@@ -180,7 +183,8 @@ class Compressor(LifeCycle):
 
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
         """The lowest rank's file serves a rank that has none, except for error feedback."""
-        rank, savers = self._place.rank, HookFiles(directory, self._number).by_rank()
+        rank = self._place.rank
+        savers = HookFiles(directory, self._number).by_rank()
         if not savers:
             log.warning("%s has no state of gradient compression, which starts from scratch", directory)
             return
@@ -209,7 +213,8 @@ class Compressor(LifeCycle):
     def restore_dict(self, state: list[dict[str, Any]] | None) -> None:
         if state is None:
             return
-        first, codec = state[0], self._hook.state_dict()["codec"]
+        first = state[0]
+        codec = self._hook.state_dict()["codec"]
         own = [saved for saved in state if (saved["rank"], saved["world_size"]) == self._place]
         if first["codec"] != codec:
             problem = f"was written with the codec {first['codec']!r}, not {codec!r}"
@@ -250,5 +255,6 @@ def _warn_of_large_buffers(ddp: nn.parallel.DistributedDataParallel) -> None:
             "DDP broadcasts %.1f MB of buffers uncompressed in every step, against about %.1f MB of compressed "
             "gradients. If they are constant, and equal on all ranks, pass broadcast_buffers=False to DDPStrategy or "
             "DistributedDataParallelKwargs, or ddp_broadcast_buffers=False to TrainingArguments",
-            buffer_bytes / 1e6, gradient_bytes / 1e6,
-        )  # fmt: skip
+            buffer_bytes / 1e6,
+            gradient_bytes / 1e6,
+        )

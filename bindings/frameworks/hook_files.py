@@ -33,7 +33,8 @@ class HookFiles:
     """The files of one model, whose `number` distinguishes it from others in the directory."""
 
     def __init__(self, directory: Path, number: int) -> None:
-        self._directory, self._prefix = directory, f"codec_hook.{number}"
+        self._directory = directory
+        self._prefix = f"codec_hook.{number}"
 
     def write(self, rank: int, state: Mapping[str, Any], shards: int) -> None:
         """`state` is the hook's. Raises CheckpointError."""
@@ -84,7 +85,8 @@ class HookFiles:
 def read_hook_file(path: Path) -> tuple[dict[str, Any], int]:
     """Return the hook's state in a file, and the number of the model's shards. Raises CheckpointError."""
     if path.suffix == ".pt":
-        state, shards = load_pickled(path, str(path)), 1
+        state = load_pickled(path, str(path))
+        shards = 1
     else:
         try:
             saved = deserialize(path.read_bytes(), str(path))
@@ -93,7 +95,8 @@ def read_hook_file(path: Path) -> tuple[dict[str, Any], int]:
         if not isinstance(saved, dict) or saved.get("version") != FILE_VERSION:
             text = f"{path} is not version {FILE_VERSION} of a hook's file: upgrade gradkv if a later release wrote it"
             raise CheckpointError(text, path=str(path))
-        state, shards = saved.get("hook"), saved.get("shards", 1)
+        state = saved.get("hook")
+        shards = saved.get("shards", 1)
     if not (isinstance(state, dict) and state.keys() >= {"memory", "rank", "world_size"}):
         raise CheckpointError(f"{path} cannot be read: it does not contain the state of a hook", path=str(path))
     return state, shards

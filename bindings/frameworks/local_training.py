@@ -173,7 +173,8 @@ class LocalTraining(LifeCycle):
             )
             training.cleanup.push(stack.pop_all())
         self._open.append(self.handle.closing)
-        self._training, self.unfinished = training, False
+        self._training = training
+        self.unfinished = False
         return True
 
     def register(self, stateful_objects: Iterable[Any]) -> None:
@@ -241,7 +242,8 @@ class LocalTraining(LifeCycle):
 
     def check_last_step(self, last_step: int) -> None:
         """Refuse a periodic checkpoint from beyond the framework's last step. `share_data` makes its own check."""
-        store, steps = self.local.kvstore, self.local.steps
+        store = self.local.kvstore
+        steps = self.local.steps
         if self.loader is not None or store.replaces or not store.joined_at:
             return
         if steps >= last_step + self.local.sync_every:  # with `balance`, a run ends at the next round
@@ -282,7 +284,8 @@ class LocalTraining(LifeCycle):
 
     def begin_step(self) -> None:
         """The framework is done with the last step. Further calls within one step do nothing."""
-        follows_round, self._follows_round = self._follows_round, False
+        follows_round = self._follows_round
+        self._follows_round = False
         self._framework_state.begin_step(follows_round)
         self.handle.agree_on_optimizer_settings()
         if self._randomness is not None:
@@ -306,7 +309,8 @@ class LocalTraining(LifeCycle):
 
         Raises ConfigError if it has ended before the shared data. This replica then leaves, and the others go on.
         """
-        loader, local = self.loader, self.local
+        loader = self.loader
+        local = self.local
         if not (is_asked or loader is None or loader.is_done or self._finished_at == local.steps):
             raise ConfigError(
                 f"the training loop has ended at step {local.steps} of {loader.total_steps}, although nothing has "
@@ -320,7 +324,8 @@ class LocalTraining(LifeCycle):
         self.notes = {replica: pair[0] for replica, pair in received.items()}
         if self._randomness is not None:
             self._randomness.after_training(received[0][1] if 0 in received else None)
-        self.unfinished, self._finished_at = False, local.steps
+        self.unfinished = False
+        self._finished_at = local.steps
 
     def stats(self) -> dict[str, Any]:
         return self.local.stats()
@@ -378,7 +383,8 @@ class LocalTraining(LifeCycle):
     def restore_dict(self, state: Mapping[str, Any] | None, steps: int = 0) -> None:
         """As `restore`: a replica that is a process group of its own may have no state, or that of another step."""
         self._framework_state.forget()
-        has_state, strict = state is not None, self.local.group_spans_replicas
+        has_state = state is not None
+        strict = self.local.group_spans_replicas
         if not self.local.group_spans_replicas:
             state = state or {"version": VERSION, "files": {}}
             has_state = bool(state.get("files"))

@@ -43,7 +43,8 @@ class IntervalMetrics:
         counts, now = self._count(now)
         raw, sent, waited, for_stragglers = (new - old for new, old in zip(counts, self._counts, strict=True))
         elapsed = now - self._time
-        self._counts, self._time = counts, now
+        self._counts = counts
+        self._time = now
         self._total_sent += sent
         metrics = {
             "gradkv/total_sent_bytes": self._total_sent,

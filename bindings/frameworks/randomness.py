@@ -41,7 +41,9 @@ class OwnRandomness:
     """
 
     def __init__(self, replica: int, device: torch.device, all_gather: Callable[[NDArray], Sequence[Any]]) -> None:
-        self._replica, self._device, self._all_gather = replica, device, all_gather
+        self._replica = replica
+        self._device = device
+        self._all_gather = all_gather
         self._seed, self._initial_state = torch.initial_seed(), self._state()
         self._offsets = _Offsets()
         self._seeded: dict[str, int] = {}

@@ -13,7 +13,8 @@ from kvstore.wording import setting
 
 def explain_step_limit(cycle: LocalTraining, max_steps: int, may_divide: bool = True) -> None:
     """Call it after `share_data`. `may_divide`: the framework would accept `divide_accumulation=True`."""
-    local, loader = cycle.local, cycle.loader
+    local = cycle.local
+    loader = cycle.loader
     if loader is None or loader.ends_by_data or cycle.settings.divide_accumulation is False:  # the user has chosen
         return
     speaks_for_job = local.replica == 0 and cycle.handle.replica_group.position == 0 and not local.kvstore.replaces

@@ -20,7 +20,8 @@ class JobAccumulation:
 
     def __init__(self, patches: Patches, trainer: Any, batches: Callable[[], int]) -> None:
         self.steps = self.total_batches = 0
-        self._trainer, self._batches = trainer, batches
+        self._trainer = trainer
+        self._batches = batches
         self._within_step = patches.enter_context(Patches())
         self._batches_in_epoch = 0
         around_batches_of_step(patches, trainer, self._begin_step)

@@ -50,5 +50,7 @@ def warn_of_evaluation(args: Any, state: Any, sync_every: Interval) -> None:
     if args.metric_for_best_model is not None and between_rounds:
         log.warning(
             "replicas differ between rounds, so %r does not describe one model: set eval_steps to a multiple of "
-            "sync_every, %d", args.metric_for_best_model, sync_every,
-        )  # fmt: skip
+            "sync_every, %d",
+            args.metric_for_best_model,
+            sync_every,
+        )

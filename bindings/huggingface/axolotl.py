@@ -28,7 +28,8 @@ class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read
             return
         if cfg.warmup_steps is None:  # the Trainer takes a value below 1 as a share
             args.warmup_steps = min(cfg.warmup_ratio or args.warmup_steps / args.max_steps, 0.999)
-        args.max_steps, args.num_train_epochs = -1, cfg.num_epochs
+        args.max_steps = -1
+        args.num_train_epochs = cfg.num_epochs
 
 
 def install() -> None:

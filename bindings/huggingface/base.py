@@ -105,7 +105,8 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         return TrainerRun(trainer, trainer_search.find_train_arguments(state))
 
     def _extend(self, run: TrainerRun) -> None:
-        self._run, self._saved = run, None
+        self._run = run
+        self._saved = None
         run.before_save(self._before_save)
         run.callback(shutil.rmtree, self._staging_dir(run), ignore_errors=True)
         run.before_log(partial(self._add_metrics, IntervalMetrics(self._cycle, time.monotonic())))

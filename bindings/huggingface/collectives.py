@@ -90,11 +90,13 @@ class DeferredCollectives:
     def __init__(
         self, run: TrainerRun, loader: Any, sync_every: Interval, replica: Replica, gather_within_replica: bool
     ) -> None:
-        self._trainer, args = run.trainer, run.trainer.args
+        self._trainer = run.trainer
+        args = run.trainer.args
         self._tokens = 0
         """Counted by this process, and not yet added to `state.num_input_tokens_seen`."""
         self._counts_tokens = False
-        self._replica, self._trl = replica, TrlMetrics(run.trainer)
+        self._replica = replica
+        self._trl = TrlMetrics(run.trainer)
         self._step_collectives = StepCollectives(run, replica, gather_within_replica)
         override_arguments(run, run.trainer, average_tokens_across_devices=False)
         if args.include_num_input_tokens_seen not in ("no", False):
@@ -105,13 +107,15 @@ class DeferredCollectives:
         if sync_every != "auto" and args.logging_strategy == "steps" and run.trainer.state.logging_steps < sync_every:
             log.warning(
                 "each log makes all machines wait for each other: raise logging_steps from %d to sync_every, %d",
-                run.trainer.state.logging_steps, sync_every,
-            )  # fmt: skip
+                run.trainer.state.logging_steps,
+                sync_every,
+            )
 
     def flush(self) -> None:
         """Call it on all ranks where they wait for each other anyway: at a round, a log or a checkpoint."""
         if self._counts_tokens:
-            own, self._tokens = torch.tensor([self._tokens], device=self._trainer.args.device), 0
+            own = torch.tensor([self._tokens], device=self._trainer.args.device)
+            self._tokens = 0
             self._trainer.state.num_input_tokens_seen += int(self._trainer.accelerator.gather(own).sum())
         if self._trl.present:
             self._merge_trl_metrics()

@@ -17,8 +17,11 @@ import transformers
 from kvstore.bindings.huggingface.automatic import job_settings
 from kvstore.bindings.huggingface.publishing import own_worker
 
-ROUNDS, TIMED_ROUNDS = 6, 2
-BATCH, TOKENS, VOCABULARY = 4, 16, 64
+ROUNDS = 6
+TIMED_ROUNDS = 2
+BATCH = 4
+TOKENS = 16
+VOCABULARY = 64
 
 
 class RoundTimer(transformers.TrainerCallback):  # type: ignore[misc,unused-ignore]
@@ -61,13 +64,20 @@ def new_model() -> Any:
 
 
 def train(rank: int) -> dict[str, Any]:
-    sync_every, model = job_settings()["sync_every"], new_model()
+    sync_every = job_settings()["sync_every"]
+    model = new_model()
     rows = (torch.arange(2 * ROUNDS * sync_every * BATCH)[:, None] + torch.arange(TOKENS)) % VOCABULARY  # counting
     dataset: Any = [{"input_ids": row, "labels": row} for row in rows]
     arguments = transformers.TrainingArguments(
-        output_dir=f"adapter-{rank}", per_device_train_batch_size=BATCH, num_train_epochs=1, learning_rate=3e-3,
-        save_strategy="no", report_to="none", disable_tqdm=True, dataloader_pin_memory=torch.cuda.is_available(),
-    )  # fmt: skip
+        output_dir=f"adapter-{rank}",
+        per_device_train_batch_size=BATCH,
+        num_train_epochs=1,
+        learning_rate=3e-3,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+        dataloader_pin_memory=torch.cuda.is_available(),
+    )
     timer = RoundTimer(sync_every)
     trainer = transformers.Trainer(model=model, args=arguments, train_dataset=dataset, callbacks=[timer])
 

@@ -81,7 +81,8 @@ class FinalReport:
         first = next(iter(self._notes), self._cycle.local.replica)
         if first == self._cycle.local.replica or not self._trainer.args.load_best_model_at_end:
             return
-        state, best = self._trainer.state, self._notes[first].loaded_best
+        state = self._trainer.state
+        best = self._notes[first].loaded_best
         if best is None:
             state.best_metric = state.best_global_step = state.best_model_checkpoint = None
             return
@@ -109,7 +110,8 @@ class FinalReport:
             self._trainer.state.best_metric = metrics["eval_" + args.metric_for_best_model.removeprefix("eval_")]
 
     def _own_note(self) -> _Note:
-        args, state = self._trainer.args, self._trainer.state
+        args = self._trainer.args
+        state = self._trainer.state
         mean_loss = loaded_best = None
         if self._steps:
             mean_loss = self._loss_sum() / self._steps

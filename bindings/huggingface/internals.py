@@ -155,7 +155,8 @@ def save_without_upload(trainer: Any, directory: str) -> None:
 
 def track_loss_sum(run: TrainerRun) -> Callable[[], float]:
     """Return a function that gives the sum of the losses of this run's steps."""
-    trainer, total = run.trainer, 0.0
+    trainer = run.trainer
+    total = 0.0
     if hasattr(trainer, "_tr_loss"):
         return lambda: float(trainer._total_loss_scalar) + float(trainer._tr_loss)
 

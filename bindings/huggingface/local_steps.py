@@ -179,7 +179,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if self._share_data and self._data is None and self._cycle.has_store:
             raise ConfigError("share_data=True has to replace the Trainer's loader: use callback.attach(trainer)")
         self._close()
-        first, self._started, self._collectives, self._before_finish = not self._started, False, None, None
+        first = not self._started
+        self._started = False
+        self._collectives = None
+        self._before_finish = None
         self._flow = self._report = None
         run = self._new_run(state)
         if run is None:
@@ -274,7 +277,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def _begin_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._cycle.begin_step()
-        self._is_in_step, self._is_epoch_empty = True, False
+        self._is_in_step = True
+        self._is_epoch_empty = False
         if self._flow is not None:
             self._flow.before_step()
         return event(*args, **kwargs)
@@ -360,7 +364,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def _needs_best_model_broadcast(self, args: Any) -> bool:
         """Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that setting."""
-        local, has_loaded = self._cycle.local, bool(args.load_best_model_at_end)
+        local = self._cycle.local
+        has_loaded = bool(args.load_best_model_at_end)
         if local.group_spans_replicas:
             return has_loaded
         return self._cycle.holds_on_any_replica(has_loaded, "load_best_model_at_end")
@@ -370,7 +375,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
         So training that was stopped and resumed equals training that was never stopped.
         """
-        args, step = run.trainer.args, run.trainer.state.global_step
+        args = run.trainer.args
+        step = run.trainer.state.global_step
         may_save = (args.save_strategy != "no" or run.trainer.control.should_save) and not args.save_only_model
         if may_save and self._before_finish != step:
             try:
@@ -391,7 +397,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         """The Trainer also sets `should_training_stop` itself: at its last step, and if its data has run out."""
         if self._run is None:
             return True
-        state, control = self._run.trainer.state, self._run.trainer.control
+        state = self._run.trainer.state
+        control = self._run.trainer.control
         is_at_own_end = self._data is None and state.global_step >= state.max_steps
         return bool(control.should_training_stop and not (is_at_own_end or self._is_epoch_empty))
 

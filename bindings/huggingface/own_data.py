@@ -21,18 +21,22 @@ def continue_data_at(run: TrainerRun, step: int) -> None:
         log.warning(
             "the job continues at step %d, but this Trainer reads its data from step %d, so it repeats some samples "
             "and misses others: upgrade transformers to 5.3 or later, or use resume_from_checkpoint on all machines",
-            step, run.trainer.state.global_step,
-        )  # fmt: skip
+            step,
+            run.trainer.state.global_step,
+        )
 
 
 class _Epochs:
     """Runs the epochs that follow a step, in place of those that the Trainer's loop counts."""
 
     def __init__(self, trainer: Any, step: int) -> None:
-        self._trainer, self._steps_to_skip, self._epoch = trainer, step, 0
+        self._trainer = trainer
+        self._steps_to_skip = step
+        self._epoch = 0
 
     def run(self, method: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
-        trainer, epochs = self._trainer, self._trainer.state.num_train_epochs
+        trainer = self._trainer
+        epochs = self._trainer.state.num_train_epochs
         self._run_next(method, **arguments)
         # After a checkpoint that was ahead of the job, the Trainer's loop has too few epochs left.
         while epoch == epochs - 1 and self._epoch < epochs and not trainer.control.should_training_stop:
@@ -42,14 +46,16 @@ class _Epochs:
     def _run_next(self, method: Callable[..., None], **arguments: Any) -> None:
         from transformers.trainer_utils import has_length
 
-        args, loader = self._trainer.args, arguments["train_dataloader"]
+        args = self._trainer.args
+        loader = arguments["train_dataloader"]
         epochs, steps = divmod(self._steps_to_skip, arguments["num_update_steps_per_epoch"])
         self._epoch += epochs
         self._steps_to_skip = 0
         if args.ignore_data_skip:
             steps = 0
         elif steps and not has_length(loader):
-            arguments["train_dataloader"], steps = self._rest_of_stream(loader, steps), 0
+            arguments["train_dataloader"] = self._rest_of_stream(loader, steps)
+            steps = 0
         run_epoch_from(self._trainer, method, self._epoch, steps * args.gradient_accumulation_steps, arguments)
         self._epoch += 1
 

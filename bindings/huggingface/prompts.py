@@ -35,7 +35,8 @@ def prompt_loader(loader: Any, args: Any) -> DataLoader[Any] | None:
     if isinstance(loader.dataset, IterableDataset):
         _check_stream(loader.dataset, args)
         return None
-    sampler, accumulation = loader.sampler, args.gradient_accumulation_steps
+    sampler = loader.sampler
+    accumulation = args.gradient_accumulation_steps
     if type(sampler).__name__ != "RepeatSampler":  # a subclass may have an order of its own, such as a curriculum
         return None
     if sampler.repeat_count != accumulation:

@@ -46,7 +46,8 @@ def prepare(trainer: Any) -> None:
         return
     internals.keep_from_hub(trainer)
     # The trackers stay, because tools and scripts log to the run that they have opened.
-    args, suffix = trainer.args, f"-worker-{own_worker()}"
+    args = trainer.args
+    suffix = f"-worker-{own_worker()}"
     args.run_name = (args.run_name or Path(args.output_dir).absolute().name).removesuffix(suffix) + suffix
     for name in _RUN_IDS:
         if os.environ.get(name):

@@ -44,7 +44,8 @@ class SharedData:
         require_version("transformers", "4.56.2", "shared data")
         check_shared_data(trainer.accelerator)
         self._trainer = trainer
-        self._of_run, self._divides = of_run, divides
+        self._of_run = of_run
+        self._divides = divides
         self._accumulation: JobAccumulation | None = None
         self._steps: int | None = None
         self._epochs: float | None = None
@@ -73,7 +74,8 @@ class SharedData:
 
     def before_callbacks(self) -> None:
         """The Trainer has set up its loop. Trackers are about to record its arguments, so it gets the user's back."""
-        args, state = self._trainer.args, self._trainer.state
+        args = self._trainer.args
+        state = self._trainer.state
         longest = args.max_steps
         self.close()
         if self._epochs is not None:
@@ -109,7 +111,8 @@ class SharedData:
 
     def start_schedule(self, cycle: LocalTraining) -> None:
         """Give the Trainer the job's schedule. Call it after a checkpoint has been restored."""
-        trainer, state = self._trainer, self._trainer.state
+        trainer = self._trainer
+        state = self._trainer.state
         if self.loader.divides_accumulation and not self._has_prompts:
             self._accumulation = JobAccumulation(self._of_run, trainer, lambda: self.loader.accumulation_steps)
         # So `warmup_steps` counts one machine's steps in a job that divides them. Otherwise it counts optimizer steps,
@@ -132,7 +135,8 @@ class SharedData:
     def update(self, control: Any) -> None:
         """Copy the job's progress into the Trainer's state, after a step."""
         state = self._trainer.state
-        state.epoch, state.max_steps = self.loader.epoch, self.loader.total_steps
+        state.epoch = self.loader.epoch
+        state.max_steps = self.loader.total_steps
         state.num_train_epochs = max(math.ceil(self._epochs or state.epoch), 1)
         internals.set_progress_bar_total(self._trainer, state.max_steps)
         if math.floor(state.epoch) > self._completed_epochs:
@@ -142,7 +146,8 @@ class SharedData:
     def correct_summary(self, logs: dict[str, Any]) -> None:
         """The Trainer derives its number of samples from the `max_steps` that it was given in place of epochs."""
         if self.loader.ends_by_data and "train_steps_per_second" in logs:
-            args, batches = self._trainer.args, self._trainer.args.gradient_accumulation_steps
+            args = self._trainer.args
+            batches = self._trainer.args.gradient_accumulation_steps
             if self._accumulation is not None and self._accumulation.steps:
                 batches = self._accumulation.total_batches / self._accumulation.steps
             per_step = args.train_batch_size * batches * args.world_size
@@ -165,7 +170,8 @@ class SharedData:
         trainer = self._trainer
         loader = unprepared_loader(trainer.accelerator, get_train_dataloader)
         if (prompts := prompt_loader(loader, trainer.args)) is not None:
-            loader, self._has_prompts = prompts, True
+            loader = prompts
+            self._has_prompts = True
         self._original = _with_its_batches(loader, trainer)
         if self._epochs is not None:
             # Without a length the Trainer needs `max_steps`, and ends an epoch after so many. None is that long.

@@ -26,7 +26,9 @@ class SkippedSteps:
     """`own` is gradkv's callback. Neither it nor the Trainer's own flow gets these events."""
 
     def __init__(self, run: TrainerRun, data: SharedData | None, own: Any) -> None:
-        self._run, self._data, self._own = run, data, own
+        self._run = run
+        self._data = data
+        self._own = own
         self._control: Any = None
         """What the callbacks have asked for in skipped steps."""
         self._reported: set[type] = set()
@@ -50,7 +52,8 @@ class SkippedSteps:
 
     def pass_on_requests(self, control: Any) -> None:
         """The Trainer follows them at the end of the step that is trained."""
-        requested, self._control = self._control, None
+        requested = self._control
+        self._control = None
         if requested is not None:
             control.should_log |= requested.should_log
             control.should_evaluate |= requested.should_evaluate
@@ -73,8 +76,10 @@ class SkippedSteps:
             log.warning(
                 "this machine is slower and skips steps. %s gets no events for those, because its %s needs a step "
                 "that is trained. If it has to see every value of global_step, set %s",
-                type(callback).__name__, event, setting("balance", False),
-            )  # fmt: skip
+                type(callback).__name__,
+                event,
+                setting("balance", False),
+            )
         return event is None
 
     def _call(self, callbacks: list[Any], event: str) -> None:

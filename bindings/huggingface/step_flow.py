@@ -31,7 +31,8 @@ class StepFlow:
         cycle.handle.allow_skipping()
         self._counters: dict[str, Callable[[], int]] = {}
         """For each interval that is a share, such as 'eval_steps'."""
-        args, state = run.trainer.args, run.trainer.state
+        args = run.trainer.args
+        state = run.trainer.state
         for kind in ("logging", "eval", "save"):
             name = f"{kind}_steps"
             if getattr(args, f"{kind}_strategy") != "steps" or not getattr(state, name):
@@ -53,7 +54,8 @@ class StepFlow:
 
     def after_step(self, control: Any) -> None:
         """The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step."""
-        args, state = self._run.trainer.args, self._run.trainer.state
+        args = self._run.trainer.args
+        state = self._run.trainer.state
         before = self._own_step, state.max_steps
         skipped = range(self._own_step, self._local.steps)
         logs_by_steps = args.logging_strategy == "steps" and "logging_steps" not in self._counters

@@ -72,7 +72,8 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
                 internals.watch_slurm_signal(trainer)
             return
         self._reset()
-        name, strategy = type(self).__name__, trainer.strategy
+        name = type(self).__name__
+        strategy = trainer.strategy
         if sum(isinstance(callback, CommunicationCallback) for callback in trainer.callbacks) > 1:
             raise ConfigError(
                 "a Trainer takes one CompressionCallback or one LocalStepsCallback: keep only one. LocalStepsCallback "
@@ -181,8 +182,9 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
             log.warning(
                 "parameter %r was frozen when Lightning wrapped the model, so DDP does not average its gradient: "
                 "unfreeze it before a new call of fit(), or freeze it only in on_train_start and use "
-                "strategy='ddp_find_unused_parameters_true'", name,
-            )  # fmt: skip
+                "strategy='ddp_find_unused_parameters_true'",
+                name,
+            )
 
 
 def _own_tensors(trainer: Any, module: Any) -> set[int]:

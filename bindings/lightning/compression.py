@@ -64,7 +64,8 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         if not super()._start(trainer, training):
             return False
         if find_job() is not None:
-            steps, accumulation_steps = trainer.estimated_stepping_batches, trainer.accumulate_grad_batches
+            steps = trainer.estimated_stepping_batches
+            accumulation_steps = trainer.accumulate_grad_batches
             self._cycle.expect_run(trainer.global_step, steps, accumulation_steps, self._share_data)
         return True
 

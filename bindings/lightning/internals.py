@@ -336,7 +336,9 @@ def set_estimates(patches: Patches, trainer: Any, steps: Callable[[], int], batc
 
 def keep_estimates_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
     """Whenever this scheduler steps, the Trainer has the estimates, accumulation and `max_steps` that it has now."""
-    trainer_class, accumulation, max_steps = type(trainer), trainer.accumulate_grad_batches, trainer.max_steps
+    trainer_class = type(trainer)
+    accumulation = trainer.accumulate_grad_batches
+    max_steps = trainer.max_steps
     method = type(scheduler).step
 
     @functools.wraps(method)

@@ -177,11 +177,14 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     def _enter_job(self, trainer: Any) -> None:
         """Continue where the job is. Lightning has restored this machine's checkpoint already, if it has found one."""
-        cycle, local = self._cycle, self._cycle.local
-        loaded, self._loaded = self._loaded, None
+        cycle = self._cycle
+        local = self._cycle.local
+        loaded = self._loaded
+        self._loaded = None
         restored_state = OptimizerState(trainer)
         positions = [stateful.last_epoch for stateful in filter(is_schedule, stateful_objects(trainer))]
-        initial_state, self._initial_state = self._initial_state or restored_state, None
+        initial_state = self._initial_state or restored_state
+        self._initial_state = None
         if initial_state is not restored_state:
             initial_state.restore()
         cycle.register(stateful_objects(trainer))
@@ -345,5 +348,7 @@ def _check(trainer: Any) -> None:
 def _warn_of_clock(option: str, alternative: str) -> None:
     log.warning(
         "with %s, Lightning broadcasts from rank 0 after every step, so each local step waits for the network's "
-        "latency: on a slow network use %s", option, alternative,
-    )  # fmt: skip
+        "latency: on a slow network use %s",
+        option,
+        alternative,
+    )

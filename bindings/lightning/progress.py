@@ -68,8 +68,9 @@ class JobProgress:
             log.warning(
                 "the job continues %d steps into an epoch, but Lightning starts the train loader from its beginning, "
                 "so this epoch repeats some samples and misses others. With share_data=True, the job keeps its "
-                "position in the data", trained,
-            )  # fmt: skip
+                "position in the data",
+                trained,
+            )
 
     def take_over(self) -> None:
         """Raises ConfigError if the step does not tell when the job ends."""
@@ -114,7 +115,8 @@ class JobProgress:
 
         Not before the first epoch: a table that the script builds from them would be too short once a machine leaves.
         """
-        trainer, self._has_jobs_estimates = self._trainer, True
+        trainer = self._trainer
+        self._has_jobs_estimates = True
         internals.set_estimates(
             self._patches,
             trainer,
@@ -155,7 +157,8 @@ class JobProgress:
 
     def _position_of(self, config: Any) -> Callable[[], int] | None:
         """Return a function for the number of steps that this scheduler should have taken. None: that is unknown."""
-        trainer, loader = self._trainer, self._loader
+        trainer = self._trainer
+        loader = self._loader
         stretches = loader is not None and loader.ends_by_data
         if not is_schedule(config.scheduler):
             return None
@@ -169,8 +172,9 @@ class JobProgress:
         if stretches:  # 'epoch' is the default, so it does not say when the script steps the scheduler
             log.warning(
                 "the script steps its %s itself, so that schedule may not end with the job: if it steps in every "
-                "batch, return it from configure_optimizers with 'interval': 'step'", type(config.scheduler).__name__,
-            )  # fmt: skip
+                "batch, return it from configure_optimizers with 'interval': 'step'",
+                type(config.scheduler).__name__,
+            )
         return None
 
     def _set_schedulers(self) -> None:

@@ -27,7 +27,8 @@ class Fetcher:
 
     def __init__(self, loader: SharedLoader, trainer: Any) -> None:
         self.fetched = self._step_ends_at = 0
-        self._loader, self._trainer = loader, trainer
+        self._loader = loader
+        self._trainer = trainer
         self._batches: Iterator[Any] = loader.batches()
 
     def __iter__(self) -> Fetcher:
@@ -50,7 +51,8 @@ class Fetcher:
 def check(trainer: Any) -> None:
     """Raise ConfigError for an option of the Trainer that cannot hold when the job divides the data."""
     internals.check_version(trainer, "2.6", "shared data")
-    has_epochs, has_steps = trainer.max_epochs >= 0, trainer.max_steps >= 0
+    has_epochs = trainer.max_epochs >= 0
+    has_steps = trainer.max_steps >= 0
     if trainer.fast_dev_run:
         raise _refused("fast_dev_run", "try the script without share_data, or with a small max_steps")
     if has_epochs == has_steps:

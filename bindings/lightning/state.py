@@ -17,7 +17,8 @@ _CALLBACK, _WEIGHTS = "callback ", "weights "
 
 
 def save_state(trainer: Any) -> dict[str, Any]:
-    checkpoint, weights = internals.dump_checkpoint(trainer), trainer.lightning_module.state_dict()
+    checkpoint = internals.dump_checkpoint(trainer)
+    weights = trainer.lightning_module.state_dict()
     parts = {_CALLBACK + key: state for key, state in checkpoint.pop("callbacks", {}).items()}
     for name, entry in checkpoint.items():
         if name in (*_OF_JOB, *_OF_SCRIPT):
@@ -34,8 +35,10 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
     """Call the hooks that `ckpt_path` would. What the parts lack comes from the present state."""
     if not parts:
         return
-    module, datamodule = trainer.lightning_module, trainer.datamodule
-    checkpoint, weights = internals.dump_checkpoint(trainer), module.state_dict()
+    module = trainer.lightning_module
+    datamodule = trainer.datamodule
+    checkpoint = internals.dump_checkpoint(trainer)
+    weights = module.state_dict()
     checkpoint["callbacks"] = {}
     for name, part in parts.items():
         if name.startswith(_CALLBACK):

@@ -271,10 +271,12 @@ class ParameterGroup:
     """
 
     def __init__(self, group: Any, name: str, module: Any) -> None:
-        self.name, self.module = name, module
+        self.name = name
+        self.module = module
         self._group = group
         self._mesh_info = info = group.mesh_info
-        self.device, self.mesh = group.device, info.mesh
+        self.device = group.device
+        self.mesh = info.mesh
         self.shards: Any = None if info.shard_mesh_dim is None else info.shard_process_group
         self.replicas: Any = None if info.replicate_mesh_dim is None else info.replicate_process_group
 

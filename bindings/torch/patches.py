@@ -27,7 +27,8 @@ class Patches(contextlib.ExitStack):
     def override(self, owner: Any, **members: Any) -> None:
         """Give `owner` a subclass with these properties or methods. Its copies and pickles have the plain class."""
         plain = type(owner)
-        members["__module__"], members["__qualname__"] = plain.__module__, plain.__qualname__
+        members["__module__"] = plain.__module__
+        members["__qualname__"] = plain.__qualname__
         members["__reduce_ex__"] = lambda this, _: (object.__new__, (plain,), this.__getstate__())
         self.set_class(owner, type(plain.__name__, (plain,), members))
 

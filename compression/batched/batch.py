@@ -111,7 +111,8 @@ class Batch:
             self._check("the residual", residual, self.n)
         elif self.feedback:
             raise ArrayError("these chunks are encoded with error feedback, but no residual was given")
-        parts, sizes = [], [0] * len(self._layout)
+        parts = []
+        sizes = [0] * len(self._layout)
         for slab in self._slabs:
             unsent = None if residual is None else residual[slab.elements]
             data, sizes[slab.chunks] = _encode(slab, flat.detach()[slab.elements], contexts[slab.chunks], unsent)
@@ -149,7 +150,8 @@ class Batch:
         if not self.n:
             return
         total = out.detach() if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
-        at_once, start = max(_SLABS_OF_TERMS * SLAB // self.n, 1), 0
+        at_once = max(_SLABS_OF_TERMS * SLAB // self.n, 1)
+        start = 0
         for first in range(0, len(senders), at_once):
             own_sizes = sizes[first * chunks : (first + at_once) * chunks]
             end = start + sum(own_sizes)
@@ -196,13 +198,17 @@ class Batch:
             padded = ctx.n + -ctx.n % getattr(params, "block", BLOCK)
             if load and load + padded > most:
                 yield (slab := self._slab(slice(first, number), start))
-                first, start, load = number, slab.elements.stop, 0
+                first = number
+                start = slab.elements.stop
+                load = 0
             load += padded
         if load:
             yield self._slab(slice(first, len(self._layout)), start)
 
     def _slab(self, chunks: slice, start: int) -> _Slab:
-        layout, members, groups = self._layout[chunks], defaultdict(list), []
+        layout = self._layout[chunks]
+        members = defaultdict(list)
+        groups = []
         for position, (params, ctx) in enumerate(zip(self.params[chunks], layout, strict=True)):
             if ctx.n:
                 members[params, ctx.dtype].append(position)
@@ -220,7 +226,8 @@ def slab_runs(items: Sequence[_Item], most: int, elements_of: Callable[[_Item], 
     for item in items:
         if run and elements + elements_of(item) > most:
             yield run
-            run, elements = [], 0
+            run = []
+            elements = 0
         run.append(item)
         elements += elements_of(item)
     yield run

@@ -76,7 +76,8 @@ class NoneCoder(Coder):
 
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
         if self._dtype != torch.float32:
-            values, most = joined(chunks), torch.finfo(self._dtype).max
+            values = joined(chunks)
+            most = torch.finfo(self._dtype).max
             saturated = torch.where(values.abs() == torch.inf, values, values.clamp(-most, most))
             chunks = saturated.to(self._dtype).split(self.sizes)
         return [[as_bytes(chunk)] for chunk in chunks]
@@ -108,10 +109,13 @@ class TwoBitCoder(Coder):
         return self.encode_feedback(chunks, contexts)[0]
 
     def encode_feedback(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> tuple[Fragments, Fragments]:
-        lines, thresholds, least_share = self._kernels.lines(chunks), self._fixed, 1.0
+        lines = self._kernels.lines(chunks)
+        thresholds = self._fixed
+        least_share = 1.0
         if thresholds is None:
             rounds = [ctx.earlier + ctx.round for ctx in contexts]
-            thresholds, least_share = self._kernels.thresholds(lines, rounds).clamp_(max=self._largest), 0.5
+            thresholds = self._kernels.thresholds(lines, rounds).clamp_(max=self._largest)
+            least_share = 0.5
         payloads, unsent = self._kernels.encode(lines, thresholds, least_share)
         trailers = as_bytes(thresholds).split(THRESHOLD_BYTES)
         return [[*payload, trailer] for payload, trailer in zip(payloads, trailers, strict=True)], unsent
@@ -162,7 +166,8 @@ class BalancedCoder(Coder):
 
     def __init__(self, codec: Balanced, layout: Sequence[Context], device: torch.device) -> None:
         super().__init__(layout)
-        self._codec, self._device = codec, device
+        self._codec = codec
+        self._device = device
         self._pieces = [Piece(ctx.n, columns_of(ctx.shape), ctx.offset % columns_of(ctx.shape)) for ctx in layout]
         self._rows = Scaling(self._pieces, device, by_columns=False)
         self._all_rows = _LiveRows(codec, self._pieces, np.ones(sum(p.rows for p in self._pieces), bool), device)
@@ -172,7 +177,8 @@ class BalancedCoder(Coder):
 
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
         y, bases, codes = self._rows.divide(chunks)
-        slots, live = self._rows.fragments(bases, codes), self._live_rows(codes)
+        slots = self._rows.fragments(bases, codes)
+        live = self._live_rows(codes)
         if live.places is not None:
             y = y.index_select(0, live.places.index())
         parts = dict(enumerate(y[: sum(live.sizes)].split(live.sizes)))

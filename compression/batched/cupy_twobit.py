@@ -49,7 +49,8 @@ class _Key:
 
     def __init__(self, gradient: Gradient) -> None:
         self.encoder, self.flat, self.codec, self.round = gradient
-        encoder, flat = self.encoder, self.flat
+        encoder = self.encoder
+        flat = self.flat
         if encoder.residual is None:
             self.residual = device.zeros(encoder.n, np.float32, flat.device.id)
         else:
@@ -75,7 +76,8 @@ class TwoBitBatch:
     """
 
     def __init__(self, gradients: Sequence[Gradient], to_host: bool) -> None:
-        started, by_device = time.perf_counter(), defaultdict(list)
+        started = time.perf_counter()
+        by_device = defaultdict(list)
         for gradient in gradients:
             by_device[gradient.flat.device.id].append(_Key(gradient))
         self._batches = [_DeviceBatch(number, keys, to_host) for number, keys in by_device.items()]
@@ -86,7 +88,8 @@ class TwoBitBatch:
 
     def encode(self, wanted: Sequence[KeyEncoder] | None = None) -> dict[KeyEncoder, Prepared]:
         """Encode the prepared pushes, or those of the `wanted` encoders. Pass each result to `KeyEncoder.encode`."""
-        started, chosen = time.perf_counter(), self.prepared.keys() if wanted is None else set(wanted)
+        started = time.perf_counter()
+        chosen = self.prepared.keys() if wanted is None else set(wanted)
         for batch in self._batches:
             batch.keys = [key for key in batch.keys if key.encoder in chosen]
         batches = [batch for batch in self._batches if batch.keys]
@@ -104,7 +107,9 @@ class _DeviceBatch:
     """The keys of one device. Their results share a buffer: first the statistics of this round, if any, then codes."""
 
     def __init__(self, number: int, keys: list[_Key], to_host: bool) -> None:
-        self.keys, self._number, self._to_host = keys, number, to_host
+        self.keys = keys
+        self._number = number
+        self._to_host = to_host
         chunks = [chunk for key in keys for chunk in key.chunks]
         automatic = [key for key in keys if key.codec.params.threshold == "auto"]
         sampled = [chunk for key in automatic for chunk in key.chunks]
@@ -117,7 +122,8 @@ class _DeviceBatch:
     def finish_checks(self) -> None:
         """Wait for the device, drop the keys that are not finite, and allocate the results of the others."""
         found = on_host(self._checks).tolist()
-        peaks, suitable = iter(found), iter(found[sum(len(key.chunks) for key in self.keys) :])
+        peaks = iter(found)
+        suitable = iter(found[sum(len(key.chunks) for key in self.keys) :])
         finite = []
         for key in self.keys:
             largest = [next(peaks) for _ in key.chunks]
@@ -150,7 +156,8 @@ class _DeviceBatch:
         self._on_host = device.pinned_bytes(size if self._to_host else statistics)
 
     def start_encoding(self) -> None:
-        results, chunks = self._results, []
+        results = self._results
+        chunks = []
         for key in self.keys:
             counters = [results[place] for place in key.counters] or [None] * len(key.chunks)
             for pair, thresholds, codes, counter in zip(key.chunks, key.thresholds, key.codes, counters, strict=True):
@@ -170,7 +177,8 @@ class _DeviceBatch:
         host = self._on_host
         if host.size:
             device.copy_to_host(self._results[: host.size], host)
-        codes, results = host if self._to_host else self._results, []
+        codes = host if self._to_host else self._results
+        results = []
         for key in self.keys:
             metas: list[dict[str, int | float | str]] = [{"threshold": threshold} for threshold, _ in key.thresholds]
             for meta, place in zip(metas, key.counters, strict=False):

@@ -33,7 +33,9 @@ class Update(NamedTuple):
 
 def updates_of(copy: Tensor, differences: Iterable[Difference]) -> list[Update] | None:
     """Match a key's differences with its contiguous copy. Return None unless all can be decoded on the device."""
-    flat, shape, updates = copy.view(-1), tuple(copy.shape), []
+    flat = copy.view(-1)
+    shape = tuple(copy.shape)
+    updates = []
     for codec, payload, ctx in differences:
         meta = payload.meta
         if codec != "balanced" or meta.get("whole") != 1 or meta["columns"] != columns_of(shape):

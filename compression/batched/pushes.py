@@ -94,12 +94,14 @@ class _EncodedRun:
     """
 
     def __init__(self, run: list[Gradient], exact: bool) -> None:
-        started, sizes = time.perf_counter(), [gradient.encoder.n for gradient in run]
+        started = time.perf_counter()
+        sizes = [gradient.encoder.n for gradient in run]
         self.gradients = run
         self._values = [gradient.tensor.detach().reshape(-1) for gradient in run]
         flat = joined(self._values).contiguous()
         chunks = [(g.params if g.codec else _UNCOMPRESSED, ctx) for g in run for ctx in g.contexts()]
-        self._batch, self._contexts = planned(chunks, flat.device), [ctx for _, ctx in chunks]
+        self._batch = planned(chunks, flat.device)
+        self._contexts = [ctx for _, ctx in chunks]
         residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
         with assuming_live_rows(not exact) as self._assumptions:
             data, self._slot_sizes = self._batch.encode(flat, self._contexts, residual)
@@ -110,7 +112,8 @@ class _EncodedRun:
         peaks = [torch.linalg.vector_norm(x, math.inf).view(1) for x in (flat, residual) if x is not None]
         least_codes = [codes.min().float().view(1) for _, codes in self._assumptions]
         numbers = [*least_codes, *peaks, *chain.from_iterable(samples)]
-        self._lengths, self._peaks = [len(part) for part in numbers], len(peaks)
+        self._lengths = [len(part) for part in numbers]
+        self._peaks = len(peaks)
         self._samples = [len(pair) for pair in samples]
         self.packed = torch.cat([as_bytes(torch.cat(numbers).float()), data])
         self._seconds_per_element = (time.perf_counter() - started) / len(flat)
@@ -130,13 +133,16 @@ class _EncodedRun:
 
         slots = np.split(packed[head:], np.cumsum(self._slot_sizes)[:-1])
         found = zip(self._batch.params, slots, self._contexts, strict=True)
-        payloads, pushes = ((params.type, from_slot(params, slot, ctx)) for params, slot, ctx in found), []
+        payloads = ((params.type, from_slot(params, slot, ctx)) for params, slot, ctx in found)
+        pushes = []
         for gradient, x, left, samples in zip(self.gradients, self._values, self._unsent, self._samples, strict=True):
             encoder = gradient.encoder
             done = EncodedOnDevice(
-                payloads=list(islice(payloads, len(encoder.chunk_starts))), residual=left,
-                samples=list(islice(numbers, samples)), seconds=self._seconds_per_element * encoder.n,
-            )  # fmt: skip
+                payloads=list(islice(payloads, len(encoder.chunk_starts))),
+                residual=left,
+                samples=list(islice(numbers, samples)),
+                seconds=self._seconds_per_element * encoder.n,
+            )
             bound = bounds[0] if gradient.feedback else 0.0
             pushes.append(Prepared(encoder, x, gradient.codec, gradient.feedback, gradient.round, 0, bound, done=done))
         return pushes

@@ -59,7 +59,8 @@ def slot_size(params: Params, ctx: Context) -> int:
 def from_slot(params: Params, slot: Array, ctx: Context) -> Payload:
     """Return the payload in a slot, a uint8 array, without a copy. `ctx` is the sender's."""
     if isinstance(params, TwoBitParams):
-        data, trailer = slot[:-THRESHOLD_BYTES], slot[-THRESHOLD_BYTES:]
+        data = slot[:-THRESHOLD_BYTES]
+        trailer = slot[-THRESHOLD_BYTES:]
         chosen = float(np.frombuffer(trailer.tobytes(), "<f4")[0])
         return Payload(data, {"threshold": chosen if params.threshold == "auto" else params.threshold})
     codec = make_codec(params)

@@ -75,7 +75,8 @@ class Balanced(Eden):
         return self.chunk_bytes(n, 1, 0)  # a single column needs the most scales
 
     def key_bytes(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
-        n, columns = math.prod(shape), columns_of(shape)
+        n = math.prod(shape)
+        columns = columns_of(shape)
         if not self.compresses(shape):
             return n * dtype.itemsize
         length = chunk_length(n)
@@ -89,9 +90,11 @@ class Balanced(Eden):
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         if not ctx.n:
             return super().encode(x, state, ctx)
-        columns, kernels = columns_of(ctx.shape), kernels_for("balanced", x)
+        columns = columns_of(ctx.shape)
+        kernels = kernels_for("balanced", x)
         if hasattr(kernels, "encode"):  # fused with EDEN
-            stream, first = self._stream(ctx), ctx.offset % columns
+            stream = self._stream(ctx)
+            first = ctx.offset % columns
             data = kernels.encode(
                 x, columns, first, stream, ctx.chunk, self.block, self.bits, self.params.scaled, self.whole_levels
             )
@@ -147,9 +150,21 @@ def _sizes(rows: int, live: int, columns: int) -> tuple[int, int, int]:
 
 
 def _decode(
-    add: bool, whole: bool, row_codes: Array, column_codes: Array, columns: int, first: int, size: int,
-    scales: Array, codes: Array, stream: int, chunk: int, block: int, bits: int, out: Array,
-) -> None:  # fmt: skip
+    add: bool,
+    whole: bool,
+    row_codes: Array,
+    column_codes: Array,
+    columns: int,
+    first: int,
+    size: int,
+    scales: Array,
+    codes: Array,
+    stream: int,
+    chunk: int,
+    block: int,
+    bits: int,
+    out: Array,
+) -> None:
     """Decode `size` elements with EDEN and scale them back. `Eden.open` returned the arguments `scales` to `bits`."""
     kernels = kernels_for("balanced", out)
     if hasattr(kernels, "decode"):  # fused with EDEN

@@ -46,7 +46,8 @@ class Natural(Codec):
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         bits = x.view(np.uint32)
-        exponents, fractions = bits >> np.uint32(23) & np.uint32(255), bits & np.uint32(0x7FFFFF)
+        exponents = bits >> np.uint32(23) & np.uint32(255)
+        fractions = bits & np.uint32(0x7FFFFF)
         numbers = moved_to(x, dither16(dither_key(ctx), ctx.chunk, ctx.n))
         # Round up with probability fraction / 2^23; the shift widens the 16 random bits to the fraction's 23.
         up = numbers.astype(np.uint32) << np.uint32(7) < fractions

@@ -81,7 +81,8 @@ class PowerSgd(Codec):
             raise payload_error(ctx, "the payload contains infinity or NaN")
         if not rank:
             return 1.0, None, values
-        p, q = values[: rank * rows].reshape(rows, rank), values[rank * rows :].reshape(columns, rank)
+        p = values[: rank * rows].reshape(rows, rank)
+        q = values[rank * rows :].reshape(columns, rank)
         if np.abs(p).max() > _SLACK or np.abs(q).max() > _SLACK * rows:  # no element of M / scale exceeds 1
             raise payload_error(ctx, "the payload contains invalid matrix factors")
         return scale, p, q
@@ -91,9 +92,11 @@ class PowerSgd(Codec):
         if p is None:
             _add(q.reshape(-1), out)
             return
-        p, q = moved_to(out, p), moved_to(out, q.T.copy())
+        p = moved_to(out, p)
+        q = moved_to(out, q.T.copy())
         # some rows at a time, so that what is computed in between stays in the CPU's cache
-        rows, columns = len(p), q.shape[1]
+        rows = len(p)
+        columns = q.shape[1]
         step = max(1, _PIECE // columns) if isinstance(out, np.ndarray) else rows
         for first in range(0, rows, step):
             rows_of_p = p[first : first + step]

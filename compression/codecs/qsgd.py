@@ -220,7 +220,8 @@ class TernGrad(LevelCodec, Scaled):
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
-        bucket_size, scaled = self.params.bucket_size, self.params.scaled
+        bucket_size = self.params.bucket_size
+        scaled = self.params.scaled
         self.bucket_elements = bucket_size
         self.unbiased = self.params.clip == 0 and not scaled
         self.feedback = self.takes_feedback = scaled

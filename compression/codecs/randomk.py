@@ -56,7 +56,8 @@ class RandomK(FusedSparse):
         return count_of(n, self.params.ratio) * VALUE_DTYPES[self.params.value_dtype].itemsize
 
     def send(self, x: Array, ctx: Context) -> tuple[Payload, Sent]:
-        count, round = count_of(ctx.n, self.params.ratio), ctx.earlier + ctx.round
+        count = count_of(ctx.n, self.params.ratio)
+        round = ctx.earlier + ctx.round
         indices, lengths = (moved_to(x, part) for part in _drawn(ctx.seed, round, count, ctx))
         values = x[indices]
         if self.unbiased:

@@ -73,7 +73,8 @@ class Fp16(FloatCodec, Scaled):
         return 2 * n
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        out, scale = empty_bytes(2 * ctx.n, x), np.ones_like(x[:1])
+        out = empty_bytes(2 * ctx.n, x)
+        scale = np.ones_like(x[:1])
         kernels_for("dense", x).encode_floats(x, scale, max(ctx.n, 1), self.kind, out.view(self.kind.dtype))
         return Payload(out), state
 
@@ -150,7 +151,9 @@ class Fp8(FloatCodec, BlockCodec):
     fixed_payload_size = True
 
     def round(self, x: Array, scales: Array, codes: Array, ctx: Context) -> dict[str, str]:
-        kind, block, dense = FORMATS[self.params.format], self.params.block, kernels_for("dense", x)
+        kind = FORMATS[self.params.format]
+        block = self.params.block
+        dense = kernels_for("dense", x)
         dense.block_scales(x, block, kind.largest, scales)
         dense.encode_floats(x, scales, block, kind, codes)
         return {"format": self.params.format}
@@ -176,7 +179,9 @@ class Int8(BlockCodec):
         self.unbiased = self.params.rounding == "stochastic"
 
     def round(self, x: Array, scales: Array, codes: Array, ctx: Context) -> dict[str, str]:
-        block, dense, codes = self.params.block, kernels_for("dense", x), codes.view(np.int8)
+        block = self.params.block
+        dense = kernels_for("dense", x)
+        codes = codes.view(np.int8)
         dense.block_scales(x, block, TOP, scales)
         if self.unbiased:
             norms, levels = kernels_for("qsgd", x).quantise(x, block, TOP, False, dither_key(ctx), ctx.chunk)

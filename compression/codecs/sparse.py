@@ -51,8 +51,10 @@ from kvstore.compression.kernels.reference.sparse import Indices, gaps_of, indic
 from kvstore.compression.payloads import add_into, payload_bytes, payload_choice, payload_error, payload_integer
 
 VALUE_DTYPES: dict[str, np.dtype[Any]] = {
-    "float32": np.dtype("<f4"), "float16": np.dtype("<f2"), "bfloat16": np.dtype(ml_dtypes.bfloat16),
-}  # fmt: skip
+    "float32": np.dtype("<f4"),
+    "float16": np.dtype("<f2"),
+    "bfloat16": np.dtype(ml_dtypes.bfloat16),
+}
 
 _STAGE = 0.25
 """Each stage of dgc's warm-up sends a quarter of the one before (75 %, 93.75 %, 98.4 %, 99.6 % are left out)."""

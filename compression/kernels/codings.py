@@ -73,7 +73,8 @@ def omega(k: int) -> str:
 
 def codeword(coding: Code, z: int, s: int) -> str:
     """Return the codeword of level z as zeros and ones, or '' if it has none. For the code "gap", z is a gap."""
-    size, sign = abs(z), "1" if z < 0 else "0"
+    size = abs(z)
+    sign = "1" if z < 0 else "0"
     match coding:
         case "gap":
             return omega(z + 1) if z >= 0 else ""
@@ -120,7 +121,8 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
         return Coding.FIXED, np.zeros(0, np.uint8), 0
     if coding == Coding.FIXED and fixed_bits(s) in (4, 8):
         return coding, _write_aligned(levels, fixed_bits(s)), levels.size * fixed_bits(s)
-    kernels, symbols = kernels_for("codings", levels), levels.view(np.uint16) + np.uint16(s)
+    kernels = kernels_for("codings", levels)
+    symbols = levels.view(np.uint16) + np.uint16(s)
     sparse = _write_sparse(kernels, symbols, s) if coding == Coding.ELIAS_SPARSE else None
     pairs = huffman.pairs_of(kernels, levels) if coding in (Coding.HUFFMAN, Coding.AUTO) else None
     if pairs and coding == Coding.AUTO:
@@ -144,7 +146,8 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
 
 def decode(coding: Coding, data: Bytes, bits: int, m: int, s: int) -> Levels:
     """The m levels; BrokenCodeError unless the bits are exactly those of m levels up to s."""
-    kernels, levels = kernels_for("codings", data), np.zeros(m, np.int16)
+    kernels = kernels_for("codings", data)
+    levels = np.zeros(m, np.int16)
     if coding not in (Coding.HUFFMAN, Coding.ELIAS_SPARSE) or not m:
         kernels.read(Coding.FIXED if not m else coding, data, bits, s, levels)  # without levels any bits are refused
     elif coding == Coding.ELIAS_SPARSE:

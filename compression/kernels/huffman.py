@@ -50,7 +50,8 @@ def code_lengths(counts: NDArray[np.int64]) -> NDArray[np.int64]:
         order = np.sort(counts << 8 | np.arange(256)) & 255  # the bytes, sorted by count and then by value
         order = order[counts[order] > 0]
         used = len(order)
-        weight, parent = np.zeros(2 * used - 1, np.int64), np.zeros(2 * used - 1, np.int64)
+        weight = np.zeros(2 * used - 1, np.int64)
+        parent = np.zeros(2 * used - 1, np.int64)
         for leaf in range(used):
             weight[leaf] = counts[order[leaf]]
         leaf, node = 0, used  # the fronts of two queues sorted by weight: leaves, and inner nodes
@@ -80,7 +81,9 @@ def canonical(lengths: NDArray[np.int64]) -> tuple[NDArray[np.uint64], NDArray[n
 
     numba compiles this, too.
     """
-    words, heads, at = np.zeros(256, np.uint64), np.zeros(1 << MOST_LENGTH, np.uint32), 0
+    words = np.zeros(256, np.uint64)
+    heads = np.zeros(1 << MOST_LENGTH, np.uint32)
+    at = 0
     for length in range(1, MOST_LENGTH + 1):
         for byte in range(256):
             if lengths[byte] == length:
@@ -118,7 +121,8 @@ def pairs_of(kernels: ModuleType, levels: NDArray[np.int16]) -> Pairs:
     quarters = kernels.pairs_of(filled).reshape(4, -1)
     counts = np.array([kernels.count(quarter, 256) for quarter in quarters])
     total = counts.sum(axis=0)
-    lengths, square = kernels.code_lengths(total), total.reshape(16, 16)
+    lengths = kernels.code_lengths(total)
+    square = total.reshape(16, 16)
     return Pairs(quarters, lengths, -(-counts @ lengths // 8), int(square[15].sum() + square[:, 15].sum()))
 
 

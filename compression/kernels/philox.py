@@ -24,11 +24,14 @@ from numpy.typing import NDArray
 from kvstore.compression.codec import Context
 from kvstore.compression.kernels.choose import host_folder, load
 
-MULTIPLIER_0, MULTIPLIER_1 = 0xD2511F53, 0xCD9E8D57
-WEYL_0, WEYL_1 = 0x9E3779B9, 0xBB67AE85
+MULTIPLIER_0 = 0xD2511F53
+MULTIPLIER_1 = 0xCD9E8D57
+WEYL_0 = 0x9E3779B9
+WEYL_1 = 0xBB67AE85
 ROUNDS = 10
 
-_WORD, _LONG = 2**32 - 1, 2**64 - 1
+_WORD = 2**32 - 1
+_LONG = 2**64 - 1
 
 
 class Purpose(IntEnum):
@@ -76,20 +79,26 @@ def dither_key(ctx: Context) -> int:
 def philox4x32(key: int, counter: NDArray[np.uint32]) -> NDArray[np.uint32]:
     """The 4 words of each counter, shape (..., 4). key: 64 bits; the low half is the first word of Philox's key."""
     c = [counter[..., i].astype(np.uint64) for i in range(4)]
-    k0, k1 = key & _WORD, key >> 32
+    k0 = key & _WORD
+    k1 = key >> 32
     for _ in range(ROUNDS):
-        p0, p1 = c[0] * np.uint64(MULTIPLIER_0), c[2] * np.uint64(MULTIPLIER_1)
-        high0, low0 = p0 >> np.uint64(32), p0 & np.uint64(_WORD)
-        high1, low1 = p1 >> np.uint64(32), p1 & np.uint64(_WORD)
+        p0 = c[0] * np.uint64(MULTIPLIER_0)
+        p1 = c[2] * np.uint64(MULTIPLIER_1)
+        high0 = p0 >> np.uint64(32)
+        low0 = p0 & np.uint64(_WORD)
+        high1 = p1 >> np.uint64(32)
+        low1 = p1 & np.uint64(_WORD)
         c = [high1 ^ c[1] ^ np.uint64(k0), low1, high0 ^ c[3] ^ np.uint64(k1), low0]
-        k0, k1 = (k0 + WEYL_0) & _WORD, (k1 + WEYL_1) & _WORD
+        k0 = (k0 + WEYL_0) & _WORD
+        k1 = (k1 + WEYL_1) & _WORD
     return np.stack(c, axis=-1).astype(np.uint32)
 
 
 def words_numpy(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
     """The first n words of 32 bits of a chunk."""
     counter = np.zeros((-(-n // 4), 4), np.uint32)
-    counter[:, 0], counter[:, 1] = np.arange(len(counter)), chunk
+    counter[:, 0] = np.arange(len(counter))
+    counter[:, 1] = chunk
     return philox4x32(key, counter).reshape(-1)[:n]
 
 

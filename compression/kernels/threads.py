@@ -85,7 +85,8 @@ class _Yielding:
     """A module of kernels, during whose calls another task may take its turn."""
 
     def __init__(self, kernels: Any, turn: threading.Lock) -> None:
-        self._kernels, self._turn = kernels, turn
+        self._kernels = kernels
+        self._turn = turn
 
     def __getattr__(self, name: str) -> Any:
         return partial(self._call, getattr(self._kernels, name))
@@ -133,7 +134,8 @@ class Load:
         self.next_sample = now + 0.02
 
 
-_LOAD, _LOAD_FILE = Load(), Path("/proc/loadavg")
+_LOAD = Load()
+_LOAD_FILE = Path("/proc/loadavg")
 
 
 def _runnable() -> float:

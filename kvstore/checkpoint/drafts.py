@@ -59,7 +59,8 @@ def new_draft(folder: Path) -> Iterator[tuple[Path, BinaryIO]]:
 @lru_cache(maxsize=64)
 def can_rename(folder: Path) -> bool:
     """Mountpoint for S3 cannot. Raises OSError, and then the next call tries again."""
-    old, new = _new_name(folder), _new_name(folder)
+    old = _new_name(folder)
+    new = _new_name(folder)
     try:
         _write_small(old)
         renames = _renames(old, new)

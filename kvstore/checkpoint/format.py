@@ -172,11 +172,18 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
             tensors[places[-1].name] = _storable(array, key)
     tensors |= {REGISTERED + name: state for name, state in checkpoint.registered.items()}
     version = VERSION if checkpoint.tables else 2 if checkpoint.registered else 1
-    steps, rounds = list(checkpoint.steps.items()), list(checkpoint.rounds.items())
+    steps = list(checkpoint.steps.items())
+    rounds = list(checkpoint.rounds.items())
     manifest = _Manifest(
-        places, steps, checkpoint.optimizer, checkpoint.extra, checkpoint.optimizer_name, rounds, checkpoint.save,
+        places,
+        steps,
+        checkpoint.optimizer,
+        checkpoint.extra,
+        checkpoint.optimizer_name,
+        rounds,
+        checkpoint.save,
         list(checkpoint.tables.items()) or msgspec.UNSET,
-    )  # fmt: skip
+    )
     text = msgspec.json.encode(manifest).decode()
     with replaced(Path(path)) as file:
         _write(file, tensors, {"format": FORMAT, "version": str(version), "manifest": text}, pause_budget)
@@ -257,7 +264,8 @@ def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -
     # The widest elements come first, as in all such files, so that each tensor is aligned.
     ordered = sorted(tensors.items(), key=lambda item: (-item[1].dtype.itemsize, item[0] == DIGEST, item[0]))
     for name, array in ordered:
-        start, end = end, end + array.nbytes
+        start = end
+        end = end + array.nbytes
         type_name = _TYPE_NAMES.get(array.dtype) or UNTRAINED_TYPES[array.dtype.name]
         header[name] = {"dtype": type_name, "shape": array.shape, "data_offsets": (start, end)}
     text = msgspec.json.encode(header)
@@ -333,9 +341,15 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
                 _refuse(path, "is corrupt: its digest does not match its content")
             manifest = msgspec.json.decode(metadata["manifest"], type=_Manifest)
             checkpoint = Checkpoint(
-                {}, dict(manifest.steps), dict(manifest.rounds), manifest.optimizer, manifest.optimizer_name,
-                manifest.save, manifest.extra, digest.hex(),
-            )  # fmt: skip
+                {},
+                dict(manifest.steps),
+                dict(manifest.rounds),
+                manifest.optimizer,
+                manifest.optimizer_name,
+                manifest.save,
+                manifest.extra,
+                digest.hex(),
+            )
             checkpoint.tables = dict(manifest.tables or ())
             kept_open = _OpenFile(file, path)
             for place in manifest.tensors:
@@ -366,7 +380,8 @@ class _OpenFile:
     """Keeps a file readable as long as its `Streamed` arrays exist, even if it is replaced or removed."""
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
-        self._path, self._handle = path, os.dup(file.fileno())
+        self._path = path
+        self._handle = os.dup(file.fileno())
         weakref.finalize(self, os.close, self._handle)
 
     def streamed(self, start: int, size: int, tensor: Mapping[str, Any]) -> Streamed:

@@ -116,7 +116,8 @@ class OuterFile(SavedFile):
     def summary_of(path: Path) -> dict[str, Any]:
         """Return the file's header as JSON data."""
         header = read_header(path)
-        arrays, rounds = [[key, list(names)] for key, names in header.arrays.items()], list(header.rounds.items())
+        arrays = [[key, list(names)] for key, names in header.arrays.items()]
+        rounds = list(header.rounds.items())
         return {"arrays": arrays, "rounds": rounds, "extra": header.extra, "digest": header.digest}
 
     @staticmethod

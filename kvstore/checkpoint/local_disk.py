@@ -68,12 +68,14 @@ class LocalDisk:
         self, directory: str, job: str, earlier_jobs: Sequence[str], resumed: PeriodicCheckpoint | None
     ) -> None:
         """Args:
-            directory: the job's checkpoint directory.
-            job, earlier_jobs: the results of `short_name` and `jobs_resumed`.
-            resumed: the checkpoint that the job began with.
-        """  # fmt: skip
+        directory: the job's checkpoint directory.
+        job, earlier_jobs: the results of `short_name` and `jobs_resumed`.
+        resumed: the checkpoint that the job began with.
+        """
         self._root = state_directory(os.environ)
-        self._job, self._earlier_jobs, self._resumed = job, earlier_jobs, resumed
+        self._job = job
+        self._earlier_jobs = earlier_jobs
+        self._resumed = resumed
         run = earlier_jobs[0] if earlier_jobs else job
         # Trainings that began with the same file of `save` have the same run, but not the same directory.
         self._name = "training-" + short_name(ascii([run, directory]))
@@ -104,7 +106,8 @@ class LocalDisk:
 
     def claim(self) -> None:
         """Call it before this machine trains. Raises ConfigError if it belongs to another continuation of the job."""
-        jobs, is_switching = [*self._earlier_jobs, self._job], False
+        jobs = [*self._earlier_jobs, self._job]
+        is_switching = False
         for folder in self._folders():
             recorded = continuations.read(folder)
             if continuations.are_rivals(jobs, recorded):
@@ -233,7 +236,8 @@ def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
             continue
         for other, file in sorted(matched.items()):  # one that can read more files may take another
             if file in visible[rank] and (left := set(visible[other]).difference(matched.values())):
-                matched[rank], matched[other] = file, min(left)
+                matched[rank] = file
+                matched[other] = min(left)
                 break
     return matched
 

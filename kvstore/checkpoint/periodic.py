@@ -135,7 +135,8 @@ def part_of(
     return Checkpoint(
         arrays={number: chunk.arrays for number, chunk in enumerate(chunks)},
         steps={number: chunk.step for number, chunk in enumerate(chunks)},
-        optimizer=dict(optimizer) or None, optimizer_name=optimizer.get("name"),
+        optimizer=dict(optimizer) or None,
+        optimizer_name=optimizer.get("name"),
         tables={number: chunk.table for number, chunk in enumerate(chunks) if chunk.table is not None},
         extra={
             CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
@@ -144,7 +145,7 @@ def part_of(
             _JOBS: jobs,
             _ABSENT: list(absent),
         },
-    )  # fmt: skip
+    )
 
 
 def write_part(
@@ -175,7 +176,8 @@ def write_part(
         for path in periodic.folder.iterdir():
             if not (name := _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)):
                 continue
-            number, is_own = int(name[1]), name[2] == periodic.job
+            number = int(name[1])
+            is_own = name[2] == periodic.job
             is_old = len(rounds) >= KEPT and (name[2] in earlier_jobs or (is_own and number < rounds[-KEPT]))
             is_old |= bool(upload_rate) and name[2] in earlier_jobs  # there, a job may not live to write two
             if (is_old or (is_own and number in failed)) and (number, name[2]) not in needed:
@@ -189,7 +191,8 @@ def _needed_in_bucket(
     latest: PeriodicCheckpoint, found: Mapping[PeriodicCheckpoint, set[int]], earlier_jobs: Sequence[str], rate: float
 ) -> set[tuple[int, str]]:
     """Return the rounds and jobs of the old checkpoints that may be the last ones to have reached the bucket."""
-    written, size = {}, 0
+    written = {}
+    size = 0
     for one, parts in found.items():
         with suppress(FileNotFoundError):  # another server has removed it
             files = [path.stat() for path in (*map(one.part, parts), *map(one.worker_file, one.ranks()))]
@@ -241,8 +244,10 @@ def run_of(periodic: PeriodicCheckpoint, part: int = 0) -> str:
 
 def resume_text(periodic: PeriodicCheckpoint) -> str:
     """Return the value of KVSTORE_RESUME. It includes the user's state, since only rank 0 reads the parts."""
-    extra, run = read_header(periodic.part(0)).extra, run_of(periodic)
-    user_state, jobs = extra.get(USER_STATE), set(extra.get(_JOBS, ()))
+    extra = read_header(periodic.part(0)).extra
+    run = run_of(periodic)
+    user_state = extra.get(USER_STATE)
+    jobs = set(extra.get(_JOBS, ()))
     for other, parts in parts_in(periodic.folder).items():
         with suppress(CheckpointError):  # a damaged file is not known to belong to this run
             if run_of(other, min(parts)) == run:
@@ -330,7 +335,8 @@ def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
 
     Raises CheckpointError if a part is missing, damaged, or not what its name says.
     """
-    checkpoint, shapes = Checkpoint(), dict[Key, tuple[int, ...]]()
+    checkpoint = Checkpoint()
+    shapes = dict[Key, tuple[int, ...]]()
     pieces: defaultdict[Key, list[tuple[int, Arrays]]] = defaultdict(list)
     for path in map(periodic.part, range(periodic.parts)):
         part = read_checkpoint(path)
@@ -340,7 +346,8 @@ def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
             raise CheckpointError(f"{path} is not a part of a periodic checkpoint: {error}", path=str(path)) from error
         checkpoint.extra[USER_STATE] = part.extra.get(USER_STATE, {})
         if part.optimizer:
-            checkpoint.optimizer, checkpoint.optimizer_name = part.optimizer, part.optimizer_name
+            checkpoint.optimizer = part.optimizer
+            checkpoint.optimizer_name = part.optimizer_name
         for number, (key, shape, start) in enumerate(chunks):
             shapes[key] = shape
             pieces[key].append((start, part.arrays.get(number, {})))

@@ -14,12 +14,12 @@ from kvstore.runtime.resources import free_disk
 @dataclass(frozen=True)
 class Placement:
     """Attributes:
-        workers: those that are starting on this machine.
-        servers: the share of the job's servers that are starting here, from 0 to 1.
-        folder: where this machine's periodic checkpoints go; None if the job has none.
-        has_joined: whether that is its state directory, and not the job's checkpoint directory.
-        keeps_copy: whether it has a copy of the global weights there, from which it can take over.
-    """  # fmt: skip
+    workers: those that are starting on this machine.
+    servers: the share of the job's servers that are starting here, from 0 to 1.
+    folder: where this machine's periodic checkpoints go; None if the job has none.
+    has_joined: whether that is its state directory, and not the job's checkpoint directory.
+    keeps_copy: whether it has a copy of the global weights there, from which it can take over.
+    """
 
     workers: int = 1
     servers: float = 1.0

@@ -111,7 +111,8 @@ class Registry:
 
     def finish_load(self, checkpoint: Checkpoint, source: str, rank: int) -> None:
         """Warn of state that only the checkpoint or only the script has, and call the `after_load` methods."""
-        entries, saved = dict(self._entries), checkpoint.registered
+        entries = dict(self._entries)
+        saved = checkpoint.registered
         self.unclaimed = {
             name: state for name, state in saved.items() if name not in entries and not name.startswith(UNSENT_PROGRESS)
         }
@@ -131,5 +132,7 @@ class Registry:
         if self.unclaimed:
             log.warning(
                 "%s contains the state of %d more objects than are registered: call register_state as in the run that "
-                "saved it", source, len(self.unclaimed),
-            )  # fmt: skip
+                "saved it",
+                source,
+                len(self.unclaimed),
+            )

@@ -21,7 +21,8 @@ def shard_file(path: str | os.PathLike[str], shard: int) -> Path:
 
 
 def file_to_load(path: str | os.PathLike[str], shard: int) -> Path:
-    file, previous = shard_file(path, shard), _previous(path)
+    file = shard_file(path, shard)
+    previous = _previous(path)
     return previous / file.name if previous.is_dir() else file
 
 

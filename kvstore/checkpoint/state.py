@@ -74,7 +74,8 @@ def load_state(
     Raises:
         CheckpointError: the file is damaged, or does not fit. ConfigError: it needs an optimizer, and there is none.
     """
-    path, checkpoint = str(source), source.read()
+    path = str(source)
+    checkpoint = source.read()
     _warn_of_rounds(path, checkpoint)
     if create:
         tables = {key: None for key in checkpoint.tables if key not in keys} | dict(tables)
@@ -153,9 +154,12 @@ def optimizer_part(checkpoint: Checkpoint) -> Checkpoint:
     """Return what `save_optimizer_states` keeps of everything."""
     states = {key: prefixed(OPTIMIZER, below(OPTIMIZER, arrays)) for key, arrays in checkpoint.arrays.items()}
     return Checkpoint(
-        arrays={key: state for key, state in states.items() if state}, steps=checkpoint.steps,
-        optimizer=checkpoint.optimizer, optimizer_name=checkpoint.optimizer_name, tables=checkpoint.tables,
-    )  # fmt: skip
+        arrays={key: state for key, state in states.items() if state},
+        steps=checkpoint.steps,
+        optimizer=checkpoint.optimizer,
+        optimizer_name=checkpoint.optimizer_name,
+        tables=checkpoint.tables,
+    )
 
 
 def filled_encoder(path: str, encoder: KeyEncoder, saved: Mapping[str, NDArray]) -> KeyEncoder:
@@ -187,8 +191,10 @@ def _warn_of_rounds(path: str | os.PathLike[str], checkpoint: Checkpoint) -> Non
     ]
     log.warning(
         "%s contains a step that was interrupted when a worker was lost: it was applied to some values but not to "
-        "others (%s). Use an earlier checkpoint for a consistent state", os.fspath(path), "; ".join(groups),
-    )  # fmt: skip
+        "others (%s). Use an earlier checkpoint for a consistent state",
+        os.fspath(path),
+        "; ".join(groups),
+    )
 
 
 def _optimizer_in(path: str, checkpoint: Checkpoint | SavedTable) -> Optimizer[Any] | None:
@@ -237,8 +243,10 @@ def _check_values(path: str, checkpoint: Checkpoint, keys: Mapping[Key, Extent])
         if (value.shape, value.dtype) != (shape, dtype):
             raise CheckpointError(
                 f"{path}: key {key!r} has shape {value.shape} of {value.dtype.name} in the file, but {shape} of "
-                f"{dtype.name} in this store", path=path, key=key,
-            )  # fmt: skip
+                f"{dtype.name} in this store",
+                path=path,
+                key=key,
+            )
         if MASTER in arrays and not is_float(dtype):
             raise CheckpointError(
                 f"{path}: key {key!r} has a master copy, which is invalid for dtype {dtype.name}", path=path, key=key
@@ -262,8 +270,9 @@ def check_states(
     if saved_by != here:
         raise CheckpointError(
             f"{path} contains the state of the optimizer {saved_by!r}, but this store has {here!r}: call "
-            f"set_optimizer({saved_by!r}, ...) first", path=path,
-        )  # fmt: skip
+            f"set_optimizer({saved_by!r}, ...) first",
+            path=path,
+        )
     for key in {**checkpoint.steps, **states}:
         summed = key in keys and not is_float(keys[key][1])  # optimizers skip integer and bool keys
         summed |= key not in keys and is_scratch(checkpoint, key)  # a job of one worker has no flags
@@ -279,8 +288,10 @@ def check_states(
         if found != expected:
             raise CheckpointError(
                 f"{path}: the optimizer state {_described(found)} does not match key {key!r}: {here!r} expects "
-                f"{_described(expected)}", path=path, key=key,
-            )  # fmt: skip
+                f"{_described(expected)}",
+                path=path,
+                key=key,
+            )
 
 
 def _described(arrays: Mapping[str, Extent]) -> str:

@@ -80,7 +80,8 @@ class Adapter(Codec):
         self.wrapped.decode_add(payload, out, ctx)
 
     def add_all(self, opened: Sequence[Checked], out: Array) -> None:
-        payloads, contexts = [payload for payload, _ in opened], [ctx for _, ctx in opened]
+        payloads = [payload for payload, _ in opened]
+        contexts = [ctx for _, ctx in opened]
         sums_encoded = self.linear and len(opened) > 1 and out.dtype == np.float32
         if sums_encoded and (total := self.wrapped.sum_encoded(payloads, contexts[0])) is not None:
             self.add((total, contexts[0]), out)

@@ -22,7 +22,8 @@ def run_on_all_ranks(action: Callable[[], Any], *exchanges: Exchange) -> list[An
     An error from one exchange is passed on to the next, so it reaches nested groups. A process raises the first error
     that it sees, which is its own if `action` failed there.
     """
-    result, failure = None, None
+    result = None
+    failure = None
     try:
         result = action()
     except Exception as error:

@@ -22,8 +22,9 @@ def load_pickled(file: Path | IO[bytes], source: str) -> Any:
     if torch.__version__ < _FIRST_SAFE_VERSION:  # it compares as a version, not as text
         raise CheckpointError(
             f"{source} was written with torch.save, and PyTorch {torch.__version__} cannot load such a file safely "
-            f"(CVE-2025-32434): upgrade to PyTorch {_FIRST_SAFE_VERSION} or later", path=source,
-        )  # fmt: skip
+            f"(CVE-2025-32434): upgrade to PyTorch {_FIRST_SAFE_VERSION} or later",
+            path=source,
+        )
     try:
         return torch.load(file, map_location="cpu", weights_only=True)
     except Exception as error:  # the kind depends on where the file is damaged

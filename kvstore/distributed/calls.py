@@ -65,7 +65,8 @@ class Budget:
         """
         with self._lock:
             while self._used and self._used + size > self._limit:
-                left, self._is_awaited = deadline - time.monotonic(), True
+                left = deadline - time.monotonic()
+                self._is_awaited = True
                 if left <= 0 or not self._free.wait(left):
                     raise OperationTimeoutError(
                         f"push timed out waiting for queue space: the servers have not acknowledged {self._used} "
@@ -318,7 +319,8 @@ class Calls:
         if self._failed is None:
             return
         with self._guard:
-            failed, self._failed = self._failed, None
+            failed = self._failed
+            self._failed = None
         if failed is not None:
             failed.wait(0)
 
@@ -350,7 +352,8 @@ class Calls:
         self._close_thread(leave=not failed)
 
     def _close_thread(self, leave: bool) -> None:
-        last_requests, self.before_leaving = self.before_leaving, None
+        last_requests = self.before_leaving
+        self.before_leaving = None
         try:
             if leave and last_requests is not None:
                 last_requests()

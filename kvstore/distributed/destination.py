@@ -78,7 +78,8 @@ class Destination:
 
     def chunk(self, chunk: int) -> NDArray:
         """Return a view of the bytes of one chunk."""
-        part, size = self.key.part(chunk), self.key.dtype.itemsize
+        part = self.key.part(chunk)
+        size = self.key.dtype.itemsize
         return self._bytes[part.start * size : part.stop * size]
 
     def finish(self, writes: Writes) -> Any:
@@ -99,7 +100,9 @@ class NoDestination(Destination):
     """For a pull that only waits for the round, because another worker of this machine receives the value."""
 
     def __init__(self, key: DistKey) -> None:
-        self.key, self.outs, self.receiver = key, (), Receiver()
+        self.key = key
+        self.outs = ()
+        self.receiver = Receiver()
         self.flat = np.empty(0, key.dtype)
         self._direct = self._bytes = self.flat.view(np.uint8)
 
@@ -158,11 +161,16 @@ class BucketDestination:
         server = self.key.server
         return [
             Pull(
-                server, entry, flat.view(np.uint8), priority,
-                key.receiver if is_split else key.receiver.for_pull(server, 0), key.counters, key.contribution,
+                server,
+                entry,
+                flat.view(np.uint8),
+                priority,
+                key.receiver if is_split else key.receiver.for_pull(server, 0),
+                key.counters,
+                key.contribution,
             )
             for key, entry, flat in zip(self.key.keys, entries, self.flats, strict=True)
-        ]  # fmt: skip
+        ]
 
 
 class BucketPull(Pull, kw_only=True):

@@ -194,7 +194,8 @@ class Rounds:
 
     def skip(self, keys: Sequence[DistKey], reason: str) -> KVStoreError:
         """Abort the next round of `keys` at the caller's request, and return the error that pulls raise."""
-        number, rank = keys[0].round + 1, keys[0].rank
+        number = keys[0].round + 1
+        rank = keys[0].rank
         text = f"rank {rank} {reason}: round {number} of {listed(keys)} is aborted on all ranks"
         error = KVStoreError(f"{text}: continue with the next step", key=keys[0].key, rank=rank, round=number)
         self.leave_out(keys, 0, error)

@@ -48,8 +48,11 @@ class GpuEncoding:
             log.warning(
                 "rank %d cannot compress its CuPy gradients on the GPU. From now on it copies them to the host and "
                 "compresses them there, with the same results. %s=numba does so without this warning. Cause: %s: %s",
-                suitable[0][0].rank, SETTING, type(error).__name__, str(error).strip(),
-            )  # fmt: skip
+                suitable[0][0].rank,
+                SETTING,
+                type(error).__name__,
+                str(error).strip(),
+            )
             return None
 
     def _checked(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch:
@@ -96,7 +99,8 @@ class _ResidualRoom:
         new = Counter[int]()
         copies = Counter[int]()
         for key, arrays in gradients:
-            number, size = arrays[0].device.id, 4 * key.elements
+            number = arrays[0].device.id
+            size = 4 * key.elements
             if key.dtype != _FLOAT32:
                 copies[number] += size
             residual: Any = key.encoder.residual

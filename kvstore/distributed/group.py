@@ -131,14 +131,16 @@ class StoreGroup(Group):
     def fetch(self, parcel: str, is_sender_present: Callable[[], bool]) -> NDArray | None:
         """Return the bytes of another worker's `post`. None: that worker has gone, or makes no progress with it."""
         message = GetPiece(sequence=0, rank=self.rank, parcel=f"{parcel}, progress", piece=0, optional=True)
-        last_report, deadline = b"", time.monotonic() + self._patience
+        last_report = b""
+        deadline = time.monotonic() + self._patience
         while True:
             may_come = is_sender_present() and time.monotonic() < deadline
             with self._locked():
                 ((_, frames),) = self._calls.run(f"waiting for {parcel}", [Request(server_address(0), message)])
             report = bytes(frames[0])
             if report and report != last_report:
-                last_report, deadline = report, time.monotonic() + self._patience
+                last_report = report
+                deadline = time.monotonic() + self._patience
                 size, arrived = msgspec.json.decode(report, type=tuple[int, int])
                 if arrived == size:
                     break

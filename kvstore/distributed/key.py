@@ -113,13 +113,16 @@ class DistKey:
     def succeed(self, old: DistKey) -> None:
         """Continue the counts of the key that this one redefines."""
         # The epoch counts assignments. A replacement that has not entered the rounds yet assigns nothing.
-        self.epoch, self.round, self.counters = old.epoch + old.entered, old.round, old.counters
+        self.epoch = old.epoch + old.entered
+        self.round = old.round
+        self.counters = old.counters
         self.sent_as = old.sent_as
         self.encoder.earlier = old.encoder.earlier
 
     def place(self, first: int, on_one_server: bool) -> None:
         """Note where rank 0 has put the key."""
-        self.first, self.on_one_server = first, on_one_server
+        self.first = first
+        self.on_one_server = on_one_server
 
     def follow(self, policy: CompressionPolicy | None) -> None:
         """Choose the receiver for the pulls of this setting. One that still suits keeps its copy of the value."""

@@ -196,7 +196,8 @@ class LosslessReceiver(Receiver):
 
     def ask_lossless(self, entry: ChunkEntry, own: _OwnPush | None, takes_pushes: bool) -> ChunkEntry:
         """Return the entry of a pull with this worker's terms. `own` is its latest push of the chunk."""
-        memory, costs = self._context.memory, self._context.costs
+        memory = self._context.memory
+        costs = self._context.costs
         start, stop = self._range(entry.chunk)
         prices = Prices() if costs is None else costs.prices(self._kind, stop - start, entry.round)
 
@@ -239,7 +240,8 @@ class LosslessReceiver(Receiver):
         self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8], own: _OwnPush | None
     ) -> None:
         """Write the chunk that has arrived. Raises PullAgainError or ProtocolError before anything is written."""
-        chunk, entry = value.asked.chunk, value.lossless
+        chunk = value.asked.chunk
+        entry = value.lossless
         self.late |= value.late
         self._answered_rounds[chunk] = value.asked.round
         if self._pulls_until_state.get(chunk):
@@ -281,8 +283,11 @@ class LosslessReceiver(Receiver):
             advice = ". If your codec's decoder is random or keeps state, give its class decodes_on_workers = False"
             log.warning(
                 "a lossless pull of key %r has failed: %s. Such keys are pulled uncompressed from now on, which gives "
-                "the same values%s", self._key, error, "" if self.codec_lock is None else advice,
-            )  # fmt: skip
+                "the same values%s",
+                self._key,
+                error,
+                "" if self.codec_lock is None else advice,
+            )
         self._has_failed = True
         self._copies.clear()
         self._own_pushes.clear()
@@ -327,7 +332,8 @@ class LosslessReceiver(Receiver):
     @np.errstate(all="ignore")
     def _compute(self, value: ValueEntry, entry: LosslessEntry, frame: Frame, own: _OwnPush | None) -> NDArray:
         """Return the master weights that a short answer leads to, and bring the chunk's copy to their version."""
-        chunk, clock = value.asked.chunk, self._context.clock
+        chunk = value.asked.chunk
+        clock = self._context.clock
 
         # The state changes in place, so after an error the next pull has to start without a copy.
         copy = self._copies.pop(chunk, None)
@@ -400,7 +406,8 @@ class LosslessReceiver(Receiver):
         if not pushes or len(pushes) != entry.count:
             raise refused(value, f"it has {len(pushes)} pushes, expected {entry.count}")
 
-        chunk, number = value.asked.chunk, entry.forwarded.round
+        chunk = value.asked.chunk
+        number = entry.forwarded.round
         offset = self._range(chunk)[0]
         in_context = [
             (name, payload, Context(self._key, elements, chunk, offset, rank, number, dtype=self._dtype))
@@ -414,7 +421,8 @@ class LosslessReceiver(Receiver):
     def _note_short_answer(
         self, value: ValueEntry, entry: LosslessEntry, size: int, decode_seconds: float, other_seconds: float
     ) -> None:
-        terms, costs = value.asked.lossless, self._context.costs
+        terms = value.asked.lossless
+        costs = self._context.costs
         assert terms is not None
         start, stop = self._range(value.asked.chunk)
         decodes = entry.count if entry.form == "pushes" else 1

@@ -154,7 +154,8 @@ class InTurnAdvice:
 
     def note_wait(self, key: DistKey | None) -> None:
         """Note a blocking call that pulls one key."""
-        is_in_turn, self._last_pushed = key is self._last_pushed, None
+        is_in_turn = key is self._last_pushed
+        self._last_pushed = None
         if key is None or not is_in_turn or len(self._waited_for) >= MANY_KEYS:
             return
         self._waited_for.add(key.key)
@@ -162,5 +163,6 @@ class InTurnAdvice:
             log.warning(
                 "this script has pushed and pulled %d keys in turn, and waited for a round trip each time. It is "
                 "several times faster to push all keys before the first pull, or to pass them as lists: "
-                "kv.pushpull(keys, gradients, out=weights)", MANY_KEYS,
-            )  # fmt: skip
+                "kv.pushpull(keys, gradients, out=weights)",
+                MANY_KEYS,
+            )

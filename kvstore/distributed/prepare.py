@@ -46,7 +46,8 @@ class Preparer:
     """`on_device`: as for `DistKey.reduce`. `limit`: as for `check_whole`."""
 
     def __init__(self, on_device: bool, limit: int) -> None:
-        self._on_device, self._limit = on_device, limit
+        self._on_device = on_device
+        self._limit = limit
         self._gpu = GpuEncoding(on_device)
 
     def prepare_round(
@@ -144,7 +145,8 @@ def _classified(
     empty: dict[DistKey, KeyPush] = {}
     gradients: list[_Gradient] = []
     for key, arrays in dense.items():
-        params, value = key.params(policy), arrays[0]
+        params = key.params(policy)
+        value = arrays[0]
         if isinstance(value, PseudoGradient | DevicePseudoGradient):
             params = with_bits(params, value.bits)
         if isinstance(value, DevicePseudoGradient):

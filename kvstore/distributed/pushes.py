@@ -122,9 +122,20 @@ class DensePush(KeyPush):
         key = self.key
         norms = self._chunk_norms if chunk.whole else self._chunk_norms[chunk.index : chunk.index + 1]
         entry = PushEntry(  # keywords would take several times as long
-            key.key, chunk.index, self.round, chunk.wire_name, dict(chunk.payload.meta), chunk.whole, None,
-            self._workers, _magnitude_of(key), norms, self._work, key.terms, self._bits,
-        )  # fmt: skip
+            key.key,
+            chunk.index,
+            self.round,
+            chunk.wire_name,
+            dict(chunk.payload.meta),
+            chunk.whole,
+            None,
+            self._workers,
+            _magnitude_of(key),
+            norms,
+            self._work,
+            key.terms,
+            self._bits,
+        )
         frame = frame_of(chunk.payload.data)
         return Push(key.server(chunk.index), entry, frame, priority, len(key.chunks) if chunk.whole else 1)
 
@@ -246,7 +257,8 @@ def push_parts(
         {destination.key: destination for destination in destinations} if destinations else {}
     )
     batch: list[Part] = []
-    batch_bytes, limit = 0, BATCH_BYTES // 4 if starts_small else BATCH_BYTES
+    batch_bytes = 0
+    limit = BATCH_BYTES // 4 if starts_small else BATCH_BYTES
     try:
         for push in pushes:
             destination = unsent.pop(push.pulled, None)
@@ -255,7 +267,9 @@ def push_parts(
                 batch_bytes += size
                 if batch_bytes >= limit:
                     yield batch
-                    batch, batch_bytes, limit = [], 0, min(2 * limit, BATCH_BYTES)
+                    batch = []
+                    batch_bytes = 0
+                    limit = min(2 * limit, BATCH_BYTES)
             if destination is not None and not isinstance(push, DensePush):  # that pulls each chunk after its push
                 batch += pull_parts([destination], priority)
     except GeneratorExit:  # the consumer of the batches has failed

@@ -89,7 +89,9 @@ class HeldCopy(Receiver):
 
     def __init__(self, key: Key, elements: int, dtype: DType, chunk_elements: int) -> None:
         self._key = key
-        self._elements, self._dtype, self._chunk_elements = elements, dtype, chunk_elements
+        self._elements = elements
+        self._dtype = dtype
+        self._chunk_elements = chunk_elements
         self._versions: dict[int, int] = {}
         self._values: NDArray | None = None
         self._payloads: dict[int, tuple[Codec, Payload]] = {}
@@ -118,7 +120,8 @@ class HeldCopy(Receiver):
         return self._values
 
     def take_differences(self) -> list[Difference] | None:
-        added, self._added = self._added, {}
+        added = self._added
+        self._added = {}
         if added is None or self._detached or not self._lent:
             return None
         return [added[chunk] for chunk in sorted(added)]
@@ -129,8 +132,10 @@ class HeldCopy(Receiver):
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
         """Bring a chunk to the version that has arrived, and write it. After an error the copy is unchanged."""
         self.late |= value.late
-        chunk, out = value.asked.chunk, target.view(self._dtype)
-        held, context = self.version(chunk), self._context(chunk)
+        chunk = value.asked.chunk
+        out = target.view(self._dtype)
+        held = self.version(chunk)
+        context = self._context(chunk)
         is_difference = value.codec != "none" and value.base == held != 0 and not value.missed
         if value.version == held and chunk in self._payloads:
             add_difference(out, *self._payloads[chunk], context, from_zero=True)
@@ -148,7 +153,9 @@ class HeldCopy(Receiver):
             add_difference(out, *whole, context, from_zero=True)
             self._payloads[chunk] = whole
             if len(self._payloads) == chunk_count(self._elements, self._chunk_elements):
-                self._values, self._detached, self._lent = None, {}, False
+                self._values = None
+                self._detached = {}
+                self._lent = False
         elif value.base == held:
             copy = self._to_change(context, out)
             if value.missed:
@@ -178,7 +185,8 @@ class HeldCopy(Receiver):
 
     def _to_change(self, context: Context, out: NDArray) -> NDArray:
         """Return the chunk's current value, in memory that a pull into `out` may change."""
-        whole, copy = self._payloads.pop(context.chunk, None), self._array(context)
+        whole = self._payloads.pop(context.chunk, None)
+        copy = self._array(context)
         if self._lent and context.chunk not in self._detached and not np.may_share_memory(copy, out):
             copy = self._detached[context.chunk] = copy.copy()
         if whole is not None:
@@ -188,7 +196,8 @@ class HeldCopy(Receiver):
 
 def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: Context) -> NDArray:
     """Return a new array: the chunk after the differences of several rounds, added one by one as the server did."""
-    result, data = held.copy(), np.frombuffer(frame, np.uint8)
+    result = held.copy()
+    data = np.frombuffer(frame, np.uint8)
     if (rest := data.size - sum(missed.size for missed in value.missed)) < 0:
         raise refused(value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have")
     for codec, meta, size in [*map(structs.astuple, value.missed), (value.codec, value.meta, rest)]:

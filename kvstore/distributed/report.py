@@ -44,7 +44,8 @@ class Reporter:
 
     def __call__(self) -> Report | None:
         """Return the report of now, None if it is too early for another one. The last one is always made."""
-        began, member = time.monotonic(), self._state_machine.member
+        began = time.monotonic()
+        member = self._state_machine.member
         if began < self._next and member.state is not LEAVING and not member.has_aborted:
             return None
         report = self._made(began)
@@ -53,7 +54,9 @@ class Reporter:
         return report
 
     def _made(self, now: float) -> Report:
-        keys, session, member = self._keys(), self._state_machine.session, self._state_machine.member
+        keys = self._keys()
+        session = self._state_machine.session
+        member = self._state_machine.member
         # One worker tells of groups of keys for all: the lowest rank that is there.
         reports_groups = all(member.roster.worker(rank).gone for rank in range(member.rank or 0))
         counters = [key.counters for key in keys]
@@ -62,28 +65,37 @@ class Reporter:
         for key in keys:
             sent.update(key.sent_as)
         return Report(
-            seconds=now - self._joined, round=max((key.rounds_in_all for key in keys), default=0),
+            seconds=now - self._joined,
+            round=max((key.rounds_in_all for key in keys), default=0),
             wait_seconds=sum(counts.wait_seconds for counts in counters),
             encode_seconds=sum(counts.encode_seconds for counts in counters),
             push_seconds=session.push_seconds if session else 0.0,
             link_seconds=session.link_seconds if session else 0.0,
-            raw_bytes=sum(counts.raw_bytes for counts in counters), sent=dict(sent),
+            raw_bytes=sum(counts.raw_bytes for counts in counters),
+            sent=dict(sent),
             raw_pulled_bytes=sum(key.raw_pulled_bytes for key in keys),
             pulled_bytes=sum(counts.pulled_bytes for counts in counters),
             local_pulled_bytes=session.local_pulled_bytes if session else 0,
             only_zeros=bool(gradients) and all(key.encoder.sent.only_zeros for key in gradients),
             logged=self._logged.take(),
-            groups=_groups(keys) if reports_groups else [], non_finite=self._logged.non_finite,
-            left_out=_left_out(keys), exchanges=session.exchanges if session else Exchanges(),
+            groups=_groups(keys) if reports_groups else [],
+            non_finite=self._logged.non_finite,
+            left_out=_left_out(keys),
+            exchanges=session.exchanges if session else Exchanges(),
             peak_bandwidth=session.peak_bandwidth if session else 0.0,
             takes_fewer_steps=self._participation.takes_fewer_steps,
             straggler_seconds=self._participation.straggler_seconds,
             server_link_suffices=self._participation.server_link_suffices,
-            samples=self._participation.samples, first_step=self._participation.first_step, is_remote=self._is_remote,
-            tally=self._participation.tally, has_finished=self._participation.has_finished,
-            failed_checkpoints=self._failed_checkpoints(), shortfall=self._participation.shortfall,
-            throughput=self._participation.throughput, overhead_seconds=self._participation.overhead_seconds,
-        )  # fmt: skip
+            samples=self._participation.samples,
+            first_step=self._participation.first_step,
+            is_remote=self._is_remote,
+            tally=self._participation.tally,
+            has_finished=self._participation.has_finished,
+            failed_checkpoints=self._failed_checkpoints(),
+            shortfall=self._participation.shortfall,
+            throughput=self._participation.throughput,
+            overhead_seconds=self._participation.overhead_seconds,
+        )
 
 
 def _left_out(keys: Sequence[DistKey]) -> LeftOut | None:
@@ -106,8 +118,11 @@ def _summed(name: str, keys: Sequence[DistKey]) -> KeyGroup:
         sent.update(key.sent_as)
     elements = sum(key.elements for key in keys)
     return KeyGroup(
-        name=name, codec=max(sent, key=sent.__getitem__, default="none"), elements=elements,
-        raw_bytes=sum(key.counters.raw_bytes for key in keys), sent_bytes=sum(sent.values()),
+        name=name,
+        codec=max(sent, key=sent.__getitem__, default="none"),
+        elements=elements,
+        raw_bytes=sum(key.counters.raw_bytes for key in keys),
+        sent_bytes=sum(sent.values()),
         sent_share=share_of(key.encoder.sent for key in keys),
         unsent=sum(key.encoder.sent.unsent * key.elements for key in keys) / max(elements, 1),
-    )  # fmt: skip
+    )

@@ -128,7 +128,8 @@ class JobSettings:
                 f"{what} on an asynchronous store requires an optimizer on the servers: call set_optimizer first",
                 rank=self._rank,
             )
-        self._has_optimizer, self.has_schedule = True, spec.schedule is not None
+        self._has_optimizer = True
+        self.has_schedule = spec.schedule is not None
 
     def learn_optimizer(self) -> None:
         """Take up what the servers have, after somebody else installed it."""

@@ -89,9 +89,17 @@ class DistStore(KVStore):
         self._group = StoreGroup(self._calls, config, self.rank, self._opened, self._member.min_workers > 0)
         self._settings = JobSettings(self._calls, self._group, config.num_servers)
         self._traffic = Traffic(
-            name, config, self._thread, self._lock, self._calls, self._rounds, self._keys, self._settings,
-            self._check_open, self._before_push,
-        )  # fmt: skip
+            name,
+            config,
+            self._thread,
+            self._lock,
+            self._calls,
+            self._rounds,
+            self._keys,
+            self._settings,
+            self._check_open,
+            self._before_push,
+        )
         self._assigner = Assigner(self._calls, config, self.rank, self._member.incarnation)
         self._comparer = Comparer(self._calls, self._group, config, self._member.servers)
         state_machine = self._thread.state_machine
@@ -107,17 +115,26 @@ class DistStore(KVStore):
             config, common, self._keys, self._settings, self._assigner, self._comparer, self._counts, self._checkpoints
         )
         self._participation = DistParticipation(
-            self._calls, self._assigner, self._keys, self._opened, self._checkpoints.skip_missed,
+            self._calls,
+            self._assigner,
+            self._keys,
+            self._opened,
+            self._checkpoints.skip_missed,
             incarnation=self._member.incarnation,
-            replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
-        )  # fmt: skip
+            replaceable=self._member.min_workers > 0,
+            grows=config.max_workers > 0,
+        )
         self._kept: list[Entry] = []
         self._member.step = lambda: self._participation.step
         self._member.raised_at = lambda: self._participation.raised_at
         self._member.report = Reporter(
-            lambda: [*self._keys.values()], self._logged, state_machine, self._participation, bool(remote),
+            lambda: [*self._keys.values()],
+            self._logged,
+            state_machine,
+            self._participation,
+            bool(remote),
             self._checkpoints.failures.worst,
-        )  # fmt: skip
+        )
         self._key_table = self._keys
 
     # --- who am I -------------------------------------------------------------------------------------------------
@@ -164,7 +181,8 @@ class DistStore(KVStore):
 
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
         self._check_open()
-        wanted, timeout = role_to_count(role), convert_timeout(timeout, "num_dead_node")
+        wanted = role_to_count(role)
+        timeout = convert_timeout(timeout, "num_dead_node")
         if timeout is None:
             return self._member.roster.num_dead(wanted)
         return self._settings.count_silent(wanted, timeout)
@@ -195,7 +213,8 @@ class DistStore(KVStore):
         self, key: Keys, value: Array = None, out: Array = None, priority: int = 0, *, trainable: bool | None = None
     ) -> Any:
         pairs = single_values(key, value, "broadcast")
-        outs, priority = pair_outs(key, out, "broadcast"), check_priority(priority)
+        outs = pair_outs(key, out, "broadcast")
+        priority = check_priority(priority)
         results = self._broadcast(pairs, outs, priority, needed=True, trainable=trainable)
         return mirrored(key, [results.get(name) for name, _ in outs]) if out is None else out
 

@@ -66,9 +66,13 @@ class Traffic:
         self.first_pushes = FirstPushes(thread.state_machine.member.send_fingerprints)
         self.deliveries = Deliveries()
         self.plans = PlanCache(config, keys, settings.group.rank)
-        self._lock, self._calls, self._rounds = lock, calls, rounds
-        self._keys, self._settings = keys, settings
-        self._check_open, self._before_push = check_open, before_push
+        self._lock = lock
+        self._calls = calls
+        self._rounds = rounds
+        self._keys = keys
+        self._settings = settings
+        self._check_open = check_open
+        self._before_push = before_push
         self._preparer = Preparer("_device_" in name, config.limits.frame)
         self._prefetcher = Prefetcher(calls, thread, keys, config.timeout)
         self._advice = InTurnAdvice()

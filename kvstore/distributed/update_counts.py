@@ -24,8 +24,11 @@ class UpdateCounts:
 
     def __init__(self, calls: Calls, rounds: Rounds, keys: Mapping[Key, DistKey], workers: int, timeout: float) -> None:
         self.largest = 0
-        self._calls, self._rounds, self._keys = calls, rounds, keys
-        self._workers, self._timeout = workers, timeout
+        self._calls = calls
+        self._rounds = rounds
+        self._keys = keys
+        self._workers = workers
+        self._timeout = timeout
         self._offsets: dict[Key, int] = {}
         """The count less the round, for the keys that the store's optimizer updates."""
         self._outdated: set[Key] = set()

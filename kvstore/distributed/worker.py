@@ -152,8 +152,10 @@ def _server_lost(gone: Gone) -> PeerLostError:
     how = f"exited with code {gone.exit_code}" if gone.exit_code is not None else "was lost"
     return PeerLostError(
         f"server {gone.rank} {how} (last heartbeat {gone.age:.1f} s earlier); the chunks that it held are lost",
-        role=Role.SERVER.value, rank=gone.rank, age=gone.age,
-    )  # fmt: skip
+        role=Role.SERVER.value,
+        rank=gone.rank,
+        age=gone.age,
+    )
 
 
 class WorkerThread(StateMachineThread[WorkerStateMachine]):
@@ -161,9 +163,13 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
 
     def __init__(self, config: Config) -> None:
         member = Member(
-            config, Role.WORKER, wanted_rank=config.worker_id, pid=os.getpid(), host=socket.gethostname(),
+            config,
+            Role.WORKER,
+            wanted_rank=config.worker_id,
+            pid=os.getpid(),
+            host=socket.gethostname(),
             scheduler=scheduler_endpoint(config),
-        )  # fmt: skip
+        )
         self._far_servers: set[str] = set()
         self._single_connection: set[str] = set()
         self._hurry = self.hurry  # bound once for all handles
@@ -208,7 +214,8 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
     def check_links(self, network: ZmqTransport) -> None:
         """Note which servers are far. Warn once per outage, and let a timeout name the address and the cause."""
         super().check_links(network)
-        member, session = self.state_machine.member, self.state_machine.session
+        member = self.state_machine.member
+        session = self.state_machine.session
         if session is None or member.state is not MemberState.ACTIVE:
             return
         for name in (SCHEDULER, *map(server_address, range(len(member.servers)))):
@@ -227,5 +234,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
                 log.warning(
                     "%s has only one connection to %s, which is slow on a long link: cannot reach its gateway at %s. "
                     "Open that port, or choose an open one with KVSTORE_GATEWAY_PORT on that server",
-                    member.name, name, link.problem,
-                )  # fmt: skip
+                    member.name,
+                    name,
+                    link.problem,
+                )

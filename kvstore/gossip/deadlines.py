@@ -49,8 +49,10 @@ def transfer_deadline(round_ends: float, progressed_at: float, limit: float) -> 
 
 def predict(config: Config, taken: Sequence[float], size: int, speed: float) -> tuple[float, bool]:
     """Return the seconds of an exchange on a link of steady, known speed, and whether it completes."""
-    timeout, limit = round_timeout(config, taken, size, speed), stall_limit(config, size, speed)
-    total, between_segments = size / speed, SEGMENT / speed
+    timeout = round_timeout(config, taken, size, speed)
+    limit = stall_limit(config, size, speed)
+    total = size / speed
+    between_segments = SEGMENT / speed
     fails_at = transfer_deadline(timeout, timeout // between_segments * between_segments, limit)
     return (total, True) if between_segments <= limit or total <= fails_at else (fails_at, False)
 

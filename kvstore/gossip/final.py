@@ -54,7 +54,9 @@ class FinalModel:
     """Takes part in the attempts, and ends the user's call with the final model."""
 
     def __init__(self, config: Config, model: LocalModel, peers: Peers) -> None:
-        self._config, self._model, self._peers = config, model, peers
+        self._config = config
+        self._model = model
+        self._peers = peers
         self._call: Call | None = None
         self._sequence = 0  # numbers the user's call; the coordinator's answer repeats it
         self._again = math.inf
@@ -66,7 +68,8 @@ class FinalModel:
         self._values: dict[Key, NDArray] = {}  # the arrays of that model
 
     def begin(self, call: Call, sequence: int, now: float) -> list[Action]:
-        self._call, self._sequence = call, sequence
+        self._call = call
+        self._sequence = sequence
         return self.send_finish(now)
 
     def give_up(self) -> None:
@@ -78,14 +81,20 @@ class FinalModel:
 
     def send_finish(self, now: float) -> list[Action]:
         """Tell the coordinator whether the user waits, and which final model is here; `tick` repeats it if need be."""
-        call, model = self._call, self._model
+        call = self._call
+        model = self._model
         self._again = now + self._config.retry
         finish = Finish(
-            sequence=self._sequence, rank=self._model.rank, round=model.round,
-            schema=model.schema.hash if model.schema else "", loss=call.loss if call else None,
+            sequence=self._sequence,
+            rank=self._model.rank,
+            round=model.round,
+            schema=model.schema.hash if model.schema else "",
+            loss=call.loss if call else None,
             timeout=max(call.deadline - now, 0.0) * 0.9 if call else 0.0,  # so the coordinator times out first
-            attempt=self._attempt, result=self._current, nearest=self._peers.nearest,
-        )  # fmt: skip
+            attempt=self._attempt,
+            result=self._current,
+            nearest=self._peers.nearest,
+        )
         return [Send(SCHEDULER, finish)]
 
     @property
@@ -97,7 +106,8 @@ class FinalModel:
 
     def receive_gather(self, message: Gather, now: float) -> list[Action]:
         """Take this worker's place in a new attempt, and fetch what it needs there."""
-        schema, values = self._model.schema, self._model.values
+        schema = self._model.schema
+        values = self._model.values
         if message.attempt <= self._attempt or schema is None:
             return []
         self._attempt = message.attempt
@@ -116,7 +126,8 @@ class FinalModel:
 
     def receive_model(self, message: Model, frames: Sequence[Frame], now: float) -> list[Action]:
         """Take the sum of the models below a child, or the final model from the parent."""
-        tree, sums = self._tree, message.models is not None
+        tree = self._tree
+        sums = message.models is not None
         if tree is None or message.attempt != self._attempt:
             return []
         awaited = message.rank in tree.missing if sums else not tree.has_model
@@ -150,7 +161,8 @@ class FinalModel:
         if call is None:
             self._again = math.inf
         elif message.result is not None and message.result == self._result:
-            self._again, self._call = math.inf, None
+            self._again = math.inf
+            self._call = None
             self._model.values = self._values
             call.handle.resolve(self._values)
         return []
@@ -159,7 +171,9 @@ class FinalModel:
         actions = self.send_finish(now) if now >= self._again else []
         tree = self._tree
         if tree is not None and tree.gather.round < self._model.round:  # trained on since: the rest only takes memory
-            self._tree, self._result, self._values = None, None, {}
+            self._tree = None
+            self._result = None
+            self._values = {}
         elif tree is not None and tree.asked:
             progressed_at = max(self._peers.transfers.progressed_at(peer.rank) for peer in tree.asked)
             if now >= max(tree.asked_at, progressed_at) + self._config.retry:
@@ -188,8 +202,9 @@ class FinalModel:
             return self._ask(tree)
         means = {
             key: (value / tree.models).astype(self._model.values[key].dtype)
-            for key, value in tree.sums.items() if tree.models
-        }  # fmt: skip
+            for key, value in tree.sums.items()
+            if tree.models
+        }
         return self._take(tree, self._model.values | means, now)  # non-float arrays keep the root's values
 
     def _take(self, tree: _Tree, values: dict[Key, NDArray], now: float) -> list[Action]:
@@ -202,8 +217,10 @@ class FinalModel:
                     f"worker {self._model.rank} received a different final model than the other workers"
                 )
             result = gather.result
-        self._result, self._values = result, values
-        tree.has_model, tree.sums = True, {}
+        self._result = result
+        self._values = values
+        tree.has_model = True
+        tree.sums = {}
         return self.send_finish(now)
 
 

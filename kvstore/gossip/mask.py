@@ -42,7 +42,8 @@ def selected(key: int, round: int, tensor: int, size: int, c: int) -> NDArray[np
     """Return the positions below `size` that `round` selects in array number `tensor`. `key` is from `round_seed`."""
     words = np.random.Philox(counter=[0, 0, 0, round], key=[key, tensor])
     table = _skips(c)
-    found, position = [], -1
+    found = []
+    position = -1
     while position < size - 1:
         expected = (size - position) / c  # draw four standard deviations more, so that one pass nearly always suffices
         skips = np.searchsorted(table, words.random_raw(int(expected + 4 * expected**0.5) + 8), side="right")

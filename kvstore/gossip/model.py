@@ -123,8 +123,9 @@ class Schema:
                 f"key {key!r} of the model contains NaN, infinity, or values out of range for {dtype.name} (in {count} "
                 f"of the {size} elements that this round exchanges); nothing was sent, and no other worker is "
                 "affected",
-                key=key, count=count,
-            )  # fmt: skip
+                key=key,
+                count=count,
+            )
         return sent
 
     def average(self, round: int, values: Values, sent: NDArray, received: NDArray) -> tuple[Change, float | None]:
@@ -136,10 +137,12 @@ class Schema:
         Returns:
             What has changed, and the mean square distance between `sent` and `received`; None if they are empty.
         """
-        ours, theirs = sent.astype(np.float32), received.astype(np.float32)
+        ours = sent.astype(np.float32)
+        theirs = received.astype(np.float32)
         distance = float(np.mean(np.square(ours - theirs, dtype=np.float64))) if sent.size else None
         mean = ours * np.float32(0.5) + theirs * np.float32(0.5)
-        change, start = {}, 0
+        change = {}
+        start = 0
         for key, positions in zip(self.keys, self.positions(round), strict=True):
             part = slice(start, start + positions.size)
             start = part.stop

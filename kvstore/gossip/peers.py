@@ -30,7 +30,8 @@ class Peers:
         """The rank that won the race for the first model."""
         self._silent: dict[str, tuple[Peer, int]] = {}
         """By connection: a worker that owes an answer, and how many checks have found that."""
-        self._check_every, self._checked_at = min(CHECK_EVERY, config.timeout / 12), -math.inf
+        self._check_every = min(CHECK_EVERY, config.timeout / 12)
+        self._checked_at = -math.inf
 
     def send(self, peer: Peer, message: Message, frames: Sequence[Frame] = ()) -> list[Action]:
         """Send to a worker at the address where it listens, connecting first if need be."""
@@ -64,7 +65,8 @@ class Peers:
         return actions
 
     def _connect(self, peer: Peer) -> tuple[str, list[Action]]:
-        name, actions = self._names.pop(peer.endpoint, ""), list[Action]()
+        name = self._names.pop(peer.endpoint, "")
+        actions = list[Action]()
         if not name:
             name = f"peer-{len(self._names)}"
             if len(self._names) == MOST_CONNECTIONS:  # a name that is connected again gives up its old connection
@@ -110,7 +112,8 @@ class Probes:
     """
 
     def __init__(self, config: Config, peers: Peers) -> None:
-        self._config, self._peers = config, peers
+        self._config = config
+        self._peers = peers
         self._open: _Probe | None = None
         self._found: dict[int, float] = {}
 
@@ -137,7 +140,8 @@ class Probes:
         self._collect()
         if self._open is None:
             return []
-        outflow, transfers = self._open.outflow, self._peers.transfers
+        outflow = self._open.outflow
+        transfers = self._peers.transfers
         progressed_at = max(outflow.began, transfers.progressed_at(outflow.rank))
         if now < progressed_at + stall_limit(self._config, outflow.head.size, None):
             return transfers.ask(outflow, now) if self._open.repeats.due(now, outflow.active_at) else []
@@ -148,7 +152,8 @@ class Probes:
     def take(self) -> list[Speed]:
         """Return the speeds found since the last call, in bytes per second; 0 means unreachable."""
         self._collect()
-        found, self._found = self._found, {}
+        found = self._found
+        self._found = {}
         return [Speed(rank, speed) for rank, speed in found.items()]
 
     def _collect(self) -> None:

@@ -26,7 +26,8 @@ class Race:
     """One race of worker `rank` for a model of `size` bytes. All probes together have at most an eighth of that."""
 
     def __init__(self, peers: Peers, rank: int, candidates: Sequence[Peer], size: int) -> None:
-        self._peers, self._rank = peers, rank
+        self._peers = peers
+        self._rank = rank
         self._payload = bytes(min(size // (8 * TRIPS * len(candidates)), SEGMENT))
         self._trips = dict.fromkeys(candidates, 0)
         self._open: dict[Peer, Outflow] = {}

@@ -63,7 +63,9 @@ class Rounds:
         self.exchange: PairExchange | None = None
         self.must_undo = False
         self.probes = Probes(config, peers)
-        self._config, self._model, self._peers = config, model, peers
+        self._config = config
+        self._model = model
+        self._peers = peers
         self._round = Round(round=0, timeout=0.0)
         """The latest round that the coordinator began."""
         self._ends = -math.inf
@@ -87,7 +89,8 @@ class Rounds:
         self._call = call
         if self._report is None and now >= self._ends:
             # The peer has given up by now. The report lets the coordinator count on this worker in the next round.
-            schema, text = self._model.schema, "this worker arrived too late for the round"
+            schema = self._model.schema
+            text = "this worker arrived too late for the round"
             was_last = schema is not None and schema.settings.rounds == self._round.round  # no other will end the call
             return self._finish(Outcome.FAILED, text) if was_last else self._send_round_end(Outcome.FAILED, text)
         return interrupted + self._start(now)
@@ -107,7 +110,8 @@ class Rounds:
         """Take back what the last exchange changed, because the peer did not complete it."""
         undo(self._change, values)
         self.counters["undone"] += bool(self._change)
-        self._change, self.must_undo = {}, False
+        self._change = {}
+        self.must_undo = False
 
     # --- messages -------------------------------------------------------------------------------------------------
 
@@ -125,7 +129,9 @@ class Rounds:
                 self._ends = now  # the peer is lost, or the others have gone on
                 return []
         actions = self._end_exchange("the coordinator advanced to the next round")
-        self._round, self._ends, self._report = message, now + message.timeout, None
+        self._round = message
+        self._ends = now + message.timeout
+        self._report = None
         self.must_undo |= message.undo
         if self.closed:
             return self._send_round_end(Outcome.IDLE, self.closed)
@@ -169,13 +175,17 @@ class Rounds:
 
     def tick(self, now: float) -> list[Action]:
         actions = self.probes.tick(now)
-        exchange, sending = self.exchange, self._sending
+        exchange = self.exchange
+        sending = self._sending
         if exchange is None or sending is None:
             return actions
-        rank, outflow, transfers = exchange.peer.rank, sending.outflow, self._peers.transfers
+        rank = exchange.peer.rank
+        outflow = sending.outflow
+        transfers = self._peers.transfers
         has_arrived = outflow.seconds is not None or exchange.answered
         if has_arrived and not exchange.answered and exchange.received is None and not transfers.arriving(rank):
-            deadline, reason = self._ends, f"worker {rank} did not begin the exchange in time"
+            deadline = self._ends
+            reason = f"worker {rank} did not begin the exchange in time"
         else:
             progressed_at = max(outflow.began, transfers.progressed_at(rank))
             deadline = transfer_deadline(self._ends, progressed_at, sending.stall_limit)
@@ -185,7 +195,8 @@ class Rounds:
                 self.probes.unreachable(rank)
             return actions + self._end_exchange(reason)
         if deadline > sending.awaited_until and now >= sending.told_at + self._config.heartbeat / 2:
-            sending.awaited_until, sending.told_at = deadline, now
+            sending.awaited_until = deadline
+            sending.told_at = now
             notice = Exchanging(rank=self._model.rank, round=self._round.round, timeout=deadline - now)
             actions.append(Send(SCHEDULER, notice))
         if not exchange.answered and sending.repeats.due(now, outflow.active_at):
@@ -196,7 +207,9 @@ class Rounds:
 
     def _start(self, now: float) -> list[Action]:
         """Begin the exchange if both the coordinator's round and the user's model are here."""
-        message, call, schema = self._round, self._call, self._model.schema
+        message = self._round
+        call = self._call
+        schema = self._model.schema
         if call is None or schema is None or self._report is not None or self.exchange is not None:
             return []
         if self.must_undo:
@@ -217,14 +230,18 @@ class Rounds:
         outflow, actions = self._peers.transfer(message.peer, offer, as_bytes_view(sent), now)
         link = self._config, sent.nbytes, message.speed
         self._sending = _Sending(
-            outflow, Repeats(now, repeat_pause(*link)), stall_limit(*link),
-            awaited_until=self._ends, told_at=self._ends - message.timeout,
-        )  # fmt: skip
+            outflow,
+            Repeats(now, repeat_pause(*link)),
+            stall_limit(*link),
+            awaited_until=self._ends,
+            told_at=self._ends - message.timeout,
+        )
         return actions + self._answer_early()
 
     def _answer_early(self) -> list[Action]:
         """Answer the values that a peer sent before this worker was ready for them."""
-        early, self._early = self._early, {}
+        early = self._early
+        self._early = {}
         return [action for sender, values in early.items() for action in self.receive_exchange(sender, *values)]
 
     def _end_exchange(self, reason: str) -> list[Action]:
@@ -234,33 +251,45 @@ class Rounds:
 
     def _complete_exchange(self) -> list[Action]:
         """Average if both sides have promised to, and end the round here if the exchange is over."""
-        exchange, call, schema, distance = self.exchange, self._call, self._model.schema, None
+        exchange = self.exchange
+        call = self._call
+        schema = self._model.schema
+        distance = None
         if exchange is None or exchange.outcome is None:
             return []
         assert call is not None and schema is not None and self._sending is not None
-        outflow, self._sending = self._sending.outflow, None
+        outflow = self._sending.outflow
+        self._sending = None
         self.probes.note(outflow)
         if exchange.outcome is Outcome.DONE:
             assert exchange.received is not None
-            values, round = call.values, self._round.round
+            values = call.values
+            round = self._round.round
             self._change, distance = schema.average(round, values, exchange.sent, exchange.received)
             call.changes.append(self._change)
-        self._last, self.exchange = exchange, None
+        self._last = exchange
+        self.exchange = None
         return self._peers.transfers.cancel(outflow) + self._finish(exchange.outcome, exchange.reason, distance)
 
     def _send_round_end(self, outcome: Outcome, reason: str, distance: float | None = None) -> list[Action]:
         if not self.closed:
             self.counters[outcome] += 1
         self._report = RoundEnd(
-            rank=self._model.rank, round=self._round.round, outcome=outcome, reason=reason, speeds=self.probes.take(),
-            distance=distance, loss=self._call.loss if self._call else None,
-        )  # fmt: skip
+            rank=self._model.rank,
+            round=self._round.round,
+            outcome=outcome,
+            reason=reason,
+            speeds=self.probes.take(),
+            distance=distance,
+            loss=self._call.loss if self._call else None,
+        )
         return [Send(SCHEDULER, self._report)]
 
     def _finish(self, outcome: Outcome, reason: str, distance: float | None = None) -> list[Action]:
         """Report, and end the user's call. Others may get this model from now on, so nobody writes to it any more."""
         actions = self._send_round_end(outcome, reason, distance)
-        call, self._call = self._call, None
+        call = self._call
+        self._call = None
         assert call is not None
         self._model.values, self._model.round = call.values, self._round.round
         call.handle.resolve(call.values)

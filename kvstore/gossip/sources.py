@@ -30,7 +30,9 @@ class Sources:
     """Gets this worker's first model, and hands its model to others."""
 
     def __init__(self, config: Config, model: LocalModel, peers: Peers) -> None:
-        self._config, self._model, self._peers = config, model, peers
+        self._config = config
+        self._model = model
+        self._peers = peers
         self._task = Start(job="", rank=0)
         self._init: Call | None = None
         self._sequence = 0
@@ -68,7 +70,8 @@ class Sources:
         actions = self._race.advance(now)
         if (winner := self._race.winner) is None:
             return actions
-        self._task, self._peers.nearest = structs.replace(self._task, source=winner, candidates=[]), winner.rank
+        self._task = structs.replace(self._task, source=winner, candidates=[])
+        self._peers.nearest = winner.rank
         return actions + self._begin(now)
 
     def transfer(self) -> Transfer | None:
@@ -111,7 +114,8 @@ class Sources:
         """Take the source's values. If they do not match the user's arrays, the user's call fails."""
         if self._init is None or message.sequence != self._sequence:
             return []
-        entries, values = {entry.key: entry for entry in message.entries}, _read(message, frames, self._init.values)
+        entries = {entry.key: entry for entry in message.entries}
+        values = _read(message, frames, self._init.values)
         if self._joins and not is_finite(values):
             self._damaged.add(message.rank)
             return self.lost([message.rank])
@@ -165,7 +169,8 @@ class Sources:
 
     def _take(self, entries: dict[Key, ModelEntry], values: dict[Key, NDArray]) -> None:
         """End the user's `init` with the values of its keys, or with an error if they do not match its arrays."""
-        init, self._init = self._init, None
+        init = self._init
+        self._init = None
         assert init is not None
         for key, entry in init.entries.items():
             if error := _difference(entry, entries.get(key)):

@@ -55,19 +55,34 @@ AMOUNT = "pass c and value_dtype to create to control how much is sent"
 KEEP = "every worker has its own model: save what pushpull or final_model returns with your framework"
 STATES = "optimizers run on the workers: save and load their state there"
 INSTEAD = {
-    "push": TRAIN, "pull": TRAIN, "push_async": TRAIN, "pull_async": TRAIN, "row_sparse_pull": TRAIN,
+    "push": TRAIN,
+    "pull": TRAIN,
+    "push_async": TRAIN,
+    "pull_async": TRAIN,
+    "row_sparse_pull": TRAIN,
     "row_sparse_pull_async": TRAIN,
-    "set_optimizer": TRAIN, "set_updater": TRAIN, "restore_optimizer_settings": TRAIN, "server_optimizer": TRAIN,
-    "schedule_position": TRAIN, "rescale_gradients": TRAIN,
-    "borrow_pulled_copy": TRAIN, "take_pulled_differences": TRAIN,
-    "mark_averaged": TRAIN, "sync_initial_values": TRAIN, "differing_dtypes": TRAIN,
+    "set_optimizer": TRAIN,
+    "set_updater": TRAIN,
+    "restore_optimizer_settings": TRAIN,
+    "server_optimizer": TRAIN,
+    "schedule_position": TRAIN,
+    "rescale_gradients": TRAIN,
+    "borrow_pulled_copy": TRAIN,
+    "take_pulled_differences": TRAIN,
+    "mark_averaged": TRAIN,
+    "sync_initial_values": TRAIN,
+    "differing_dtypes": TRAIN,
     "set_value": "every worker has its own model: modify it locally, and pushpull propagates the change",
     "on_change": "workers do not track membership: the coordinator pairs those that are available",
     "group_at_round": "workers are at different rounds: use barrier or final_model to synchronize them",
     "set_learning_rate": "change the learning rate of your local optimizer; base any schedule on the round number",
-    "set_gradient_compression": AMOUNT, "clear_gradient_compression": AMOUNT,
-    "save": KEEP, "load": KEEP, "save_optimizer_states": STATES, "load_optimizer_states": STATES,
-}  # fmt: skip
+    "set_gradient_compression": AMOUNT,
+    "clear_gradient_compression": AMOUNT,
+    "save": KEEP,
+    "load": KEEP,
+    "save_optimizer_states": STATES,
+    "load_optimizer_states": STATES,
+}
 """What to do in place of each call of `KVStore` that needs servers."""
 NOWHERE: NDArray = np.empty(0, np.int64)  # no positions; np.concatenate needs at least one array
 Outs: TypeAlias = Sequence[tuple[Key, list[Any]]]
@@ -254,14 +269,17 @@ class GossipStore(BaseStore):
         for other workers' `init` and `final_model`. Failed exchanges count too; headers do not.
         """
         worker = self._thread.state_machine
-        sent, received = worker.transfers.sent, worker.transfers.received
+        sent = worker.transfers.sent
+        received = worker.transfers.received
         return {
             "rounds": {name: worker.rounds.counters[name] for name in ("done", "idle", "failed", "undone")},
             "total": {
-                "sent_bytes": sent[Exchange], "received_bytes": received[Exchange], "probe_bytes": sent[Load],
+                "sent_bytes": sent[Exchange],
+                "received_bytes": received[Exchange],
+                "probe_bytes": sent[Load],
                 "model_bytes": sent[Model],
             },
-        }  # fmt: skip
+        }
 
     def _leave(self, failed: bool) -> None:
         self._closed = True
@@ -272,16 +290,24 @@ class GossipStore(BaseStore):
 
     def _report(self) -> Report:
         """Return the statistics for the heartbeat. Raw bytes are what exchanging whole models would have taken."""
-        counters, transfers = self._thread.state_machine.rounds.counters, self._thread.state_machine.transfers
+        counters = self._thread.state_machine.rounds.counters
+        transfers = self._thread.state_machine.transfers
         raw = counters["done"] * sum(_size(template) for template in [*self._templates.values()])
         return Report(
-            seconds=time.monotonic() - self._joined, round=self.round, wait_seconds=self._thread.wait_seconds,
-            raw_bytes=raw, sent={"gossip": transfers.sent[Exchange]}, raw_pulled_bytes=raw,
-            pulled_bytes=transfers.received[Exchange], logged=self._logged.take(), non_finite=self._logged.non_finite,
-        )  # fmt: skip
+            seconds=time.monotonic() - self._joined,
+            round=self.round,
+            wait_seconds=self._thread.wait_seconds,
+            raw_bytes=raw,
+            sent={"gossip": transfers.sent[Exchange]},
+            raw_pulled_bytes=raw,
+            pulled_bytes=transfers.received[Exchange],
+            logged=self._logged.take(),
+            non_finite=self._logged.non_finite,
+        )
 
     def _create(self, what: str, key: Keys, value: Array, out: Array) -> Any:
-        pairs, outs = single_values(key, value, what), pair_outs(key, out, what)
+        pairs = single_values(key, value, what)
+        outs = pair_outs(key, out, what)
         templates = {name: describe(array, name) for name, array in pairs}
         with self._opened():
             check_outs(outs, templates)
@@ -303,9 +329,14 @@ class GossipStore(BaseStore):
             return self._give(key, first, outs, out)
 
     def _give(
-        self, key: Keys, values: Values, outs: Outs, out: Array, trained: Values | None = None,
+        self,
+        key: Keys,
+        values: Values,
+        outs: Outs,
+        out: Array,
+        trained: Values | None = None,
         changes: Sequence[Change] = (),
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         """Write values into `outs`, and return `out`, or new arrays in the form of `key`.
 
         `trained` are the caller's input arrays, which differ from `values` only by `changes`. Where one of them is also

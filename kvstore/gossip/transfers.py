@@ -63,7 +63,8 @@ class Outflow:
 
     def take(self, size: int) -> bytes:
         """Return up to `size` bytes that have not been sent."""
-        taken, stop = [], min(self.sent + size, self.head.size)
+        taken = []
+        stop = min(self.sent + size, self.head.size)
         while self.sent < stop:
             index = bisect_right(self.ends, self.sent)
             start = self.sent - (self.ends[index] - self.parts[index].nbytes)
@@ -162,7 +163,8 @@ class Transfers:
             outflow.confirmed, outflow.sent = receipt.received, max(outflow.sent, receipt.received)
             self._note_progress(outflow, outflow.rank, now)
         if outflow.confirmed == outflow.head.size:
-            outflow.seconds, outflow.parts = now - outflow.began, []
+            outflow.seconds = now - outflow.began
+            outflow.parts = []
             del self._outflows[sender, type(outflow.head)]
             return []
         if receipt.lacks == outflow.turn:  # answers to earlier questions do not make it resume again
@@ -207,7 +209,8 @@ class Transfers:
         return self._add(sender, inflow, frames, now)
 
     def _add(self, sender: str, inflow: Inflow, frames: Sequence[Frame], now: float) -> Arrival:
-        head, length = inflow.head, sum(map(frame_bytes, frames))
+        head = inflow.head
+        length = sum(map(frame_bytes, frames))
         if inflow.received + length > head.size:
             raise ProtocolError(
                 f"received {length} bytes from worker {head.rank}, but expected {head.size - inflow.received} more"
@@ -218,13 +221,15 @@ class Transfers:
         self.received[type(head)] += length
         self._note_progress(inflow, head.rank, now)
         if inflow.is_complete:
-            content, inflow.content = inflow.content, bytearray()
+            content = inflow.content
+            inflow.content = bytearray()
             return Arrival([self._receipt(sender, inflow, now)], head, [memoryview(content)])
         is_due = inflow.received - inflow.confirmed >= WINDOW // 4
         return Arrival([self._receipt(sender, inflow, now)] if is_due else [])
 
     def _receipt(self, sender: str, inflow: Inflow, now: float, lacks: int = 0) -> Send:
-        inflow.confirmed, inflow.confirmed_at = inflow.received, now
+        inflow.confirmed = inflow.received
+        inflow.confirmed_at = now
         return Send(sender, Receipt(transfer=inflow.head.transfer, received=inflow.received, lacks=lacks))
 
     # --- both -----------------------------------------------------------------------------------------------------

@@ -92,9 +92,15 @@ class GossipWorker(MemberStateMachine):
         self.settings = settings
         self.model = LocalModel()
         self.member = Member(
-            config, Role.WORKER, wanted_rank=config.worker_id, pid=pid, host=host, scheduler=scheduler, settings=text,
+            config,
+            Role.WORKER,
+            wanted_rank=config.worker_id,
+            pid=pid,
+            host=host,
+            scheduler=scheduler,
+            settings=text,
             returns=True,
-        )  # fmt: skip
+        )
         self.num_workers = config.num_workers
         """The number of workers when this one came in."""
         self.peers = Peers(config)
@@ -126,7 +132,9 @@ class GossipWorker(MemberStateMachine):
         if self.member.error is not None:
             call.handle.fail(self.member.error)
             return []
-        self._user, self._barrier, self._called_at = call, None, now
+        self._user = call
+        self._barrier = None
+        self._called_at = now
         return begin(self, call, now) + self._answer_waiting(now)
 
     def init(self, call: Call, now: float) -> list[Action]:
@@ -164,7 +172,9 @@ class GossipWorker(MemberStateMachine):
             self._user.deadline = max(self._user.deadline, progressed_at + self.config.timeout)
 
     def end(self, error: KVStoreError) -> None:
-        user, self._user, self._barrier = self._user, None, None
+        user = self._user
+        self._user = None
+        self._barrier = None
         for part in (self.sources, self.rounds, self.final):
             part.give_up()
         if user is not None and not user.handle.done():
@@ -258,7 +268,8 @@ class GossipWorker(MemberStateMachine):
             return self.member.receive(message, now) + self._follow(message, now)
         match message:
             case Round():
-                self._ready_again, self.member.waiting_text = math.inf, ""
+                self._ready_again = math.inf
+                self.member.waiting_text = ""
                 return self.rounds.receive_round(message, now)
             case Gather():
                 if message.undo or self.rounds.must_undo:

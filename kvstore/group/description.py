@@ -23,7 +23,8 @@ from kvstore.group.mismatch import abridged
 
 log = logging.getLogger("kvstore")
 
-DATASET_LENGTH, STREAM_SHARDS = "len(dataset)", "num_shards"
+DATASET_LENGTH = "len(dataset)"
+STREAM_SHARDS = "num_shards"
 LAST_STEP = "last step"
 """A setting of `Subject.OPTIMIZER`, for a framework whose machines each count the epochs of their own data."""
 _ROUNDING = 2**-7
@@ -58,12 +59,12 @@ _REMEDIES = {
 
 class Part(msgspec.Struct, omit_defaults=True):
     """Attributes:
-        settings: results of `as_text`, which must be equal.
-        by_size: more settings, under a name for the machine's size. Machines of other sizes count other steps.
-        weights: a few values of each tensor, which may be rounded differently.
-        samples: for each field of the data, a checksum (int) or a mean (float) of each sample that was read.
-        accepts: the process has `ALLOW_MISMATCH`.
-    """  # fmt: skip
+    settings: results of `as_text`, which must be equal.
+    by_size: more settings, under a name for the machine's size. Machines of other sizes count other steps.
+    weights: a few values of each tensor, which may be rounded differently.
+    samples: for each field of the data, a checksum (int) or a mean (float) of each sample that was read.
+    accepts: the process has `ALLOW_MISMATCH`.
+    """
 
     settings: dict[str, str] = {}
     by_size: dict[str, dict[str, str]] = {}
@@ -167,8 +168,10 @@ def _warn_of_precomputed(who: str, own: Part, whose: str, other: Part) -> None:
         log.warning(
             "the reference log-probabilities of %s differ from those of %s (%s). That is expected if the machines "
             "differ in precision or quantization. Otherwise, check that they load the same reference model",
-            who, whose, ", ".join(names),
-        )  # fmt: skip
+            who,
+            whose,
+            ", ".join(names),
+        )
 
 
 def _different_samples(own: Part, other: Part) -> dict[str, str]:

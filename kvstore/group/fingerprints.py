@@ -111,7 +111,8 @@ class FirstPushes:
         sums: dict[str, Any] = {}
         for key, by_round in self._sums.items():
             sums |= {push_name(key, round): array for round, array in by_round.items()}
-        self._sums, self._elements = {}, 0
+        self._sums = {}
+        self._elements = 0
         on_device = {name: array for name, array in sums.items() if not isinstance(array, np.ndarray)}
         if on_device:
             sums |= self._to_host(on_device)

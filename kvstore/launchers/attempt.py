@@ -33,7 +33,8 @@ def attempt_name(store: Any, topic: str, rank: int, size: int, timeout: float) -
         if size > 1:
             _Announcer(store, name, size - 1).start()
         return name
-    ticket, deadline = store.add("tickets", 1), time.monotonic() + timeout
+    ticket = store.add("tickets", 1)
+    deadline = time.monotonic() + timeout
     while True:
         seen, name = store.get("name").decode().split() if store.check(["name"]) else ("0", "")
         if int(seen) >= ticket:
@@ -54,12 +55,15 @@ class _Announcer(threading.Thread):
         super().__init__(name="gradkv-attempt", daemon=True)
         # A store serves one call at a time, and the main thread may block in it. Older PyTorch cannot clone one.
         self._store = store.clone() if hasattr(store, "clone") else store
-        self._attempt, self._others = name, others
+        self._attempt = name
+        self._others = others
         self._exiting = threading.Event()
         atexit.register(self._end)  # a thread that returns from PyTorch during the interpreter's exit aborts it
 
     def run(self) -> None:
-        store, seen, began = self._store, 0, time.monotonic()
+        store = self._store
+        seen = 0
+        began = time.monotonic()
         del self._store  # it is closed when the thread ends
         with contextlib.suppress(RuntimeError):  # the store is gone, which the other ranks notice themselves
             while store.add(f"informed/{self._attempt}", 0) < self._others:

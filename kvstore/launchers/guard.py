@@ -33,7 +33,8 @@ def survivors(job: str, groups: Iterable[int]) -> set[int]:
     """
     if not _has_proc():
         return {-group for group in groups if _group_lives(group)}
-    mark, wanted = f"{MARK}={job}\0".encode(), set(groups)
+    mark = f"{MARK}={job}\0".encode()
+    wanted = set(groups)
     return {pid for pid in _other_pids() if _belongs(pid, mark, wanted)}
 
 
@@ -53,7 +54,9 @@ def end(
 
     pause: waits for so many seconds. hurries: asked whether to kill at once.
     """
-    groups, signalled, kill_at = list(groups), set[int](), time.monotonic() + patience
+    groups = list(groups)
+    signalled = set[int]()
+    kill_at = time.monotonic() + patience
     left = set[int]()
     # An exiting process loses its environment, and with it the mark, before it has closed its files and ports.
     while left := survivors(job, groups) | set(filter(_lives, left)):
@@ -92,9 +95,13 @@ class Guard:
         # Without the mark, and in a session of its own, it survives what it guards.
         environment = {name: value for name, value in os.environ.items() if name != MARK}
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", __file__, job, *directories], env=environment, start_new_session=True,
-            stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
+            [sys.executable, "-I", "-S", __file__, job, *directories],
+            env=environment,
+            start_new_session=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
 
     def watch(self, group: int) -> None:
         """Have the guard kill this process group too if the launcher dies."""

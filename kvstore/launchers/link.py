@@ -27,7 +27,8 @@ class SchedulerLink:
         """
         from kvstore.network.zmq import ZmqTransport
 
-        self._transport, self._wire = ZmqTransport(config, STARTER if first else secrets.token_hex(8)), Wire(job)
+        self._transport = ZmqTransport(config, STARTER if first else secrets.token_hex(8))
+        self._wire = Wire(job)
         self._transport.connect(SCHEDULER, endpoint)
 
     def report(self, message: Exited) -> None:

@@ -121,7 +121,8 @@ class ProcessGroup:
 
         self._meeting = introduction
         nodes, names = zip(*self._meeting.values(ranks, timeout), strict=True)
-        rank, hosts = ranks.index(get_rank()), list(dict.fromkeys(nodes))
+        rank = ranks.index(get_rank())
+        hosts = list(dict.fromkeys(nodes))
         # MASTER_ADDR names the machine of rank 0.
         beside_master = self._meeting.values([0], timeout)[0][0] == nodes[0]
         root = (beside_master and os.environ.get("MASTER_ADDR")) or names[0]

@@ -27,10 +27,13 @@ class Services:
         config = self._config = read_config(os.environ, (), num_workers=workers, num_servers=servers)
         place = Place(0, workers, 0, host=0, hosts=0, root=address)  # number of hosts unknown; 1 would mean loopback
         self._job: Job = {
-            "root_uri": scheduler_address(place, config), "root_port": config.root_port, "num_workers": workers,
-            "num_servers": servers, "min_workers": config.min_workers or 1,
+            "root_uri": scheduler_address(place, config),
+            "root_port": config.root_port,
+            "num_workers": workers,
+            "num_servers": servers,
+            "min_workers": config.min_workers or 1,
             "secret": config.secret or ("" if config.insecure else secrets.token_hex(16)),
-        }  # fmt: skip
+        }
         self._supervised: Supervised | None = None
         self._entered: set[int] = set()
         self._places: dict[int, tuple[str, int]] = {}  # machine and local rank, by rank

@@ -56,7 +56,8 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
                 f"the checkpoint directory {path} holds round {latest.round} of a run that does not continue "
                 f"{source}: choose an empty --checkpoint-dir, or omit --resume to continue that run"
             )
-        source, text = latest, resume_text(latest)
+        source = latest
+        text = resume_text(latest)
     return StartingPoint(str(path), text, "" if source is None else str(source))
 
 

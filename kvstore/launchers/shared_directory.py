@@ -38,7 +38,8 @@ def marked(job: Job) -> Iterator[None]:
 
 def read_marker(job: Job, timeout: float) -> str:
     """Return the job's KVSTORE_RESUME, once its scheduler listens. Raises CheckpointError if the marker is not seen."""
-    path, deadline = _marker(job), time.monotonic() + min(timeout / 2, VISIBLE_WITHIN)
+    path = _marker(job)
+    deadline = time.monotonic() + min(timeout / 2, VISIBLE_WITHIN)
     while time.monotonic() < deadline:
         with contextlib.suppress(OSError, ValueError):  # not there yet, or partly written
             os.listdir(path.parent)  # makes NFS forget that the file did not exist  # noqa: PTH208

@@ -57,7 +57,8 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
     before = {name: os.environ[name] for name in ENVIRONMENT.values() if name in os.environ}
     with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as until_joined:
         on_failure.callback(_restore, before)
-        job, place = _start(adapter, BESIDE_SEPARATE_JOBS | settings, gossip, on_failure, until_joined), adapter.place
+        job = _start(adapter, BESIDE_SEPARATE_JOBS | settings, gossip, on_failure, until_joined)
+        place = adapter.place
         os.environ.update(environment_of(**job, worker_id=place.rank, local_rank=place.local_rank))
         for name in ("checkpoint_dir", "snapshot_dir", "resume"):
             settings.pop(name, None)
@@ -69,7 +70,8 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
 def separate_job(adapter: Adapter, settings: Mapping[str, Any]) -> Iterator[Config]:
     """Like `launched_job`, but yield the worker's settings and set no variables: a process may join several jobs."""
     with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as until_joined:
-        job, place = _start(adapter, settings, False, on_failure, until_joined), adapter.place
+        job = _start(adapter, settings, False, on_failure, until_joined)
+        place = adapter.place
         yield read_config(
             os.environ, REQUIRED, **{**settings, **job}, worker_id=place.rank, local_rank=place.local_rank
         )
@@ -84,14 +86,17 @@ def _start(
     until_joined: contextlib.ExitStack,
 ) -> Job:
     """Find or create the job, and start this machine's supervisor if that is up to this worker."""
-    place, config = adapter.place, read_config(os.environ, (), **settings)
+    place = adapter.place
+    config = read_config(os.environ, (), **settings)
     timeout = start_timeout(config)
     directory = "" if gossip else config.snapshot_dir or ("" if Path(config.resume).is_file() else config.resume)
     job: Job = {
-        "root_uri": scheduler_address(place, config), "num_workers": place.workers,
+        "root_uri": scheduler_address(place, config),
+        "num_workers": place.workers,
         "num_servers": 0 if gossip else config.num_servers or place.hosts,
-        "snapshot_dir": directory and str(Path(directory).resolve()), "resume": "" if gossip else config.resume,
-    }  # fmt: skip
+        "snapshot_dir": directory and str(Path(directory).resolve()),
+        "resume": "" if gossip else config.resume,
+    }
     job |= adapter.find_job(config, job, timeout) if place.rank else adapter.new_job(config)
     if config.secret or (config.insecure and place.rank == 0):
         job["secret"] = config.secret

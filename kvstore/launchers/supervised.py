@@ -57,9 +57,11 @@ class Supervised:
             arguments = str(theirs.fileno()), msgspec.json.encode(share).decode()
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "kvstore.server.launch.external", *arguments],
-                env={**os.environ, **environment_of(**settings)}, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()],
+                env={**os.environ, **environment_of(**settings)},
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
                 start_new_session=True,  # Ctrl-C is for the workers
-            )  # fmt: skip
+            )
         try:
             self.settings = self._receive().settings
         except BaseException:

@@ -37,7 +37,8 @@ class GpuPush:
         for local, arrays in pairs:
             if not is_float(local.template.dtype) or not all(map(can_compute, arrays)):
                 continue
-            params, turn = local.params(policy), local.counters.pushes + 1
+            params = local.params(policy)
+            turn = local.counters.pushes + 1
             encoders = [] if params is None else local.encoders_for(len(arrays))
             codec = None if params is None else batch_codec(encoders[0], params, turn)
             if params is None:

@@ -177,8 +177,10 @@ class LocalKey:
 
     def update(self, rule: Optimizer[Any], total: Any) -> None:
         """Let the optimizer update the value by the sum, on the host. If it fails, the value is as it was."""
-        value, gradient = on_host(self.master), on_host(total)
-        shape, turn = self.template.shape, self.step + 1
+        value = on_host(self.master)
+        gradient = on_host(total)
+        shape = self.template.shape
+        turn = self.step + 1
         self.master, self.state = rule.checked_update(self.key, shape, 0, value, gradient, self.state, turn)
         self.step += 1
 
@@ -226,7 +228,8 @@ class LocalKey:
                 text = f"{path}: key {self.key!r} has an unknown entry {name!r} in its codec state"
                 raise CheckpointError(text, path=path, key=self.key)
             if summed:
-                self.increments, self.contributors = array, int(number)
+                self.increments = array
+                self.contributors = int(number)
             else:
                 positions[int(number)][part] = array
         for position in range(max(positions, default=-1) + 1):
@@ -234,12 +237,14 @@ class LocalKey:
 
     def restore_optimizer(self, arrays: Arrays, step: int) -> None:
         """Take up the optimizer's arrays; without any it starts afresh."""
-        self.state, self.step = below(OPTIMIZER, arrays) or None, step
+        self.state = below(OPTIMIZER, arrays) or None
+        self.step = step
 
     # --- compression ----------------------------------------------------------------------------------------------
 
     def _new_encoder(self) -> KeyEncoder:
-        template, place = self.template, len(self.encoders)
+        template = self.template
+        place = len(self.encoders)
         return KeyEncoder(self.key, self.n, template.dtype, place=place, shape=template.shape, raw_on_error=True)
 
     def _forget_increments(self) -> None:
@@ -277,7 +282,10 @@ class LocalKey:
         What a codec that accumulates has sent is added to all increments before, and their sum counts.
         """
         span = slice(chunks[0].offset, chunks[0].offset + chunks[0].n)
-        key, turn, dtype, accumulated = self.key, self.counters.pushes, self.template.dtype, False
+        key = self.key
+        turn = self.counters.pushes
+        dtype = self.template.dtype
+        accumulated = False
         for codec, group in itertools.groupby(chunks, key=lambda chunk: chunk.decoder):
             opened = [
                 codec.open(chunk.payload, Context(key, chunk.n, chunk.index, chunk.offset, round=turn, dtype=dtype))

@@ -27,8 +27,12 @@ class LocalRowKey(LocalKey):
     """A row-sparse key. Its rows stay on the host, and are never compressed."""
 
     def __init__(self, key: Key, template: Template, value: Any) -> None:
-        self.key, self.template = key, template
-        self.counters, self.raw, self.encoders, self.step = Counters(), SentShare(), [], 0
+        self.key = key
+        self.template = template
+        self.counters = Counters()
+        self.raw = SentShare()
+        self.encoders = []
+        self.step = 0
         self.table = Table(key, template)
         self.master = self.table.master.reshape(-1)
         self.touched: Selection = slice(0, 0)

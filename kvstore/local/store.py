@@ -53,7 +53,8 @@ from kvstore.values.update_terms import UpdateTerms
 if TYPE_CHECKING:
     from kvstore.local.gpu_push import GpuPush
 
-LOCAL, DEVICE = "local", "device"
+LOCAL = "local"
+DEVICE = "device"
 C = TypeVar("C", bound=Callable[..., Any])
 
 
@@ -183,7 +184,8 @@ class LocalStore(KVStore):
     def set_optimizer(self, optimizer: Any, *, keys: Keys | None = None, **params: Any) -> None:
         rule = create_optimizer(make_spec(optimizer, **params))
         if keys is None:
-            self._optimizer, self._rescale_grad = rule, None
+            self._optimizer = rule
+            self._rescale_grad = None
             affected = [local for local in self._keys.values() if self._own_optimizer(local) is None]
         else:
             affected = self._keys.row_sparse(keys, "set_optimizer with keys")
@@ -221,7 +223,8 @@ class LocalStore(KVStore):
     def set_updater(self, updater: Updater | None) -> None:
         if updater is not None and not callable(updater):
             raise wrong_parameter("set_updater", "updater", updater, "a function (key, gradient, value), or None")
-        self._optimizer, self._updater = None, updater
+        self._optimizer = None
+        self._updater = updater
         self._recount()
 
     @_in_turn
@@ -253,14 +256,16 @@ class LocalStore(KVStore):
 
     @_in_turn
     def save(self, path: str | PathLike[str]) -> None:
-        checkpoint, registry = self._checkpoint(), self.checkpoints.registry
+        checkpoint = self._checkpoint()
+        registry = self.checkpoints.registry
         checkpoint.extra[USER_STATE] = dict(self.checkpoints.user_state)
         checkpoint.registered = registry.states(replicated=True) | registry.states(replicated=False)
         save_state(path, checkpoint, self._optimizer.spec if self._optimizer else None)
 
     @_in_turn
     def load(self, path: str | PathLike[str]) -> None:
-        source, registry = find_checkpoint(os.fspath(path)), self.checkpoints.registry
+        source = find_checkpoint(os.fspath(path))
+        registry = self.checkpoints.registry
         checkpoint, optimizer = load_state(source, self._extents(), self._optimizer, create=True, tables=self._tables())
         keys = {key: self._restored(str(source), key, checkpoint) for key in checkpoint.arrays}
         with contextlib.suppress(CheckpointError):  # `finish_load` then warns of missing state
@@ -356,13 +361,15 @@ class LocalStore(KVStore):
         self, key: Key, value: Any, template: Template | None = None, trainable: bool | None = None
     ) -> LocalKey:
         """Return a new key. If it replaces another one, the counters go on."""
-        template, before = template or describe_value(value, key, CHUNK_ELEMENTS), self._keys.get(key)
+        template = template or describe_value(value, key, CHUNK_ELEMENTS)
+        before = self._keys.get(key)
         trainable = is_trainable(trainable, key, template, before)
         check_compression(self._policy, key, template)
         local = LocalRowKey(key, template, value) if template.row_sparse else LocalKey(key, value)
         local.trainable = trainable
         if before is not None:
-            local.counters, local.raw = replace(before.counters), before.raw
+            local.counters = replace(before.counters)
+            local.raw = before.raw
         return local
 
     def _push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> None:
@@ -424,7 +431,8 @@ def _read(outs: Sequence[tuple[LocalKey, list[Any]]]) -> dict[LocalKey, Any]:
     halves = [local for local, _ in outs if is_cupy(local.master) and local.master.dtype != local.template.dtype]
     halves = [local for local in halves if can_compute(local.master)]
     values = converted([local.master for local in halves], [local.template.dtype for local in halves])
-    writes, by_key = Writes(), dict(zip(halves, values, strict=True))
+    writes = Writes()
+    by_key = dict(zip(halves, values, strict=True))
     results = {local: local.read(targets, writes, by_key.get(local)) for local, targets in outs}
     writes.flush()
     return results

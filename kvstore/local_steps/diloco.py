@@ -149,7 +149,7 @@ class LocalSteps(FixedSettings):
             ArrayError: an array is read-only or not floating-point.
             MismatchError: the workers' settings differ, or the job's checkpoint belongs to a later training run.
                 Nothing has changed.
-        """  # fmt: skip
+        """
         settings = Settings.parse(settings_among(locals()), Interface.ARRAYS)
         vars(self)["kvstore"] = kv  # `FixedSettings` refuses the assignment
         # Only a binding can apply `auto_scale` to the inner optimizer without the script's help.

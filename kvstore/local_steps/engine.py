@@ -109,7 +109,8 @@ class Engine:
 
     def _warn_unless_it_fits(self, named: Mapping[Key, Any], export_bytes: int) -> None:
         """It only warns: the optimizer's state may be smaller than assumed, and the machine may have swap."""
-        settings, placement = self.settings, self.kvstore.checkpoints.placement()
+        settings = self.settings
+        placement = self.kvstore.checkpoints.placement()
         templates = [describe(array, key) for key, array in named.items()]
         parameters = sum(math.prod(one.shape) for one in templates)
         itemsize = sum(math.prod(one.shape) * one.dtype.itemsize for one in templates) / max(parameters, 1)
@@ -121,7 +122,9 @@ class Engine:
             log.warning("%s", text)
 
     def _begin(self, arrays: Arrays) -> None:
-        kv, settings, named = self.kvstore, self.settings, flatten(arrays)
+        kv = self.kvstore
+        settings = self.settings
+        named = flatten(arrays)
         self._token = take_over(kv, settings.outer, settings.compression_params)
         self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self.clock())
         self._reports = Reports(kv, schedule, settings)
@@ -155,7 +158,9 @@ class Engine:
         self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
     def _set_up_scaling(self) -> None:
-        kv, settings, schedule = self.kvstore, self.settings, self.schedule
+        kv = self.kvstore
+        settings = self.settings
+        schedule = self.schedule
         if settings.wants_auto_scale and kv.num_workers > 1:
             auto_scale = schedule.auto_scale or AutoScale(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
             auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
@@ -291,7 +296,8 @@ class Engine:
                 self._start_rounds(fragments, weights)
 
     def _prepare_rounds(self, starting: list[Fragment]) -> None:
-        deadline, last_step = self.settings.round_deadline, self._planned_end
+        deadline = self.settings.round_deadline
+        last_step = self._planned_end
         agree_on_first_length(self.kvstore, self.schedule, self._partition.size, last_step, deadline, self.clock)
         if starting:
             label = self._label if self._checkpoints.enabled else nullcontext
@@ -315,7 +321,8 @@ class Engine:
 
     def _bits(self) -> int | None:
         """A codec that the user has chosen stays as it is. A job with fragments has no bandwidth to spare."""
-        kv, schedule = self.kvstore, self.schedule
+        kv = self.kvstore
+        schedule = self.schedule
         if not is_default_codec(self.settings.compression_params) or schedule.fragments > 1:
             return None
         parameters = kv.timings.parameters or self._partition.size
@@ -427,7 +434,8 @@ class Engine:
         """Catch up, and return the global weights; None if a joiner's first step is still valid."""
         self._validate(arrays)
         self._checkpoints.discard()
-        schedule, clock = self.schedule, self.clock
+        schedule = self.schedule
+        clock = self.clock
         parts = schedule.parts_at(self.steps)
         with held(), self._label("gradkv::catch_up"), schedule.time.blocking(clock), schedule.time.waiting(clock):
             entry = self._catch_up.enter(self.steps, schedule.length_adapts)

@@ -87,7 +87,8 @@ class LoopEngine(Engine):
     ) -> None:
         """The binding fills its own columns of `facts` and `checks`, and has to `attach` them."""
         super().__init__(kv, arrays, settings, run, label, export_bytes)
-        self._facts, self._checks = facts, checks
+        self._facts = facts
+        self._checks = checks
         self._ledger: LedgerPiggyback | None = None
         self._division_hint: DivisionHint | None = None
         self._may_skip = settings.balance is not None
@@ -132,7 +133,8 @@ class LoopEngine(Engine):
         `job_runs_loop`: the job's data ends the loop, which has no collectives with other workers. So a straggler may
         take fewer steps without leaving one of those waiting. `divides`: the script asked for `divide_accumulation`.
         """
-        kv, settings = self.kvstore, self.settings
+        kv = self.kvstore
+        settings = self.settings
         if divides:
             settings = settings.changed("divide_accumulation", True)
         ledger = LedgerPiggyback(kv, size, seed, self.schedule)
@@ -145,7 +147,8 @@ class LoopEngine(Engine):
         if settings.follows_diversity and not self.settings.follows_diversity:
             self._follow_diversity(settings)
         self.attach(ledger)
-        self._ledger, self._job_runs_loop = ledger, job_runs_loop
+        self._ledger = ledger
+        self._job_runs_loop = job_runs_loop
         self._follow_loop()
         return ledger
 
@@ -171,7 +174,9 @@ class LoopEngine(Engine):
 
     def _follow_loop(self) -> None:
         """Pass on what is known of the loop. Call it when that changes, and when the schedule has new parts."""
-        kv, schedule, settings = self.kvstore, self.schedule, self.settings
+        kv = self.kvstore
+        schedule = self.schedule
+        settings = self.settings
         self.note_obstacle(self._inner_obstacle)
         if schedule.balancer is None and self._balances_by_default and self._job_runs_loop:
             # Without a key of its own, so that checkpoints load with and without it.
@@ -181,14 +186,17 @@ class LoopEngine(Engine):
             # A worker on standby pushes a whole round early, which would start the deadline for the others.
             may_idle = self._job_runs_loop and settings.round_deadline is None
             balancer.allows_standby = may_idle and (schedule.length_adapts or settings.wants_auto_scale)
-            balancer.intervals, balancer.may_skip = self._intervals, self._may_skip
+            balancer.intervals = self._intervals
+            balancer.may_skip = self._may_skip
 
     # The state
 
     def status(self) -> Status:
-        kv, schedule = self.kvstore, self.schedule
+        kv = self.kvstore
+        schedule = self.schedule
         if self._byte_counts is None or schedule.is_at_round:
-            self._rounds, self._workers = kv.round, kv.workers
+            self._rounds = kv.round
+            self._workers = kv.workers
         if self._byte_counts is None:
             self._byte_counts = _count_bytes(kv)
         return Status(
@@ -235,7 +243,8 @@ class LoopEngine(Engine):
 
     def note_pause(self, began: float) -> None:
         """Count the time since this reading of `clock` as a wait, so that it does not look like a slow step."""
-        time, now = self.schedule.time, self.clock()
+        time = self.schedule.time
+        now = self.clock()
         time.block(began)
         time.note_wait(now - began)
         time.unblock(now)
@@ -243,7 +252,9 @@ class LoopEngine(Engine):
     def note_step(self, optimizer_settings: Sequence[float]) -> None:
         """`note_training`, with the facts that `JobChecks` compares."""
         self.note_training()
-        steps, time, balancer = self.steps, self.schedule.time, self.schedule.balancer
+        steps = self.steps
+        time = self.schedule.time
+        balancer = self.schedule.balancer
         self._checks.note_step(steps, optimizer_settings)
         if optimizer_settings:  # they begin with the first group's learning rate and beta1
             self.schedule.auto.note_optimizer(*optimizer_settings[:2])
@@ -260,7 +271,8 @@ class LoopEngine(Engine):
             self._catch_up.notice_missed_finish(self.steps)
         if not self._catch_up.is_behind:  # before the step, since its round may wait for a worker that wants to finish
             self.kvstore.participation.step = self.schedule.next_step(self.steps)
-        self.departure.finishes, self._has_asked = 0, False
+        self.departure.finishes = 0
+        self._has_asked = False
         self.kvstore.participation.raised_at = None
         syncs = self.syncs_next
         writes = syncs and self.writes_next
@@ -288,7 +300,8 @@ class LoopEngine(Engine):
             log.warning("the job stops at step %d, because worker %d has ended its loop", self.steps, stoppers[0])
         self.catch_up(arrays)
         self._stops_others = stops_others
-        schedule, target = self.schedule, self.steps
+        schedule = self.schedule
+        target = self.steps
         while self.kvstore.num_workers > 1:
             with schedule.idling():
                 while schedule.steps < max(target, schedule.common_step()):
@@ -328,7 +341,8 @@ class LoopEngine(Engine):
     def finish(self, arrays: Arrays) -> Arrays:
         self._before_round(writes=True)
         arrays = super().finish(arrays)
-        self.departure.finishes, self._has_asked = self.departure.finishes + 1, False
+        self.departure.finishes = self.departure.finishes + 1
+        self._has_asked = False
         self.kvstore.participation.raised_at = None
         self._facts.clear(Fact.STOP)
         ledger = self._ledger

@@ -122,7 +122,8 @@ class TimeSplit:
         if self._depth == 0:
             self.blocked_seconds += now - self._since
             self.waited_seconds += self._waited_in_block
-            self._since, self._waited_in_block = now, 0.0
+            self._since = now
+            self._waited_in_block = 0.0
 
     def totals(self) -> Lap:
         return Lap(
@@ -144,7 +145,8 @@ class LapTimer:
 
     def take(self) -> Lap:
         """Return the lap since the last call."""
-        before, self._last = self._last, self._time.totals()
+        before = self._last
+        self._last = self._time.totals()
         return Lap._make(new - old for new, old in zip(self._last, before, strict=True))
 
 

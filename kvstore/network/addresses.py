@@ -104,8 +104,9 @@ def advertised_host(config: Config) -> str:
         raise AddressError(
             f"{config.role}: no route to the scheduler at {scheduler} (DMLC_PS_ROOT_URI {config.root_uri!r}): "
             f"{error.strerror}. Set DMLC_NODE_HOST or DMLC_INTERFACE; {_available()}",
-            address=scheduler, role=config.role.value,
-        ) from error  # fmt: skip
+            address=scheduler,
+            role=config.role.value,
+        ) from error
 
 
 def outward_host(config: Config) -> str:
@@ -149,7 +150,9 @@ def choose_endpoint(advertised: str, config: Config) -> str:
     Raises AddressError: the host does not resolve, or only ipc is offered or allowed and its path is not good here.
     """
     offers = _offers(advertised)
-    tcp, ipc, gateway = offers.get("tcp"), offers.get("ipc"), offers.get("gateway", "")
+    tcp = offers.get("tcp")
+    ipc = offers.get("ipc")
+    gateway = offers.get("gateway", "")
     if ipc and (tcp is None or config.transport is not TransportName.TCP):
         path, _, fingerprint = ipc.removeprefix("ipc://").partition("#")
         if fingerprint in ("", host_fingerprint()) and Path(path).exists():
@@ -162,8 +165,9 @@ def choose_endpoint(advertised: str, config: Config) -> str:
         raise AddressError(
             f"{advertised!r} cannot be reached by ipc: it is on another host, is in another network namespace, or "
             "belongs to another user. Set KVSTORE_TRANSPORT=auto or tcp in every process.",
-            address=advertised, role=config.role.value,
-        )  # fmt: skip
+            address=advertised,
+            role=config.role.value,
+        )
     host, port = split_tcp(tcp)
     return join_tcp(resolve(host, config.role), port)
 
@@ -194,7 +198,8 @@ def is_on_another_host(advertised: str, config: Config) -> bool:
 
     Its fingerprint decides, if it has one: behind a gateway or an ssh tunnel, a distant server has a loopback address.
     """
-    ours, theirs = host_fingerprint(), _offers(advertised).get("ipc", "").partition("#")[2]
+    ours = host_fingerprint()
+    theirs = _offers(advertised).get("ipc", "").partition("#")[2]
     if theirs and not (theirs.startswith("?") and ours.startswith("?")):
         return theirs.rpartition("-")[0] != ours.rpartition("-")[0]  # whatever the user
     try:
@@ -218,8 +223,9 @@ def resolve(host: str, role: Role, variable: str = "") -> str:
         source = f"{variable} " if variable else ""
         raise AddressError(
             f"{role}: {source}{host!r} is not an address and the name does not resolve ({error})",
-            address=host, role=role.value,
-        ) from error  # fmt: skip
+            address=host,
+            role=role.value,
+        ) from error
     return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
 
 
@@ -285,8 +291,9 @@ def _allowed(host: str, config: Config) -> str:
         f"{config.role}: {host} is not a loopback address, and anyone who can reach the port could read and modify the "
         "job. Set KVSTORE_SECRET to the same value in all processes of the job, or pass --insecure "
         "(KVSTORE_INSECURE=1) if the network is trusted.",
-        address=host, role=config.role.value,
-    )  # fmt: skip
+        address=host,
+        role=config.role.value,
+    )
 
 
 def _reaches_out(config: Config) -> bool:

@@ -73,8 +73,11 @@ class LinkEstimate:
         if size >= _BULK:
             self._busy += min(now - self._delivered_at, _PERIOD)
             if self._busy >= _PERIOD:
-                self._previous_rate, self._rate, self._busy = self._rate, 0.0, 0.0
-        self._delivered, self._delivered_at = self._delivered + size, now
+                self._previous_rate = self._rate
+                self._rate = 0.0
+                self._busy = 0.0
+        self._delivered = self._delivered + size
+        self._delivered_at = now
         if now > departure.delivered_at:
             self._rate = max(self._rate, (self._delivered - departure.delivered) / (now - departure.delivered_at))
             self.peak = max(self.peak, self._rate)

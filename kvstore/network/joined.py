@@ -40,7 +40,9 @@ def separated(message: list[Frame], most_frames: int) -> list[Frame]:
     """Undo `joined`. A corrupt message is returned as it came, to be refused where all messages are read."""
     if len(message) != 2 or message[0][: len(MARK)] != MARK:
         return message
-    first, data, start = message[0], memoryview(message[1]), len(MARK) + _COUNT.size
+    first = message[0]
+    data = memoryview(message[1])
+    start = len(MARK) + _COUNT.size
     try:
         (count,) = _COUNT.unpack_from(first, len(MARK))
         sizes = struct.unpack_from(f"<{min(count, most_frames)}I", first, start)

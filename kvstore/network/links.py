@@ -64,7 +64,8 @@ class Links:
         """`may_move`: the transport's user repeats what a broken connection has lost, so links may change theirs."""
         self.listener: socket.socket | None = None
         """Where this process's gateway listens, until the first connection arrives and `start_gateway` is called."""
-        self._config, self._may_move = config, may_move
+        self._config = config
+        self._may_move = may_move
         self._timings = parse_timings(config.timings)
         self._links: dict[str, _Link] = {}
         self._tunnel: Tunnel | None = None
@@ -96,13 +97,15 @@ class Links:
 
     def authenticated(self, name: str) -> None:
         link = self._links[name]
-        link.is_up, link.cause = True, ""
+        link.is_up = True
+        link.cause = ""
 
     def disconnected(self, name: str) -> None:
         link = self._links[name]
         if link.is_up:
             link.down_since = time.monotonic()
-        link.descriptor, link.is_up = None, False
+        link.descriptor = None
+        link.is_up = False
 
     def inspect(self) -> list[str]:
         """Cut direct connections that are silent, and return the names of the links that have moved to a tunnel.
@@ -199,7 +202,8 @@ class Links:
         if not self._tunnel_status(link.gateway).connected:
             return False
         _end_trial(link)
-        link.endpoint, link.gateway = link.gateway, ""
+        link.endpoint = link.gateway
+        link.gateway = ""
         return True
 
 

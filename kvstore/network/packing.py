@@ -116,7 +116,8 @@ def _packed_payloads(frames: Sequence[Frame]) -> _Payloads:
 def _coded_prefix(frame: memoryview) -> tuple[int, bytes]:
     """Return its size and its blocks. A table has repetitions; in scales, the search for them would only cost time."""
     if _is_table(frame):
-        size, coder = len(frame), zlib.compressobj(level=4, wbits=_RAW)
+        size = len(frame)
+        coder = zlib.compressobj(level=4, wbits=_RAW)
     elif size := min(_prefix_size(frame), len(frame)):
         coder = zlib.compressobj(wbits=-13, memLevel=6, strategy=zlib.Z_HUFFMAN_ONLY)  # small, so quick to create
     else:

@@ -32,7 +32,8 @@ from kvstore.shared_types import Frame
 READERS = 64
 SLOTS = 4096
 _TABLE_BYTES = READERS * SLOTS
-LEFT, READ = 1, 2
+LEFT = 1
+READ = 2
 _NEW = np.uint8(255)  # the size class (see `Region._kinds`) of a slot that was never used, and so takes no memory
 _SEALS = 1 | 2 | 4
 """F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW of fcntl(2): a reader would not survive a file that shrinks."""
@@ -209,7 +210,8 @@ def _lock_row(file: int) -> int:
 
 def _check_name(process: int | str, file: int, token: str) -> Path:
     """Return where to open a process's region. Raises OSError if that is something else or cannot be seen."""
-    path, name = Path(f"/proc/{process}/fd/{file}"), Path(f"/memfd:kvstore-{token} (deleted)")
+    path = Path(f"/proc/{process}/fd/{file}")
+    name = Path(f"/memfd:kvstore-{token} (deleted)")
     if path.readlink() != name:
         raise FileNotFoundError(f"{path} is not {name}")
     return path

@@ -39,7 +39,8 @@ ROOM = 32 << 20
 """Bytes allowed on top of the longest message, since a connection's count includes data still in kernel buffers."""
 HANDSHAKE_LIMIT = 30.0  # seconds after which ZeroMQ closes a connection that had no handshake (ZMQ_HANDSHAKE_IVL)
 
-_ADMITTED, _REFUSED = zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+_ADMITTED = zmq.EVENT_HANDSHAKE_SUCCEEDED
+_REFUSED = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 _ADVICE = "give all processes of the job the same KVSTORE_SECRET"
 _log = logging.getLogger("kvstore")
 
@@ -185,7 +186,8 @@ class Visitors:
         self._unproven: dict[int, float] = {}  # when those were accepted that have had no handshake yet, oldest first
         self._failed = False  # a handshake has just failed, so the next disconnection is a refusal
         self._next_look = 0.0
-        self._refusals, self._crowds = Throttle(REPORT_EVERY), Throttle(REPORT_EVERY)
+        self._refusals = Throttle(REPORT_EVERY)
+        self._crowds = Throttle(REPORT_EVERY)
 
     def read(self) -> None:
         """Handle pending events. ZeroMQ reports a failed handshake first, and names its connection in the next event.
@@ -206,8 +208,10 @@ class Visitors:
                     self._refusals.log(
                         "rejected a connection to %s from %s: it does not have this job's secret. If it belongs to "
                         "the job, %s",
-                        endpoint, _name(peer), _ADVICE,
-                    )  # fmt: skip
+                        endpoint,
+                        _name(peer),
+                        _ADVICE,
+                    )
                 self._failed = False
             elif event == _REFUSED:
                 self._failed = True
@@ -270,7 +274,8 @@ class Visitors:
     def _accept(self, descriptor: int) -> None:
         self._unproven.pop(descriptor, None)  # so that it comes last
         self._unproven[descriptor] = time.monotonic()
-        self._peers[descriptor], self._read_until[descriptor] = None, 0
+        self._peers[descriptor] = None
+        self._read_until[descriptor] = 0
         with contextlib.suppress(OSError), connection_of(descriptor) as connection:
             self._peers[descriptor] = connection.getpeername()
 
@@ -286,8 +291,9 @@ class Visitors:
             self._crowds.log(
                 "%d connections have not authenticated yet: new connections, including the job's own, are closed "
                 "until some of them end. The most recent came from %s",
-                MOST_UNPROVEN, _name(self._peers.get(crowd[-1])),
-            )  # fmt: skip
+                MOST_UNPROVEN,
+                _name(self._peers.get(crowd[-1])),
+            )
 
 
 def _private_key(secret: str) -> bytes:

@@ -76,7 +76,8 @@ class PacedTransport(WrappingTransport):
     ) -> None:
         super().__init__(inner)
         self._exempt = exempt
-        self._rate, self._clock = rate, clock
+        self._rate = rate
+        self._clock = clock
         self._out: deque[tuple[float, str, Sequence[Frame]]] = deque()
         self._in: deque[tuple[float, Arrived]] = deque()
         self._out_free = self._in_free = clock()  # when each direction of the link is next idle
@@ -120,7 +121,8 @@ class PacedTransport(WrappingTransport):
         self._inner.close(flush, to)
 
     def _flush(self, name: str | None) -> None:
-        waiting, self._out = self._out, deque()
+        waiting = self._out
+        self._out = deque()
         for due, to, frames in waiting:
             if name in (None, to):
                 self._inner.send(to, frames)

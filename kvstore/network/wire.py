@@ -63,7 +63,9 @@ class Wire:
         """
         self._check_sizes(frames)
         envelope = self._read_short(frames[0]) or self._read(frames[0])
-        message, job, crc = envelope.body, envelope.job, envelope.crc
+        message = envelope.body
+        job = envelope.job
+        crc = envelope.crc
         if self.job and job != self.job and not isinstance(message, WITHOUT_JOB):
             raise ProtocolError(
                 f"received a message for job {job!r}, but this is job {self.job!r}: is a process left over from an "
@@ -109,9 +111,14 @@ class Wire:
         limits = self.limits
         try:
             envelope = msgpack.unpackb(
-                header, strict_map_key=True, max_str_len=limits.text, max_bin_len=0, max_ext_len=0,
-                max_array_len=limits.items, max_map_len=limits.items,
-            )  # fmt: skip
+                header,
+                strict_map_key=True,
+                max_str_len=limits.text,
+                max_bin_len=0,
+                max_ext_len=0,
+                max_array_len=limits.items,
+                max_map_len=limits.items,
+            )
         except Exception as error:  # msgpack raises ValueError, its own classes and UnicodeDecodeError
             raise ProtocolError(f"header is not msgpack within the limits: {type(error).__name__}: {error}") from error
         if not isinstance(envelope, dict):

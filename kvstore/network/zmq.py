@@ -39,7 +39,8 @@ _LINK_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_D
 _MAX_SOCKETS = 16384  # each outgoing connection takes three, with its monitor
 _BATCH = 16
 """The most messages that one `receive` takes from a socket, so that the other sockets get their turn."""
-_RECONNECT_MS, _RECONNECT_MAX_MS = 20, 1000
+_RECONNECT_MS = 20
+_RECONNECT_MAX_MS = 1000
 _CONNECT_MS = 3500  # restart a connection attempt after this: TCP's backoff would notice a repaired link late
 _LONGEST_FOLDER = 107 - len("/kvstore-12345678/socket")  # a socket's path has at most 107 bytes
 _UNREACHABLE = (zmq.EHOSTUNREACH, zmq.EAGAIN)
@@ -52,7 +53,8 @@ _ENCRYPTION = 33
 _ZERO_COPY_RECV = 10
 """An option of ZeroMQ's context that pyzmq has no name for. We turn it off: with it, a frame below 8 kB that waits to
 be read holds on to the whole buffer of 18 kB in which it arrived. Larger ones have their own buffer either way."""
-_NOBLOCK, _NOBLOCK_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
+_NOBLOCK = int(zmq.NOBLOCK)
+_NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
 class ZmqTransport:
@@ -143,7 +145,8 @@ class ZmqTransport:
         self._dial(name)
 
     def broken(self) -> list[str]:
-        names, self._broken = self._broken, []
+        names = self._broken
+        self._broken = []
         return names
 
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
@@ -245,7 +248,8 @@ class ZmqTransport:
 
     def _drain(self, socket: zmq.Socket[bytes], arrived: list[tuple[str, list[Frame]]]) -> None:
         """Take a batch of messages. It ends early at as many frames as one message may have: each costs memory."""
-        name, frames_left = self._names.get(socket), self._frame_limit
+        name = self._names.get(socket)
+        frames_left = self._frame_limit
         for _ in range(_BATCH):
             try:
                 first = socket.recv(_NOBLOCK, copy=False)

@@ -17,7 +17,8 @@ import zmq
 
 from kvstore.network.zmq_monitor import Socket
 
-_EVENTS, _READABLE = int(zmq.EVENTS), int(zmq.POLLIN)
+_EVENTS = int(zmq.EVENTS)
+_READABLE = int(zmq.POLLIN)
 
 
 class Poller:

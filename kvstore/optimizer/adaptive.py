@@ -51,8 +51,12 @@ class Adam(ElementwiseRule[AdamParams]):
 
     def direction(self, grad: Array, state: State, rates: Rates) -> Any:
         """Take g into the moments, and write lr_t * mean / (sqrt(var) + epsilon) in its place."""
-        number, params, mean, var = grad.dtype.type, self.params, state["mean"], state["var"]
-        beta1, beta2 = number(params.beta1), number(params.beta2)
+        number = grad.dtype.type
+        params = self.params
+        mean = state["mean"]
+        var = state["var"]
+        beta1 = number(params.beta1)
+        beta2 = number(params.beta2)
         mean *= beta1
         mean += grad * (number(1) - beta1)
         var *= beta2
@@ -91,7 +95,8 @@ class AdaGrad(ElementwiseRule[AdaGradParams]):
     buffers = ("history",)
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        number, history = value.dtype.type, state["history"]
+        number = value.dtype.type
+        history = state["history"]
         grad = self.rescale(grad)
         history += grad * grad
         grad /= np.sqrt(history + number(self.params.eps))
@@ -138,7 +143,8 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
 
     def plain(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Hinton's version."""
-        number, squares = value.dtype.type, state["n"]
+        number = value.dtype.type
+        squares = state["n"]
         gamma1 = number(self.params.gamma1)
         squares *= gamma1
         squares += grad * grad * (number(1) - gamma1)
@@ -150,7 +156,10 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
 
     def centered(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         """Graves's version."""
-        number, squares, mean, delta = value.dtype.type, state["n"], state["g"], state["delta"]
+        number = value.dtype.type
+        squares = state["n"]
+        mean = state["g"]
+        delta = state["delta"]
         gamma1 = number(self.params.gamma1)
         share = grad * (number(1) - gamma1)
         mean *= gamma1

@@ -19,9 +19,15 @@ from kvstore.optimizer.rules import ElementwiseRule, Nag, Sgd, Signum, Test
 from kvstore.optimizer.spec import Array, Optimizer, OptimizerSpec, create_optimizer, spec_from_json, spec_to_json
 
 REPLAYED: dict[str, type[ElementwiseRule[Any]]] = {
-    "sgd": Sgd, "nag": Nag, "signum": Signum, "test": Test,
-    "adam": Adam, "adamw": AdamW, "adagrad": AdaGrad, "rmsprop": RmsProp,
-}  # fmt: skip
+    "sgd": Sgd,
+    "nag": Nag,
+    "signum": Signum,
+    "test": Test,
+    "adam": Adam,
+    "adamw": AdamW,
+    "adagrad": AdaGrad,
+    "rmsprop": RmsProp,
+}
 
 
 def is_replayable(rule: Optimizer[Any]) -> TypeGuard[ElementwiseRule[Any]]:

@@ -103,7 +103,8 @@ class Sgd(MomentumRule[MomentumParams]):
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         number = value.dtype.type
-        lr, wd = number(rates.lr), number(rates.wd)
+        lr = number(rates.lr)
+        wd = number(rates.wd)
         if self.params.clip_gradient is None:
             grad *= lr * number(self.params.rescale_grad)
         else:
@@ -130,7 +131,10 @@ class Nag(Sgd):
         if not self.params.momentum:
             return super().apply(value, grad, state, rates)
         number = value.dtype.type
-        lr, wd, factor, momentum = number(rates.lr), number(rates.wd), number(self.params.momentum), state["momentum"]
+        lr = number(rates.lr)
+        wd = number(rates.wd)
+        factor = number(self.params.momentum)
+        momentum = state["momentum"]
         momentum *= factor
         self.rescale(grad)
         ahead = (value * wd + grad) * lr
@@ -159,10 +163,13 @@ class Signum(MomentumRule[SignumParams]):
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         number = value.dtype.type
-        lr, one, shrink = number(rates.lr), number(1), number(self.params.wd_lh)
+        lr = number(rates.lr)
+        one = number(1)
+        shrink = number(self.params.wd_lh)
         self.rescale(grad)
         if self.params.momentum:
-            factor, momentum = number(self.params.momentum), state["momentum"]
+            factor = number(self.params.momentum)
+            momentum = state["momentum"]
             momentum *= factor
             momentum -= value * ((one - factor) * number(rates.wd))
             momentum -= grad * (one - factor)

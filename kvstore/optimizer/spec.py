@@ -156,7 +156,8 @@ class Optimizer(ABC, Generic[P]):
 
         The schedule follows the largest update count of all keys, which may be above `step`.
         """
-        base, schedule = self.params.learning_rate, self.spec.schedule
+        base = self.params.learning_rate
+        schedule = self.spec.schedule
         return (schedule.rate(base, max(step, self._num_update)) if schedule else base) * multiplier(
             self.spec.lr_mult, key
         )
@@ -237,10 +238,12 @@ def find_optimizer(name: str) -> type[Optimizer[Any]]:
     if entry is None:
         from importlib.metadata import entry_points  # here, since it takes as long to import as all of ours
 
-        groups, key = (ENTRY_POINT_GROUP, OPTIMIZER_GROUP), _registered(name)
+        groups = (ENTRY_POINT_GROUP, OPTIMIZER_GROUP)
+        key = _registered(name)
         entry = next((found.value for group in groups for found in entry_points(group=group, name=key)), None)
     if entry is None:
-        near, in_torch = nearest_first(name, OPTIMIZERS), _registered(name) in ONLY_IN_TORCH
+        near = nearest_first(name, OPTIMIZERS)
+        in_torch = _registered(name) in ONLY_IN_TORCH
         hint = "; to use PyTorch's, wrap it in DistributedOptimizer." if in_torch else did_you_mean(name, near) or "."
         text = (
             f"unknown optimizer {name!r}{hint} Available: {', '.join(near)}. Register a custom class with "
@@ -291,7 +294,8 @@ def make_spec(
     if not isinstance(optimizer, str):
         allowed = "a name such as 'sgd', with its parameters as keywords; set_updater takes functions, on local stores"
         raise wrong_parameter("set_optimizer", "optimizer", optimizer, allowed)
-    struct, owner = find_optimizer(optimizer).Params, f"optimizer {optimizer!r}"
+    struct = find_optimizer(optimizer).Params
+    owner = f"optimizer {optimizer!r}"
     params = own_names(optimizer, params)  # None: not given, as in MXNet
     options = {name: params.pop(name) for name in params.keys() - set(struct.__struct_fields__)}
     lazy = convert_value(options.pop(LAZY_UPDATE, True), bool, LAZY_UPDATE, owner)

@@ -48,8 +48,12 @@ class Table:
     """
 
     def __init__(self, key: Key, template: Template, part: int = 0, parts: int = 1) -> None:
-        self.key, self.template, self.part, self.parts = key, template, part, parts
-        self.rows, self.width = len(range(part, template.shape[0], parts)), width_of(template.shape)
+        self.key = key
+        self.template = template
+        self.part = part
+        self.parts = parts
+        self.rows = len(range(part, template.shape[0], parts))
+        self.width = width_of(template.shape)
         self.master = np.zeros((self.rows, self.width), accumulator(template.dtype))
         self.state: State | None = None
         self._nonzero: Selection = slice(0, 0)
@@ -105,7 +109,8 @@ class Table:
         self._set_aside(slice(0, self.rows))
         gradient = np.zeros_like(self.master)
         gradient[total.ids] = total.values
-        value, flat = self.master.reshape(-1), gradient.reshape(-1)
+        value = self.master.reshape(-1)
+        flat = gradient.reshape(-1)
         spans = [slice(0, value.size)]
         if chunk_elements is not None and not rule.whole:
             chunks = range(chunk_count(value.size, chunk_elements))
@@ -122,10 +127,12 @@ class Table:
         return slice(0, self.rows)
 
     def _update_lazily(self, rule: Optimizer[Any], total: Rows, state: State, step: int) -> None:
-        ids, shape = total.ids, total.values.shape
+        ids = total.ids
+        shape = total.values.shape
         tables = {name: array.reshape(self.master.shape) for name, array in state.items()}
         gathered = {name: table.take(ids, axis=0).reshape(-1) for name, table in tables.items()}
-        value, gradient = self.master.take(ids, axis=0).reshape(-1), total.values.reshape(-1)
+        value = self.master.take(ids, axis=0).reshape(-1)
+        gradient = total.values.reshape(-1)
         new, gathered = rule.checked_update(self.key, self._shape_for(rule), 0, value, gradient, gathered, step)
         self.write(ids, new.reshape(shape))
         for name, table in tables.items():
@@ -176,14 +183,16 @@ class _Frozen:
     def set_aside(self, rows: NDArray) -> None:
         with self._lock:
             rows = rows[self._slots[rows] == 0]
-            start, self._used = self._used, self._used + rows.size
+            start = self._used
+            self._used = self._used + rows.size
             for name, array in self._live.items():
                 self._old[name][start : self._used] = array.take(rows, axis=0)
             self._slots[rows] = np.arange(start + 1, self._used + 1)
 
     def read(self, name: str, start: int, stop: int) -> NDArray:
         with self._lock:
-            rows, slots = self._live[name][start:stop].copy(), self._slots[start:stop]
+            rows = self._live[name][start:stop].copy()
+            slots = self._slots[start:stop]
             changed = np.flatnonzero(slots)
             rows[changed] = self._old[name][slots[changed] - 1]
         return rows

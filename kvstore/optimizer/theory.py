@@ -48,7 +48,8 @@ def make_bounded_spec(optimizer: Any, params: Mapping[str, Any], config: Config)
 
     Raises ConfigError: 'theory' is asked for, but staleness or smoothness is not set.
     """
-    bound, smoothness = updates_behind(config), config.smoothness
+    bound = updates_behind(config)
+    smoothness = config.smoothness
     largest = math.inf if bound is None or smoothness is None else largest_learning_rate(smoothness, bound)
     if asked := [name for name in ("learning_rate", "lr") if canonical(params.get(name), ["theory"]) == "theory"]:
         if largest == math.inf:

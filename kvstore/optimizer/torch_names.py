@@ -29,7 +29,8 @@ def translate(optimizer: str, fields: Collection[str], params: Mapping[str, obje
     Raises:
         ParameterError: a parameter is given under two names, or PyTorch's argument has no equivalent.
     """
-    owner, different = f"optimizer {optimizer!r}", _DIFFERENT.get(optimizer, {})
+    owner = f"optimizer {optimizer!r}"
+    different = _DIFFERENT.get(optimizer, {})
     same = _SAME | _OF_RULE.get(optimizer, {})
     translated: dict[str, object] = {}
     given_as: dict[str, str] = {}

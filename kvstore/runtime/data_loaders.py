@@ -74,7 +74,8 @@ def _serve_loaders() -> None:
     from multiprocessing import parent_process
 
     def has_ended() -> bool:
-        flag, parent = _exit_flag(), parent_process()
+        flag = _exit_flag()
+        parent = parent_process()
         return flag is None or flag.exists() or parent is None or not parent.is_alive()
 
     def in_child() -> None:

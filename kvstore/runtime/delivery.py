@@ -55,7 +55,8 @@ class Delivery(Handle):
 
     def __init__(self, arrival: Handle, write: Callable[[], Any], deliveries: Deliveries) -> None:
         super().__init__(arrival.what)
-        self._arrival, self._deliveries = arrival, deliveries
+        self._arrival = arrival
+        self._deliveries = deliveries
         self._write: Callable[[], Any] | None = write
 
     def done(self) -> bool:

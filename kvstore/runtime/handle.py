@@ -70,7 +70,8 @@ class Handle:
         Raises:
             OperationTimeoutError: `timeout` expired. The call keeps running, and you can wait for it again.
         """
-        timeout, started = convert_timeout(timeout, "wait"), time.perf_counter()
+        timeout = convert_timeout(timeout, "wait")
+        started = time.perf_counter()
         if not self.done():  # what has ended cannot be interrupted
             try:
                 with interruptible():
@@ -133,8 +134,11 @@ class Handle:
         with self._guard:
             if self._is_done:
                 return False
-            self._result, self._error, self._is_done = result, error, True
-            callbacks, self._callbacks = self._callbacks, ()
+            self._result = result
+            self._error = error
+            self._is_done = True
+            callbacks = self._callbacks
+            self._callbacks = ()
         for callback in callbacks:
             self._call(callback)
         return True

@@ -49,7 +49,8 @@ class _Held:
 
     def take_error(self) -> BaseException:
         """Return the deferred error and forget it: kept here, it would form a cycle with its traceback."""
-        error, self.error = self.error, None
+        error = self.error
+        self.error = None
         assert error is not None
         return error
 

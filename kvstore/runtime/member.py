@@ -169,7 +169,8 @@ class Member:
         return f"the scheduler at {self.scheduler} has been silent for {self._silence:.1f} s"
 
     def take_events(self) -> list[Event]:
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def concerns(self, message: Message) -> bool:
@@ -198,7 +199,8 @@ class Member:
             error = message.failure.to_error()
             if self.state in (ACTIVE, LEAVING) and not isinstance(error, ConfigError | JoinError | PeerLostError):
                 return []  # one message could not be read; that does not end the membership
-        self._answered, self._silence = True, 0.0
+        self._answered = True
+        self._silence = 0.0
         if self.state in (LEFT, FAILED):
             return []  # was in flight at the end
         match message:
@@ -242,10 +244,14 @@ class Member:
 
     def _beat(self, now: float) -> Beat:
         return Beat(
-            trains=self.trains, holds_model=self.holds_model, activity=self.peer_wait.activity(now),
-            fingerprints=self._take_fingerprints(), report=self.report(), step=self.step(),
+            trains=self.trains,
+            holds_model=self.holds_model,
+            activity=self.peer_wait.activity(now),
+            fingerprints=self._take_fingerprints(),
+            report=self.report(),
+            step=self.step(),
             since_exception=None if (raised_at := self.raised_at()) is None else now - raised_at,
-        )  # fmt: skip
+        )
 
     def send_fingerprints(self, fingerprints: dict[str, list[float]]) -> None:
         """Let the next heartbeat carry those of this worker's first pushes. Any thread may call it."""
@@ -317,9 +323,14 @@ class Member:
 
     def _begin(self, message: Start) -> list[Action]:
         first = not self.joined
-        self.state, self.waiting_text, self._pause = ACTIVE, "", 1
-        self.rank, self.job, self.servers = message.rank, message.job, list(message.servers)
-        self.min_workers, self.incarnation = message.min_workers, message.incarnation
+        self.state = ACTIVE
+        self.waiting_text = ""
+        self._pause = 1
+        self.rank = message.rank
+        self.job = message.job
+        self.servers = list(message.servers)
+        self.min_workers = message.min_workers
+        self.incarnation = message.incarnation
         if first or self.returns:
             self._events.append(message)
         self._update_roster(message.roster)
@@ -367,12 +378,14 @@ class Member:
     def drop_out(self, error: KVStoreError) -> None:
         """The job refused, removed or lost this process. It joins again where it may, else it has left or failed."""
         if not self._may_return(error):
-            self.state, self.error = FAILED, error
+            self.state = FAILED
+            self.error = error
             self._events.append(error)
         elif self.state is LEAVING:  # the scheduler ends with the last process, whose answer may have been lost
             self.state = LEFT
         else:
-            self.state, self.waiting_text = JOINING, f"{error.text}; trying to join again"
+            self.state = JOINING
+            self.waiting_text = f"{error.text}; trying to join again"
 
     @property
     def _patience(self) -> float:

@@ -60,15 +60,20 @@ class PeerWait:
         elif self.stall is not None:
             state = f"alive and busy. The limit is {self._limit:g} s (KVSTORE_PEER_TIMEOUT)"
             if notice.starting and self._has_default_limit:
-                state, self._extended_at = "still starting", now
+                state = "still starting"
+                self._extended_at = now
             since = self._since(self.stall)
             pause = min(max(self._logged_at - since, FIRST_LOG), LONGEST_LOG_PAUSE)
             if now >= max(since, self._logged_at) + pause:
                 self._logged_at = now
                 log.warning(
                     "%s has waited %.0f s in %s: %s %s",
-                    who, now - since, self.stall.what, _subject(notice.busy), state,
-                )  # fmt: skip
+                    who,
+                    now - since,
+                    self.stall.what,
+                    _subject(notice.busy),
+                    state,
+                )
 
     def _since(self, stall: Stall) -> float:
         return max(stall.since, self._transferred_at)

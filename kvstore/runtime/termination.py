@@ -159,7 +159,8 @@ class Watch:
     def close(self) -> None:
         """Wait for a `save` that has begun. If that signal is fatal, this does not return."""
         global _watcher
-        watcher, self._watcher = self._watcher, None
+        watcher = self._watcher
+        self._watcher = None
         if watcher is None or watcher is not _watcher:
             return
         watcher.wait_until_saved()
@@ -197,7 +198,8 @@ def _forget_in_child() -> None:
     """A forked process has no thread to end it, and its signals are not its parent's."""
     global _watcher
     BEFORE_DEATH.clear()
-    watcher, _watcher = _watcher, None
+    watcher = _watcher
+    _watcher = None
     if watcher is not None:
         if watcher.is_installed():
             outlive_parent_if_loader(PATIENCE)

@@ -82,7 +82,8 @@ class StateMachineThread(Generic[M]):
         """
         if os.environ.get("DMLC_ROLE") and not log.isEnabledFor(logging.DEBUG):  # a launcher started this program
             report_briefly()
-        config, has_finished = self._config, self._command.read() is CommandState.FINISHED
+        config = self._config
+        has_finished = self._command.read() is CommandState.FINISHED
         # A script may leave an elastic or gossip job early, and return while the others train.
         may_return = (config.max_workers or not config.num_servers) and not config.local_steps
         if has_finished and not may_return:
@@ -110,11 +111,13 @@ class StateMachineThread(Generic[M]):
             if has_finished and member.silence_text:  # the scheduler has exited with the job's last worker
                 raise ConfigError(SECOND_STAGE)
             refusal = self._why_refused()
-            reason, now = refusal or member.waiting_text, time.monotonic()
+            reason = refusal or member.waiting_text
+            now = time.monotonic()
             if reason != last_reason or now >= said_at + LONGEST_LOG_PAUSE:
                 say = log.warning if refusal else inform
                 say("waiting to join the job: %s", reason)
-                last_reason, said_at = reason, now
+                last_reason = reason
+                said_at = now
             if math.isfinite(member.waits_since):
                 began = member.waits_since
             if now > began + timeout:  # the state machine times out first
@@ -202,7 +205,8 @@ class StateMachineThread(Generic[M]):
     def _serve(self, transport: Transport) -> None:
         loop = Loop.for_job(self._config, self.state_machine, transport)
         loop.perform(self.state_machine.member.join(time.monotonic()))
-        member, display = self.state_machine.member, TransferDisplay(self._config.progress)
+        member = self.state_machine.member
+        display = TransferDisplay(self._config.progress)
         next_look = 0.0
         while not (self._stop.is_set() or self.state_machine.finished or (member.error and not member.joined)):
             is_active = loop.step(LINGER if self._is_attentive else CHECK_EVERY) or bool(self._tasks)
@@ -222,7 +226,8 @@ class StateMachineThread(Generic[M]):
     def _work(self, loop: Loop) -> None:
         while self._tasks:
             task, on_failure, lingered = self._tasks.popleft()
-            handlers, now = [on_failure], time.monotonic()
+            handlers = [on_failure]
+            now = time.monotonic()
             try:
                 actions = list(task(now))
                 while lingered and self._tasks and self._tasks[0][2]:

@@ -36,7 +36,11 @@ log = logging.getLogger("kvstore")
 
 MOST = 500_000  # steps that one process keeps: some 100 MB
 TOGETHER = 1e-3  # sums of a group that are fewer seconds apart than this are shown as one
-ENCODE, SEND, WAIT, DECODE, SUM = "encode", "send", "wait", "decode", "sum"
+ENCODE = "encode"
+SEND = "send"
+WAIT = "wait"
+DECODE = "decode"
+SUM = "sum"
 
 
 class Step(NamedTuple):
@@ -81,7 +85,8 @@ class Trace:
 
     def write(self, job: str, role: Role, rank: int) -> None:
         """Add what was kept to the job's file; that of another job is replaced. What goes wrong is logged."""
-        steps, self._steps = self._steps, []
+        steps = self._steps
+        self._steps = []
         if not steps:
             return
         number = rank if role is Role.WORKER else 100_000 + rank  # its pid in the trace: unlike any worker's
@@ -146,10 +151,18 @@ def chrome(events: Sequence[Step], process: str, number: int, offset: float) -> 
     for event in events:
         # Round both ends rather than the duration, so that nested events stay nested.
         start, end = (round(1e6 * (seconds + offset)) for seconds in (event.start, event.end))
-        records.append({
-            "name": event.name, "cat": "gradkv", "ph": "X", "pid": number, "tid": rows[event.key], "ts": start,
-            "dur": end - start, "args": {"round": event.round},
-        })  # fmt: skip
+        records.append(
+            {
+                "name": event.name,
+                "cat": "gradkv",
+                "ph": "X",
+                "pid": number,
+                "tid": rows[event.key],
+                "ts": start,
+                "dur": end - start,
+                "args": {"round": event.round},
+            }
+        )
     return records
 
 

@@ -35,7 +35,8 @@ class TransferDisplay:
 
     def show(self, transfer: Transfer | None, who: str, now: float) -> None:
         """Bring the display up to date; None says that no transfer is in progress."""
-        shown, bar = self._shown, self._mode == "bar"
+        shown = self._shown
+        bar = self._mode == "bar"
         if shown is not None and (transfer is None or transfer.started != shown.started):
             self._shown, self._next = None, now + shown.quiet  # a step may consist of many late calls
             text = f"{who}: {shown.what} finished after {now - shown.started:.0f} s"
@@ -48,7 +49,8 @@ class TransferDisplay:
         seconds = now - transfer.started
         if seconds < max(transfer.quiet, BAR_AFTER if bar else LOG_AFTER):
             return
-        self._shown, self._next = transfer, now + (REDRAW if bar else seconds)
+        self._shown = transfer
+        self._next = now + (REDRAW if bar else seconds)
         share = min(transfer.share, 1.0)
         state = f"{share:.0%}, {seconds * (1 - share) / share:.0f} s left"
         if bar:

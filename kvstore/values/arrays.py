@@ -323,8 +323,9 @@ def _kind(array: Any, key: Key) -> str:
         raise NotSupportedError(
             f"the value for key {key!r} is a {type(array).__name__}: this sparse or masked array is not supported "
             "here. Pass a dense array. init, broadcast and push also take rows: kvstore.RowSparse(row_ids, rows, "
-            "shape), or tensor.to_dense().to_sparse(1)", key=key,
-        )  # fmt: skip
+            "shape), or tensor.to_dense().to_sparse(1)",
+            key=key,
+        )
     for base in type(array).__mro__:
         kind = _KINDS.get(base.__module__.partition(".")[0])
         if kind is not None:
@@ -426,8 +427,9 @@ def _target(out: Any, kind: str, key: Key) -> NDArray:
             return host if np.may_share_memory(host, view) else view
     raise ArrayError(
         f"out for key {key!r} is a {type(out).__name__}, which cannot be written in place: pass a view of it, such as "
-        "cupy.from_dlpack(out) or torch.from_dlpack(out), or use the value that pull returns", key=key,
-    )  # fmt: skip
+        "cupy.from_dlpack(out) or torch.from_dlpack(out), or use the value that pull returns",
+        key=key,
+    )
 
 
 def _torch_host(tensor: Any) -> NDArray:

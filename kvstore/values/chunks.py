@@ -58,7 +58,8 @@ class Placement:
         fullest server holds least is chosen. Place large keys first where possible: small ones then fill the gaps.
         """
         if key not in self.first:
-            servers, more = len(self.load), len(sizes) % len(self.load)
+            servers = len(self.load)
+            more = len(sizes) % len(self.load)
             loads = self.load * 2  # the list twice, so that a slice can wrap around
             first = self.first[key] = min(range(servers), key=lambda first: max(loads[first : first + more], default=0))
             for chunk, size in enumerate(sizes):

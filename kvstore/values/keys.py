@@ -28,7 +28,8 @@ MOST_GROUPS = 12
 """Reports and traces show a model's keys in at most this many groups."""
 NAME_THEM = "give each mapping in a list a name, for example with dict(enumerate(parameters))"
 _PLAIN_KEYS = frozenset({int, str})
-_LEAST, _GREATEST = -(2**63), 2**63 - 1
+_LEAST = -(2**63)
+_GREATEST = 2**63 - 1
 
 
 def check_key(key: object) -> Key:
@@ -290,13 +291,15 @@ class KeyTable(dict[Key, K]):
             if not entry.template.row_sparse:
                 raise NotSupportedError(
                     f"{what} needs a row-sparse key, but key {name!r} is dense: initialize it with "
-                    f"kv.init({name!r}, kvstore.RowSparse.from_dense(table))", key=name,
-                )  # fmt: skip
+                    f"kv.init({name!r}, kvstore.RowSparse.from_dense(table))",
+                    key=name,
+                )
         return entries
 
     def with_row_ids(self, key: object, out: Any, row_ids: Any) -> list[tuple[K, list[Any], NDArray]]:
         """Return the keys of a `row_sparse_pull`, each with its outs and its distinct row ids, ascending."""
-        what, names = "row_sparse_pull", keys_of(key)
+        what = "row_sparse_pull"
+        names = keys_of(key)
         self.row_sparse(key, what)
         if isinstance(row_ids, Mapping):
             if set(keys_of(row_ids)) != set(names):

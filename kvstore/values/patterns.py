@@ -96,8 +96,10 @@ def _warn(argument: str, unmatched: list[str], names: Collection[str]) -> None:
         similar = ", ".join(map(repr, nearest_first(pattern, names)[:_NAMES_SHOWN]))
         log.warning(
             "%s: the pattern %r matches no key so far: correct or remove it. The most similar keys are %s",
-            argument, pattern, similar,
-        )  # fmt: skip
+            argument,
+            pattern,
+            similar,
+        )
     if others := unmatched[MAX_WARNINGS:]:
         log.warning("%s: %d more patterns match no key, the first of which is %r", argument, len(others), others[0])
 

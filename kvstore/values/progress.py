@@ -47,7 +47,8 @@ class Logged:
     def take(self) -> dict[str, float]:
         """Return the mean of what came since the last call, by name."""
         with self._guard:
-            untold, self._untold = self._untold, {}
+            untold = self._untold
+            self._untold = {}
         return {name: total / count for name, (total, count) in untold.items()}
 
 

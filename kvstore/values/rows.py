@@ -98,8 +98,9 @@ def describe_value(value: Any, key: Key, widest: int = 2**62) -> Template:
     if not shape or not 0 < width_of(shape) <= widest or shape[0] > MOST_ROWS:
         raise NotSupportedError(
             f"key {key!r} of shape {shape} cannot be row-sparse: that needs a shape (rows, ...) with at most 2**32 "
-            f"rows of 1 to {widest} elements (chunk_elements); use a dense key", key=key,
-        )  # fmt: skip
+            f"rows of 1 to {widest} elements (chunk_elements); use a dense key",
+            key=key,
+        )
     return replace(template, row_sparse=True)
 
 
@@ -114,15 +115,17 @@ def _unpacked(value: Any, key: Key) -> RowSparse:
     """Return a torch COO tensor as `RowSparse`, without coalescing it."""
     if isinstance(value, RowSparse):
         return value
-    tensor, shape = value.detach(), tuple(value.shape)
+    tensor = value.detach()
+    shape = tuple(value.shape)
     indices, values = indices_and_values(tensor)
     if not len(values):
         return RowSparse([], values.reshape(0, *shape[1:]), shape)
     if tensor.sparse_dim() != 1:
         raise NotSupportedError(
             f"the COO tensor for key {key!r} has {tensor.sparse_dim()} sparse dimensions, but only rows can be sparse: "
-            "convert it with .to_dense().to_sparse(1)", key=key,
-        )  # fmt: skip
+            "convert it with .to_dense().to_sparse(1)",
+            key=key,
+        )
     return RowSparse(indices[0], values, shape)
 
 
@@ -173,7 +176,8 @@ def rows_of(template: Template, values: Sequence[Any], key: Key, what: str) -> R
 
 
 def _coalesced(template: Template, value: Any, key: Key, what: str) -> Rows:
-    count, width = template.shape[0] if template.shape else 0, width_of(template.shape)
+    count = template.shape[0] if template.shape else 0
+    width = width_of(template.shape)
     if not is_row_sparse(value):
         check_match(template, value, key, what)
         return Rows(np.arange(count), host_view(value, key, template.dtype).reshape(count, width))
@@ -184,12 +188,14 @@ def _coalesced(template: Template, value: Any, key: Key, what: str) -> Rows:
     ids = checked_ids(sparse.indices, count, key, what)
     if not ids.size and isinstance(sparse.values, list | tuple) and not sparse.values:
         return Rows(ids, np.empty((0, width), template.dtype))
-    rows, shape = host_view(sparse.values, key, template.dtype), (ids.size, *template.shape[1:])
+    rows = host_view(sparse.values, key, template.dtype)
+    shape = (ids.size, *template.shape[1:])
     if (rows.shape, rows.dtype) != (shape, template.dtype):
         raise ArrayError(
             f"{what} of key {key!r}: {ids.size} row ids need values of shape {shape} and dtype {template.dtype.name}, "
-            f"got {rows.shape} and {rows.dtype.name}", key=key,
-        )  # fmt: skip
+            f"got {rows.shape} and {rows.dtype.name}",
+            key=key,
+        )
     rows = rows.reshape(ids.size, width)
     if (ids[1:] > ids[:-1]).all():
         return Rows(ids, rows)
@@ -297,7 +303,8 @@ def ids_from_frame(frame: Frame, count: int) -> NDArray:
 
 def rows_from_frame(frame: Frame, template: Template, count: int) -> Rows:
     """Return the rows of a frame, whose values are a view of it. Raises PayloadError."""
-    data, width = memoryview(frame).cast("B") if len(frame) else b"", width_of(template.shape)
+    data = memoryview(frame).cast("B") if len(frame) else b""
+    width = width_of(template.shape)
     rows, rest = divmod(len(data), 4 + width * template.dtype.itemsize)
     if rest:
         raise PayloadError(f"{len(data)} bytes are not a whole number of rows of {width} {template.dtype.name}")

@@ -33,10 +33,15 @@ from kvstore.values.dtypes import from_bytes, named_dtype
 
 Arrays: TypeAlias = dict[str, np.ndarray[Any, Any]]
 
-VALUE, MASTER, UNSENT, RESIDUAL = "value", "master", "unsent", "residual"
-OPTIMIZER, CODEC = "state/", "codec/"
+VALUE = "value"
+MASTER = "master"
+UNSENT = "unsent"
+RESIDUAL = "residual"
+OPTIMIZER = "state/"
+CODEC = "codec/"
 INCREMENTS = "codec/kept"
-SERVER_INCREMENTS, LOCAL_INCREMENTS = f"{INCREMENTS}:", f"{INCREMENTS}/"
+SERVER_INCREMENTS = f"{INCREMENTS}:"
+LOCAL_INCREMENTS = f"{INCREMENTS}/"
 ON_SERVERS = (VALUE, MASTER, UNSENT, OPTIMIZER, SERVER_INCREMENTS)
 """The names of arrays that servers hold begin with one of these."""
 

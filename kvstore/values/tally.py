@@ -12,12 +12,12 @@ TOLERATED_SHORTFALL = 0.05
 
 class Tally(Entry, frozen=True):
     """Attributes:
-        trained: what completed rounds have merged into the model, repeats included.
-        missed: the part of `asked` that no round has merged.
-        is_stopped: the job has not reached its last step, so if it ends now, its script has stopped it.
-        repeated: the part of a partial last epoch for which the job has trained on repeats instead of new samples.
-        is_at_limit: the script has stopped it at the step that its loader's length implied, so not on purpose.
-    """  # fmt: skip
+    trained: what completed rounds have merged into the model, repeats included.
+    missed: the part of `asked` that no round has merged.
+    is_stopped: the job has not reached its last step, so if it ends now, its script has stopped it.
+    repeated: the part of a partial last epoch for which the job has trained on repeats instead of new samples.
+    is_at_limit: the script has stopped it at the step that its loader's length implied, so not on purpose.
+    """
 
     unit: Literal["samples", "batches", "steps"]
     asked: Count

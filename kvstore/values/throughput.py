@@ -40,7 +40,8 @@ def multiple_of_fastest(measured: Sequence[Throughput]) -> tuple[float, int] | N
 
     The machines' clocks cannot be compared, so the job's time is that of the worker which has seen most of it.
     """
-    best, finished = fastest(measured), [one for one in measured if one.job_samples and one.job_seconds > 0]
+    best = fastest(measured)
+    finished = [one for one in measured if one.job_samples and one.job_seconds > 0]
     if best is None or best.rate <= 0 or not finished:
         return None
     witness = max(finished, key=lambda one: (one.job_samples, one.job_seconds))
@@ -81,13 +82,16 @@ class ThroughputMeter:
         self._first_samples = 0.0
         self._began: float | None = None
         self._trained_before: int | None = None
-        self._job_samples, self._job_seconds = 0, 0.0
+        self._job_samples = 0
+        self._job_seconds = 0.0
 
     def note_step(self, step: int, samples: float, seconds: float, is_alone: bool, now: float) -> None:
         """`seconds` excludes rounds. The first step includes the start-up, so it counts as a usual one."""
         self._job_samples = 0
         if self._began is None:
-            self._began, self._first_step, self._first_samples = now, step, samples
+            self._began = now
+            self._first_step = step
+            self._first_samples = samples
         elif seconds > 0:
             self._kinds[samples, is_alone].add(seconds)
 

@@ -40,7 +40,8 @@ class Bridges:
 
     def failed(self, pair: tuple[int, int], round: int, reason: str) -> None:
         failures = self._failures.setdefault(pair, _Failures([]))
-        failures.rounds, failures.reason = [*failures.rounds, round][:FAILED_ROUNDS], reason
+        failures.rounds = [*failures.rounds, round][:FAILED_ROUNDS]
+        failures.reason = reason
 
     def leave(self, rank: int) -> None:
         self._failures = {pair: failures for pair, failures in self._failures.items() if rank not in pair}

@@ -118,7 +118,8 @@ class Coordinator(Membership):
 
     def resume(self, journal: Journal, now: float) -> None:
         """Take the place of the coordinator that wrote the journal; workers count as silent until they return."""
-        self.started, self.ranks = True, journal.ranks
+        self.started = True
+        self.ranks = journal.ranks
         for known in journal.workers:
             worker = self.workers.slot(known.rank)
             self.table.apply(worker, Event.RESTORE, now)
@@ -299,7 +300,8 @@ class Coordinator(Membership):
 
     def _confirm_outage(self, worker: Worker, report: Unreachable, now: float) -> list[Action]:
         """Tell all workers if the peer was alive at two reports in a row. At the first, it may have just woken up."""
-        peer, beat = self.workers.get(report.peer.rank), self.config.heartbeat
+        peer = self.workers.get(report.peer.rank)
+        beat = self.config.heartbeat
         previous = worker.unanswered.pop(report.peer.rank, None)
         if peer is None or not peer.is_live or now - peer.last_seen > 2 * beat:
             return []

@@ -123,7 +123,8 @@ class Gathering:
 
     def _has_come(self, rank: int) -> bool:
         """Return whether a worker of the tree has got what comes down it, or waits for that no longer."""
-        place, result = self.tree[rank], self.results.get(rank)
+        place = self.tree[rank]
+        result = self.results.get(rank)
         if rank not in self.calls:
             return True
         return result is not None and (result == place.result or result.attempt == place.attempt)
@@ -150,12 +151,16 @@ class Gathering:
         parents = fast_tree(self._links(ranks))
         self.tree = {
             rank: Gather(
-                attempt=self.attempt, round=round, sums=sums, result=result, undo=self.workers[rank].undo,
+                attempt=self.attempt,
+                round=round,
+                sums=sums,
+                result=result,
+                undo=self.workers[rank].undo,
                 parent=peers[parents[place]] if place else None,
                 children=[peers[child] for child, parent in parents.items() if parent == place],
             )
             for place, rank in enumerate(ranks)
-        }  # fmt: skip
+        }
         return list(self.tree.items())
 
     def _links(self, ranks: Sequence[int]) -> NDArray[np.float64]:

@@ -46,7 +46,9 @@ def spanning_forest(weights: NDArray[np.float64]) -> list[tuple[int, int]]:
     Args:
         weights: (n, n), symmetric; 0 where there is no edge.
     """
-    best, near, outside = np.zeros(len(weights)), np.zeros(len(weights), np.intp), np.ones(len(weights), bool)
+    best = np.zeros(len(weights))
+    near = np.zeros(len(weights), np.intp)
+    outside = np.ones(len(weights), bool)
     edges = []
     for _ in range(len(weights)):
         new = int(np.where(outside, best, -1).argmax())
@@ -54,7 +56,8 @@ def spanning_forest(weights: NDArray[np.float64]) -> list[tuple[int, int]]:
         if best[new] > 0:
             edges.append((int(near[new]), new))
         closer = outside & (weights[new] > best)
-        best[closer], near[closer] = weights[new, closer], new
+        best[closer] = weights[new, closer]
+        near[closer] = new
     return edges
 
 
@@ -65,7 +68,8 @@ def fast_tree(speeds: NDArray[np.float64]) -> dict[int, int]:
     give a binary tree, so that noise in the speeds makes neither a chain nor a star.
     """
     parents: dict[int, int] = {}
-    best, children = speeds[0], np.zeros(len(speeds), np.intp)
+    best = speeds[0]
+    children = np.zeros(len(speeds), np.intp)
     outside = np.arange(len(speeds)) > 0
     while outside.any():
         enough = best[outside].max() / 2

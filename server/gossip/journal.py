@@ -90,16 +90,20 @@ class JournalFile:
     """
 
     def __init__(self, path: Path, note: Callable[[], Journal | None], final: Callable[[], Result | None]) -> None:
-        self._path, self._note, self._final = path, note, final
+        self._path = path
+        self._note = note
+        self._final = final
         self._next = 0.0
         self._written: Result | None = None
 
     def update(self) -> None:
         """Write the file if it is time. A failure is only logged, since the job can go on without a journal."""
-        now, final = time.monotonic(), self._final()
+        now = time.monotonic()
+        final = self._final()
         if now < self._next and final == self._written:
             return
-        self._next, self._written = now + EVERY, final
+        self._next = now + EVERY
+        self._written = final
         journal = self._note()
         if journal is not None:
             try:

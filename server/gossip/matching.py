@@ -46,7 +46,9 @@ class Matcher:
     """Chooses the pairs of each round, and remembers who met lately. After a restart, `join` all workers again."""
 
     def __init__(self, seed: int, t_thres: int, variant: str = "bridge") -> None:
-        self._seed, self._t_thres, self._variant = seed, t_thres, variant
+        self._seed = seed
+        self._t_thres = t_thres
+        self._variant = variant
         self._joined: dict[int, int] = {}
         self._idled: dict[int, int] = {}  # the round in which a worker idled last, or joined
         self._met: dict[tuple[int, int], int] = {}  # the round in which a pair met last
@@ -70,17 +72,20 @@ class Matcher:
             threshold: links faster than this are preferred; the unit of `speeds`.
         """
         order = shuffled(self._seed, round, Purpose.PAIRS, len(members))
-        ranks, speeds = np.asarray(members, np.int64)[order], speeds[np.ix_(order, order)]
+        ranks = np.asarray(members, np.int64)[order]
+        speeds = speeds[np.ix_(order, order)]
         speeds = np.where(np.isnan(speeds), _UNKNOWN, speeds)
         np.fill_diagonal(speeds, 0)
         self._met = {pair: met for pair, met in self._met.items() if met > round - self._t_thres}
-        labels, groups = parts(speeds > 0), parts(self._recent(ranks))
+        labels = parts(speeds > 0)
+        groups = parts(self._recent(ranks))
         settled = np.array([self._joined[rank] <= round - self._t_thres for rank in ranks.tolist()], bool)
         pairs: list[tuple[int, int]] = []
         reconnect = False
         for part in range(labels.max(initial=-1) + 1):
             for block in blocks(np.flatnonzero(labels == part)):
-                links, apart = speeds[np.ix_(block, block)], len(np.unique(groups[block][settled[block]])) > 1
+                links = speeds[np.ix_(block, block)]
+                apart = len(np.unique(groups[block][settled[block]])) > 1
                 reconnect |= apart
                 preferred = (links > max(threshold, _UNKNOWN)).astype(np.int64)
                 if apart:
@@ -127,7 +132,8 @@ class Matcher:
         preferred links. Last, the idle worker is the one that has not idled for the longest time. The factors count**4,
         count**2 and 1 let each aim outweigh the later ones; the final + 1 keeps a usable link above 0.
         """
-        count, idled = len(ranks), np.array([self._idled[rank] for rank in ranks.tolist()])
+        count = len(ranks)
+        idled = np.array([self._idled[rank] for rank in ranks.tolist()])
         needs = np.where(idled == self._last, count**4, 1)
         needs[idled.argmin()] = 0
         return usable * (needs[:, None] + needs + count**2 * preferred + 1)

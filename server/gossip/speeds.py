@@ -24,7 +24,9 @@ STALE_AFTER, RETRY_AFTER, PROBE_EVERY = 1000, 5, 50
 MEASURE_ALL = 128
 """In jobs of up to this many workers, a new one measures every link; in larger ones, as many as connect it well."""
 
-_SAMPLES, _SMOOTHING, _MOST_DOUBLINGS = 5, 0.3, 6
+_SAMPLES = 5
+_SMOOTHING = 0.3
+_MOST_DOUBLINGS = 6
 _LINK = np.dtype([("samples", "f8", _SAMPLES), ("speed", "f8"), ("until", "i8"), ("failures", "i8")])
 """One direction of a link. The newest sample comes first. It is valid up to round `until`, which is 0 if unmeasured."""
 
@@ -69,9 +71,12 @@ class SpeedBook:
             return
         samples = [min(speed, HIGHEST), *link["samples"].tolist()][:_SAMPLES]
         known = sorted(sample for sample in samples if sample)
-        median, old = known[(len(known) - 1) // 2], float(link["speed"])
+        median = known[(len(known) - 1) // 2]
+        old = float(link["speed"])
         link["speed"] = old + _SMOOTHING * (median - old) if old else median
-        link["samples"], link["until"], link["failures"] = samples, round + STALE_AFTER, 0
+        link["samples"] = samples
+        link["until"] = round + STALE_AFTER
+        link["failures"] = 0
 
     def matrix(self, members: Sequence[int], round: int) -> NDArray[np.float64]:
         """Speeds between `members`, in their order: symmetric; NaN: unknown, 0: unreachable. The diagonal is 0."""
@@ -127,7 +132,8 @@ def choose_threshold(b_thres: float | Literal["auto"], speeds: NDArray[np.float6
     if b_thres != "auto":
         return b_thres * 1e6
     known = np.nan_to_num(speeds)
-    measured, usable = len(speeds) - np.isnan(speeds).sum(axis=0), (known > 0).sum(axis=0)
+    measured = len(speeds) - np.isnan(speeds).sum(axis=0)
+    usable = (known > 0).sum(axis=0)
     needed = np.minimum(np.maximum(3, -(-measured // 4)), usable)
     ascending = np.sort(known, axis=0)
     lowest = [ascending[-count, worker] for worker, count in enumerate(needed) if count]

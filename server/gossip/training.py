@@ -54,7 +54,8 @@ class Training:
     """
 
     def __init__(self, config: Config, settings: str, workers: Workers) -> None:
-        self.settings_text, self.settings = settings, msgspec.json.decode(settings, type=GossipSettings)
+        self.settings_text = settings
+        self.settings = msgspec.json.decode(settings, type=GossipSettings)
         self.schema = ""
         self.round = 0
         self.in_progress = False
@@ -78,7 +79,9 @@ class Training:
 
     def resume(self, journal: Journal, now: float) -> None:
         """Go on after another coordinator, once its workers have come back, or some beats later."""
-        self.schema, self.round, self.gathering.final = journal.schema, journal.round, journal.final
+        self.schema = journal.schema
+        self.round = journal.round
+        self.gathering.final = journal.final
         self._wait({known.rank: RETURN_BEATS * self._config.heartbeat for known in journal.workers}, now)
 
     @property
@@ -135,7 +138,8 @@ class Training:
                     f"{self.round}"
                 )
             return  # reported twice
-        worker.open_round, worker.undo = None, False
+        worker.open_round = None
+        worker.undo = False
         worker.loss = worker.loss if message.loss is None else message.loss
         if worker.rank in self.waiting:
             self.waiting.discard(worker.rank)
@@ -182,7 +186,9 @@ class Training:
 
     def _wait(self, seconds: dict[int, float], now: float) -> None:
         """Begin to wait for some ranks, each for its own number of seconds."""
-        self.in_progress, self.waiting, self._ends = True, set(seconds), {}
+        self.in_progress = True
+        self.waiting = set(seconds)
+        self._ends = {}
         self._begun, self._deadlines, self._extended = now, {rank: now + wait for rank, wait in seconds.items()}, {}
 
     def _deadline(self, rank: int) -> float:
@@ -201,7 +207,8 @@ class Training:
                 self._workers[rank].phase = Phase.SUSPECT
         if self._ends and not self.waiting:
             self._taken.append(now - self._begun)
-        self.in_progress, self.waiting = False, set()
+        self.in_progress = False
+        self.waiting = set()
         reports = [self._ends[rank] for rank in sorted(self._ends)]
         self.pairings.report(reports, self.round)
         distances = [end.distance for end in reports if end.distance is not None]
@@ -246,11 +253,15 @@ class Training:
         known = self._workers
         size, speed = (0, None) if peer is None else (worker.size, self.pairings.speed((worker.rank, peer), self.round))
         worker.open_round = Round(
-            round=self.round, timeout=round_timeout(self._config, self._taken, size, speed), speed=speed,
-            undo=worker.undo, peer=None if peer is None else known[peer].peer,
+            round=self.round,
+            timeout=round_timeout(self._config, self._taken, size, speed),
+            speed=speed,
+            undo=worker.undo,
+            peer=None if peer is None else known[peer].peer,
             probe=None if probe is None else known[probe].peer,
-        )  # fmt: skip
-        worker.sent_at, worker.round = now, self.round
+        )
+        worker.sent_at = now
+        worker.round = self.round
         return Send(worker.node, worker.open_round)
 
     def _answer(self, answers: Iterable[Answer]) -> list[Send]:
@@ -263,8 +274,13 @@ class Training:
         ranks = [rank for rank in training if rank in self.pairings.ranks]  # others have yet to come back with a model
         speeds = self.pairings.speeds(ranks, self.round) if len(ranks) <= SPEEDS_SHOWN else np.empty(0)
         return GossipStatus(
-            round=self.round, pairs=list(self.plan.pairs), ranks=ranks,
-            speeds=np.nan_to_num(speeds, nan=-1.0).tolist(), threshold=self.pairings.threshold,
-            distance=self.distance, failed_exchanges=self._failed, asymmetric_exchanges=self._asymmetric,
+            round=self.round,
+            pairs=list(self.plan.pairs),
+            ranks=ranks,
+            speeds=np.nan_to_num(speeds, nan=-1.0).tolist(),
+            threshold=self.pairings.threshold,
+            distance=self.distance,
+            failed_exchanges=self._failed,
+            asymmetric_exchanges=self._asymmetric,
             partitioned=self.plan.partitioned,
-        )  # fmt: skip
+        )

@@ -76,9 +76,10 @@ class Workers(dict[int, Worker]):
     def candidates(self, worker: Worker, source: Worker) -> list[Peer]:
         """Return `source`, and others that could serve a worker. They have lower ranks, so nobody waits in a circle."""
         others = [
-            other for other in self.among()
+            other
+            for other in self.among()
             if other.rank < worker.rank and other is not source and other.has_model >= source.has_model
-        ]  # fmt: skip
+        ]
         return [found.peer for found in (source, *others[-MOST_CANDIDATES:])]
 
     def source_for(self, worker: Worker, lost: int | None = None) -> Worker | None:

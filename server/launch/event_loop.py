@@ -166,7 +166,8 @@ class EventLoop:
     # --- events ------------------------------------------------------------------------------------------------------
 
     def _poll(self) -> None:
-        supervision, resources = self._supervision, self._resources
+        supervision = self._supervision
+        resources = self._resources
         self._take_signals()
         now = time.monotonic()
         # The adapter's forked children may keep its connection open after its death.
@@ -176,7 +177,8 @@ class EventLoop:
             self._perform(supervision.signalled(signal.SIGPIPE, now))
         exits = self._local_exits()
         if exits or now >= self._states_due:
-            supervision.local_states, self._states_due = self._children.command_states(), now + TICK
+            supervision.local_states = self._children.command_states()
+            self._states_due = now + TICK
         for exit in exits:
             self._children.ignore_endpoint(exit.process)
             if self._gateway is not None:
@@ -195,7 +197,8 @@ class EventLoop:
             return
         heartbeat = self._supervision.heartbeat()
         if heartbeat != self._heartbeat or now >= self._heartbeat_due:
-            self._heartbeat, self._heartbeat_due = heartbeat, now + HEARTBEAT_EVERY
+            self._heartbeat = heartbeat
+            self._heartbeat_due = now + HEARTBEAT_EVERY
             self._link.beat(heartbeat)
 
     def _local_exits(self) -> list[Exit]:

@@ -31,10 +31,17 @@ def main(descriptor: str, share: str) -> int:
             logging.disable(logging.NOTSET)
             set_log_level(config.log)
             plan = plan_of(
-                config, share=msgspec.json.decode(share, type=Share), command=(), job=config.job, prefixed=False,
-                workers=config.num_workers, servers=config.num_servers, gossip=not config.num_servers,
-                host=config.root_uri, port=config.root_port,
-            )  # fmt: skip
+                config,
+                share=msgspec.json.decode(share, type=Share),
+                command=(),
+                job=config.job,
+                prefixed=False,
+                workers=config.num_workers,
+                servers=config.num_servers,
+                gossip=not config.num_servers,
+                host=config.root_uri,
+                port=config.root_port,
+            )
             return supervise(plan, adapter=adapter)
         except KVStoreError as error:
             adapter.send_bytes(msgspec.json.encode(Answer(failure=Failure.of(error))))

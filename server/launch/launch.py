@@ -70,7 +70,8 @@ def launch(options: Mapping[str, Any]) -> int:
     set_up_log(config)
     if options["local_steps"]:
         always_show_messages(checked_level(config.log))
-    workers, initial = options["workers"], 0
+    workers = options["workers"]
+    initial = 0
     if config.max_workers:
         _check_elastic_options(options, config)
         workers, initial = config.max_workers, workers
@@ -108,7 +109,8 @@ def launch(options: Mapping[str, Any]) -> int:
     )
     for own in (plan.worker_env, plan.server_env):
         threads.configured_threads({**environment, **own}.get(threads.SETTING, ""))
-    here, each = plan.local_workers, options["gpus_per_worker"]
+    here = plan.local_workers
+    each = options["gpus_per_worker"]
     gpus = find_gpus({**environment, **plan.worker_env}, each) if here else Gpus(per_worker=each)
     plan = replace(plan, gpus=gpus)
     for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
@@ -126,7 +128,8 @@ def launch(options: Mapping[str, Any]) -> int:
         _say(NO_CHECKPOINTS)
     code = run(plan)
     if code and plan.checkpoint_dir:
-        found, directory = _latest_round(plan.checkpoint_dir), plan.checkpoint_dir
+        found = _latest_round(plan.checkpoint_dir)
+        directory = plan.checkpoint_dir
         if found:
             _say(f"{directory} has a checkpoint: the next launch with this directory resumes from round {found}")
         else:
@@ -139,7 +142,8 @@ def _supervise(plan: Plan, make_ssh: Callable[[Plan], SshWorkers] | None) -> int
     if make_ssh is None:
         return supervisor.supervise(plan, on_success=_say)
     closing_lines: list[str] = []
-    ssh, code = make_ssh(plan), 1
+    ssh = make_ssh(plan)
+    code = 1
     try:
         code = supervisor.supervise(plan, ssh=ssh, on_success=closing_lines.append)
     finally:
@@ -190,7 +194,9 @@ def _short_timeout(config: Config) -> str:
 
 
 def _check_elastic_options(options: Mapping[str, Any], config: Config) -> None:
-    initial, most, remote = options["workers"], config.max_workers, config.remote_workers
+    initial = options["workers"]
+    most = config.max_workers
+    remote = config.remote_workers
     for is_wrong, text in (
         (options["gossip"], "is for jobs with servers: any number of workers can join a gossip job without it"),
         (initial < 1, f"needs -n 1 or more, not {initial}. To run no worker here, add as many --remote-workers"),
@@ -232,7 +238,8 @@ def _try_checkpoint_dir(directory: Path, must_exist: bool) -> None:
 
 def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
     """Run a job that has restarts but no checkpoint directory. Its checkpoints are kept only if it fails."""
-    directory, code = tempfile.mkdtemp(prefix="kvstore-checkpoints-"), 1
+    directory = tempfile.mkdtemp(prefix="kvstore-checkpoints-")
+    code = 1
     try:
         code = run(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}, keeps_checkpoints=False))
     finally:
@@ -245,10 +252,12 @@ def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
 
 def _with_stored_secret(plan: Plan, run: Callable[[Plan], int]) -> int:
     """Run a job with the secret of the launch that it resumes, so that every `join` that waits can connect."""
-    directory, variable = Path(plan.checkpoint_dir), ENVIRONMENT["secret"]
+    directory = Path(plan.checkpoint_dir)
+    variable = ENVIRONMENT["secret"]
     if not os.path.isdir(directory):  # noqa: PTH112 (Path raises for a directory that cannot be searched)
         return run(plan)  # which fails with the reason
-    path, secret = directory / stored_secret.FILE, ""
+    path = directory / stored_secret.FILE
+    secret = ""
     try:
         secret = stored_secret.read_secret(directory)
     except OSError as error:

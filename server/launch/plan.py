@@ -259,7 +259,8 @@ class Plan:
         """
         worker = self.remote_environment(inherited)
         token = self.public if self.hides_token else write_token(worker)
-        seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(self.awaited, "worker")
+        seconds = worker[ENVIRONMENT["join_timeout"]]
+        others = counted(self.awaited, "worker")
         text = ""
         if self.awaited and not over_ssh:
             unit = "" if seconds[-1:].isalpha() else " s"
@@ -274,7 +275,8 @@ class Plan:
 
     def remark(self, inherited: Mapping[str, str]) -> str:
         """Return what users should know about the workers' environment; '' if it is as they set it."""
-        name, chosen = THREADS[0], thread_limits(self.local_workers)
+        name = THREADS[0]
+        chosen = thread_limits(self.local_workers)
         if name not in chosen or name in {**inherited, **self.env, **self.worker_env}:
             return ""
         return f"each worker uses {counted(int(chosen[name]), 'thread')}; set {name} to change this"
@@ -283,16 +285,23 @@ class Plan:
 def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any) -> Plan:
     """Return a plan with these fields, and with the settings that mean the same under every launcher."""
     resume = "" if config.resume.startswith("[") else config.resume  # a supervisor's choice, not a user's path
-    env, directory = dict(env or {}), config.snapshot_dir or ("" if Path(resume).is_file() else resume)
+    env = dict(env or {})
+    directory = config.snapshot_dir or ("" if Path(resume).is_file() else resume)
     if not fields["gossip"]:
         env |= environment_of(snapshot_dir=directory or None, snapshot_every=config.snapshot_every or None)
     return Plan(
-        env=env, resume=resume, min_workers=config.min_workers, restarts=config.max_restarts or 0,
-        imports=config.modules, dashboard=config.dashboard_port,
-        grace=config.timeout if config.grace is None else config.grace, signal_grace=config.signal_grace,
+        env=env,
+        resume=resume,
+        min_workers=config.min_workers,
+        restarts=config.max_restarts or 0,
+        imports=config.modules,
+        dashboard=config.dashboard_port,
+        grace=config.timeout if config.grace is None else config.grace,
+        signal_grace=config.signal_grace,
         start_timeout=max(START, config.join_timeout or 0.0),
-        notice=silence_limit(config) + 2 * config.heartbeat, **fields,
-    )  # fmt: skip
+        notice=silence_limit(config) + 2 * config.heartbeat,
+        **fields,
+    )
 
 
 def joined_environment(job: Mapping[str, str], inherited: Mapping[str, str]) -> dict[str, str]:

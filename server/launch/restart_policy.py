@@ -276,7 +276,8 @@ class RestartPolicy:
         return Continue(failure=reason)
 
     def _refused(self, exit: Exit, job: Situation, is_ours: bool) -> Decision:
-        plan, reason = self._plan, str(exit)
+        plan = self._plan
+        reason = str(exit)
         if exit.is_remote:
             reason = f"{exit.process} {REFUSED} on its machine"
         if is_ours:
@@ -331,7 +332,8 @@ class RestartPolicy:
 
     def _continue_without(self, exit: Exit, job: Situation, reason: str) -> Decision:
         """Decide on a worker that is not replaced, in a job that tolerates lost workers."""
-        plan, local_workers = self._plan, job.count(Role.WORKER)
+        plan = self._plan
+        local_workers = job.count(Role.WORKER)
         if not self._others_train(job):
             return Continue(failure=reason)
         if local_workers + plan.remote_workers < plan.min_workers:

@@ -179,12 +179,14 @@ class Supervision:
             return actions  # without a tick, for which the job would seem to lack the process until it is `started`
         if took_part or exit.code != 0:  # see `finished_ranks`
             self._exits.append(exit)
-        remark, code = "", 0
+        remark = ""
+        code = 0
         if not self.is_stopped and self.policy.had_no_store(exit, self.roster):
             if exit.is_remote and exit.ssh_rank is None:  # its user can start another `join`
                 remark = f"{process} exited {NO_STORE}"
                 if self.plan.local_steps:
-                    remark, code = f"{process} exited {NO_TRAINER}", 1
+                    remark = f"{process} exited {NO_TRAINER}"
+                    code = 1
                 actions.append(Say(remark))
             elif not self.plan.is_elastic:
                 self._without_store.append(process.rank)
@@ -331,7 +333,8 @@ class Supervision:
 
     def closed_ranks(self) -> set[int]:
         """Return the ranks that a waiting `join` cannot get, even if no other `join` has them."""
-        plan, roster = self.plan, self.roster_before_stop
+        plan = self.plan
+        roster = self.roster_before_stop
         if roster.has_started and not plan.tolerates_lost_workers:
             return set(range(plan.workers))
         if plan.is_elastic and self.takes_workers:
@@ -377,7 +380,8 @@ class Supervision:
         return text
 
     def _describe_training(self) -> list[str]:
-        roster, details = self.roster, []
+        roster = self.roster
+        details = []
         is_resumed = bool(roster.first_step or self.plan.env.get(ENVIRONMENT["resume"]))
         if tally := roster.tally:
             details.append(str(tally))
@@ -426,11 +430,13 @@ class Supervision:
                 return [Say(message), Restart(exit)]
             case RestartJob(reason):
                 self.restarts_job = True
-                self.verdict, self.exit_code = reason, exit_code
+                self.verdict = reason
+                self.exit_code = exit_code
                 self._enter_grace(now, 0.0)
                 return [Say(f"{reason}; restarting the job")]
             case StopJob(reason, grace, advice, code):
-                self.verdict, self.exit_code = reason, code or exit_code
+                self.verdict = reason
+                self.exit_code = code or exit_code
                 self._enter_grace(now, grace)
                 if self.plan.share is not None:  # the workers' launcher may kill this process before the job's end
                     return [Say(reason + advice)]

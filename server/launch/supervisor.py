@@ -101,7 +101,8 @@ def supervise(
             ssh=ssh,
         )
         supervision = Supervision(plan, plan.restarts, remote)
-        has_crashed, outcome = True, ""
+        has_crashed = True
+        outcome = ""
         try:
             EventLoop(supervision, resources).run(endpoint)
             while supervision.restarts_job:
@@ -168,11 +169,14 @@ def _end_remote_workers(gateway: Gateway, supervision: Supervision, resources: R
             say(resources.err, "every `gradkv join` keeps waiting: run the same command again, and they reconnect")
         return
     if has_crashed:
-        code, text = 1, "the job's launcher has failed"
+        code = 1
+        text = "the job's launcher has failed"
     elif supervision.is_stopped:
-        code, text = supervision.exit_code, STOPPING + supervision.verdict
+        code = supervision.exit_code
+        text = STOPPING + supervision.verdict
     else:
-        code, text = 0, ""
+        code = 0
+        text = ""
         roster = supervision.roster
         if supervision.plan.is_elastic and (roster.is_final or roster.has_finished):
             supervision.remote.dismiss_unfinished(roster)

@@ -143,7 +143,8 @@ def resnet50() -> list[Floats]:
 def resnet50_shapes() -> Iterator[tuple[int, ...]]:
     """He et al. 2015, arXiv:1512.03385: convolutions without bias, each with a batch norm's two vectors."""
 
-    layers, into = [(64, 3, 7)], 64
+    layers = [(64, 3, 7)]
+    into = 64
     for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
         for block in range(blocks):
             layers += [(width, into, 1), (width, width, 3), (4 * width, width, 1)]
@@ -178,7 +179,8 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figur
         encode = min(encode, _encode(arrays, encoders, params, LATE_ROUND + repeat)[1])
         decode = min(decode, _decode(encoders, encoded)[1])
     error = _squares(out - x.reshape(-1) for out, x in zip(decoded, arrays, strict=True))
-    sent, n = sum(chunk.nbytes for chunks in encoded for chunk in chunks), sum(x.size for x in arrays)
+    sent = sum(chunk.nbytes for chunks in encoded for chunk in chunks)
+    n = sum(x.size for x in arrays)
     return Figure(
         name=label(params),
         bits=8 * sent / n,
@@ -215,7 +217,8 @@ def _squares(arrays: Iterable[Floats]) -> float:
 
 def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Params) -> str:
     """Return advice if a codec with a threshold lets unusually many or few elements through, and else no text."""
-    codec, share = make_codec(params), share_of(encoder.sent for encoder in encoders)
+    codec = make_codec(params)
+    share = share_of(encoder.sent for encoder in encoders)
     if not isinstance(codec, Scaled) or codec.masks_momentum:  # these send a share that was asked for
         return ""
     least, most = codec.usual_shares
@@ -302,8 +305,9 @@ def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers
         shown.add_row(figure.name, *bits, f"{figure.round_nmse:.3g}", *speeds, f"{seconds * 1e3:.1f} ms")
     remarks = [
         f"{figure.name} failed: {figure.error}" if figure.error else f"{figure.name} {figure.unfit}."
-        for figure in figures if not figure.usable
-    ]  # fmt: skip
+        for figure in figures
+        if not figure.usable
+    ]
     legend = "Pushes and pulls are in bits per element. NMSE includes the error of a pull codec. Speeds are this CPU's."
     console().print(shown, legend, *remarks, verdict(figures, bandwidth, workers), sep="\n")
 

@@ -39,7 +39,8 @@ def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
 @cache
 def measure_merge() -> float:
     """Return the seconds per byte of a model that the default outer step takes here."""
-    chunk, seconds = np.random.default_rng(0).standard_normal((256, 1024), np.float32), []
+    chunk = np.random.default_rng(0).standard_normal((256, 1024), np.float32)
+    seconds = []
     for _ in range(3):
         start = time.perf_counter()
         scaled_merge(chunk.reshape(-1), chunk.shape, 0, 2, ())

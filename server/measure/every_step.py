@@ -118,15 +118,19 @@ def codec_hook(job: Job, codec: str, push: Coding) -> Way:
     Each stage exchanges sizes, then bytes, for one bucket after another. Between distant machines the hook sends all
     buckets over streams without waiting, and needs as many trips as the servers.
     """
-    n, size, bucket = job.machines, 4 * job.elements, _bucket_share(job)
+    n = job.machines
+    size = 4 * job.elements
+    bucket = _bucket_share(job)
     is_far = job.latency >= FAR
     times = push.gpu or push
 
     if n > 2 and push.two_stages:  # each machine sums a share, and encodes that again
-        stages, sent = 2, 2 * (n - 1) / n * size * push.share
+        stages = 2
+        sent = 2 * (n - 1) / n * size * push.share
         coding = times.encode * (1 + 1 / n) + 2 * times.decode
     else:  # each machine gathers and decodes all gradients
-        stages, sent = 1, (n - 1) * size * push.share
+        stages = 1
+        sent = (n - 1) * size * push.share
         coding = times.encode + n * times.decode
     seconds = HANDLING * size * coding / job.per_machine
 
@@ -150,14 +154,16 @@ def servers(job: Job, codec: str | None = None, push: Coding = UNCOMPRESSED, pul
     Only the encoding of pushes can run on a GPU: servers have none, and workers decode pulls on the host. A round
     takes two trips, since TCP needs about one to come up to speed.
     """
-    n, size = job.machines, 4 * job.elements
+    n = job.machines
+    size = 4 * job.elements
     remote = (n - 1) / n  # the share of the servers that are on other hosts
 
     if pull == UNCOMPRESSED:
         lossless = lossless_pull(push, n, job.rate)
         pull_share, pull_decode = lossless.share, remote * lossless.decode  # the host's own server sends plain values
     else:
-        pull_share, pull_decode = pull.share, pull.decode
+        pull_share = pull.share
+        pull_decode = pull.decode
 
     # A server holds 1/n of the model. It decodes n pushes of that, and encodes one pull for all. Each of a machine's
     # workers encodes and decodes only its share.
@@ -192,7 +198,9 @@ def powersgd_hook(job: Job, seconds_per_byte: float) -> Way:
 
     A layer of a transformer has 12 width² parameters, and 16 width rows and columns. The width is an estimate.
     """
-    size, width = 4 * job.elements, 2 * job.elements ** (1 / 3)
+    size = 4 * job.elements
+    width = 2 * job.elements ** (1 / 3)
     sent, ring_trips = job.ring(size * min(POWERSGD_RANK * 16 / (12 * width), 1.0))
-    trips, computing = 3 * ring_trips, HANDLING * size * seconds_per_byte
+    trips = 3 * ring_trips
+    computing = HANDLING * size * seconds_per_byte
     return Way(f"PowerSGD hook, rank {POWERSGD_RANK}", "", sent, trips, computing, gathered=1.0, for_comparison=True)

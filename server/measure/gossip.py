@@ -117,11 +117,16 @@ def simulate(
         speeds: (workers, workers), symmetric, MB/s; 0: unreachable.
         until: continue after `rounds` until consensus or these seconds, within `OVERTIME`.
     """
-    workers, c = np.arange(len(speeds)), 1 if scheme is Scheme.RING else settings.c
+    workers = np.arange(len(speeds))
+    c = 1 if scheme is Scheme.RING else settings.c
     size = VALUE_BYTES * elements / c
     models = np.random.default_rng(settings.seed).standard_normal((len(speeds), SAMPLE))
     models /= np.sqrt(_distance(models))
-    mixing, distance, seconds, slowest, mean = np.zeros(speeds.shape), [1.0], [0.0], [], []
+    mixing = np.zeros(speeds.shape)
+    distance = [1.0]
+    seconds = [0.0]
+    slowest = []
+    mean = []
     reconnects = failed = 0
     taken: deque[float] = deque(maxlen=REMEMBERED)
     for round, (partners, reconnect) in enumerate(exchanges(scheme, speeds, settings, OVERTIME * rounds), 1):
@@ -135,7 +140,8 @@ def simulate(
                 duration = size / 1e6 / slowest[-1]
         else:
             stalled, duration = _exchange(np.where(partners[1] != workers, links[1] * 1e6, np.nan), size, taken)
-            partners, failed = np.where(stalled, workers, partners), failed + int(stalled.sum()) // 2
+            partners = np.where(stalled, workers, partners)
+            failed = failed + int(stalled.sum()) // 2
         np.add.at(mixing, (workers, partners), 1 / len(partners))
         mix(models, partners, masks(settings.seed, round, [SAMPLE], c)[0])
         distance.append(_distance(models))
@@ -156,7 +162,8 @@ def _exchange(speeds: NDArray[np.float64], size: float, taken: Sequence[float]) 
     Args:
         speeds: each worker's bytes per second to its peer; NaN if it is idle.
     """
-    stalled, longest = np.zeros(len(speeds), bool), 0.0
+    stalled = np.zeros(len(speeds), bool)
+    longest = 0.0
     for speed in np.unique(speeds[~np.isnan(speeds)]).tolist():
         seconds, completes = predict(_DEFAULTS, taken, math.ceil(size), speed)
         longest = max(longest, seconds)
@@ -230,7 +237,8 @@ def print_traces(traces: Sequence[Trace], title: str) -> None:
 
 def _remarks(traces: Sequence[Trace]) -> Iterator[str]:
     """Say what the table leaves out: extra rounds, open results and failed exchanges."""
-    fewest, best = min(len(trace.slowest) for trace in traces), min(trace.time_to(NEAR) for trace in traces)
+    fewest = min(len(trace.slowest) for trace in traces)
+    best = min(trace.time_to(NEAR) for trace in traces)
     for trace in traces:
         rounds = len(trace.slowest)
         if np.isfinite(trace.time_to(NEAR)):

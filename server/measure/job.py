@@ -64,7 +64,8 @@ class Job:
         """Bytes that a CUBIC connection sustains per round trip: the greater of its own and Reno's mean window."""
         if not self.loss:
             return LARGEST_WINDOW
-        cubic, reno = 1.054 * math.pow(self.latency / self.loss, 0.75), 1.22 / math.sqrt(self.loss)
+        cubic = 1.054 * math.pow(self.latency / self.loss, 0.75)
+        reno = 1.22 / math.sqrt(self.loss)
         return min(PACKET * max(cubic, reno), LARGEST_WINDOW)
 
     def throughput(self, connections: int) -> float:

@@ -66,7 +66,8 @@ class Launched:
 
     def period(self, job: Job) -> float:
         """Predict the seconds from round to round: steps, copies, and the part of the exchange that no delay hides."""
-        exchange, step = self.round_seconds(job), job.step / job.parts
+        exchange = self.round_seconds(job)
+        step = job.step / job.parts
         agreed = _agreement(job, exchange)
         hidden = (STALENESS_DIVISOR if agreed.split_at else 1) * longest_delay(agreed.after) * step
         return agreed.after * step + BLOCKED_PER_PARAMETER * job.elements + max(exchange - hidden, 0.0)
@@ -90,8 +91,10 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
     A chunk's result is sent as soon as all workers have pushed that chunk, so the two directions and the computing
     overlap. The first result and the last push each take about a round trip more.
     """
-    size, remote = 4 * job.elements, job.machines - 1
-    upload, download = job.bandwidth, job.download or job.bandwidth
+    size = 4 * job.elements
+    remote = job.machines - 1
+    upload = job.bandwidth
+    download = job.download or job.bandwidth
     push_rate = min(upload, (job.first_bandwidth or download) / remote)
     pull_rate = min(download, (job.first_bandwidth or upload) / remote)
     connections = MAX_CONNECTIONS if job.latency >= FAR else 1
@@ -109,7 +112,8 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
 def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
     """Say how long such a round takes with the codec of this `name`, what limits it, the traffic and the gain."""
     way = Launched(name, push, pull)
-    seconds, length = way.round_seconds(job), way.length(job)
+    seconds = way.round_seconds(job)
+    length = way.length(job)
     text = (
         f"With local steps and the codec {name}, workers compute {percent(job.step / way.seconds(job))} of the time. "
         f"An exchange takes {seconds:.1f} s in the background, and all traffic crosses the first machine's link."

@@ -89,7 +89,8 @@ def _is_number(cell: str) -> bool:
 def _rows(text: str) -> list[_Row]:
     """Split the text at the delimiter that yields the most numbers."""
     text = re.sub(r"(?<=\d)[\u00a0\u202f'](?=\d{3})|\x1a", "", text)  # thousands separators; DOS's end of file
-    lines, comments = [], []
+    lines = []
+    comments = []
     for line in text.splitlines():
         commented = re.match(r"([\d\s.,;eE+-]*)#(?!N/A|[A-Z/0]+[!?])(.*)", line)
         lines.append((commented[1] if commented else line).strip(" "))
@@ -119,7 +120,8 @@ def _zero_diagonal(rows: Sequence[Sequence[str]]) -> bool:
 def _without_ranks(rows: list[_Row]) -> list[_Row]:
     """Turn ranks that label the first row or column, as pandas writes them, into names."""
     first, *rest = (row for row in rows if any(map(_is_number, row.cells)))
-    top, left = first.cells, [row.cells[0] for row in rest]
+    top = first.cells
+    left = [row.cells[0] for row in rest]
     if _counts_up(left) and top[1:] == left and not _is_number(top[0]):
         diagonal = [cell for n, row in enumerate((first, *rest)) for cell in row.cells[n : n + 1]]
         if len(left) == 2 and not any(diagonal):
@@ -156,7 +158,8 @@ def _symmetric(rows: list[_Row]) -> Matrix:
     speeds = _values(data, columns, _unit(rows, data, bare_names))
     if sorted(row_names) == sorted(column_names) and len(set(row_names)) == len(data) > 1:
         order = [column_names.index(name) for name in row_names]
-        speeds, columns = speeds[:, order], [columns[n] for n in order]
+        speeds = speeds[:, order]
+        columns = [columns[n] for n in order]
     elif (triangle := _without_diagonal(speeds, data, columns, row_names, column_names)) is not None:
         _check_no_worker_is_dropped(rows, data, header, len(triangle))
         return triangle
@@ -215,7 +218,8 @@ def _check_order(block: Matrix, data: list[_Row], row_names: list[str], column_n
     empty = np.nan_to_num(block) == 0
     if np.diag(empty).all() or np.array_equal(block, block.T, equal_nan=True):
         return
-    lines, ends = f"lines {data[0].line} to {data[-1].line}", block[:, :2]
+    lines = f"lines {data[0].line} to {data[-1].line}"
+    ends = block[:, :2]
     ranks = np.isin(ends, range(2 * len(block) + 1)).all() and (ends[:, 0] != ends[:, 1]).all()
     if (ranks and len(np.unique(ends, axis=0)) == len(block) > 2) or _LINK_ENDS.fullmatch(" ".join(column_names[:2])):
         raise ValueError(
@@ -248,7 +252,8 @@ def _without_diagonal(
     block: Matrix, data: list[_Row], columns: list[int], row_names: list[str], column_names: list[str]
 ) -> Matrix | None:
     """Return the whole matrix if the block is one triangle of it without the diagonal, which is one worker short."""
-    filled, upper = ~np.isnan(block), np.triu(np.ones(block.shape, bool))
+    filled = ~np.isnan(block)
+    upper = np.triu(np.ones(block.shape, bool))
     if not np.nan_to_num(np.diag(block)).any():
         return None
     widest = max(len(row.cells) for row in data)

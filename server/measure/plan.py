@@ -44,12 +44,41 @@ from kvstore.validation import wrong_parameter
 
 # Scripts import all parts of a prediction from this module.
 __all__ = [
-    "BACKWARD", "BLOCKED_PER_PARAMETER", "BUCKET", "BUSY", "DEFAULT_CODEC", "FIRST_WINDOW", "HANDLING", "HEADERS",
-    "LARGEST_WINDOW", "PACKET", "POWERSGD_RANK", "RULE", "UNDERUSE", "UNEVEN", "Coding", "Job", "Launched", "Method",
-    "Way", "best_first", "describe_codec_times", "describe_needs", "launch_verdict", "launched_length",
-    "launched_round", "measure_codec", "measure_codecs", "measure_merge", "measure_powersgd", "parse_gpu_times",
-    "print_plan", "recommended", "verdict", "ways",
-]  # fmt: skip
+    "BACKWARD",
+    "BLOCKED_PER_PARAMETER",
+    "BUCKET",
+    "BUSY",
+    "DEFAULT_CODEC",
+    "FIRST_WINDOW",
+    "HANDLING",
+    "HEADERS",
+    "LARGEST_WINDOW",
+    "PACKET",
+    "POWERSGD_RANK",
+    "RULE",
+    "UNDERUSE",
+    "UNEVEN",
+    "Coding",
+    "Job",
+    "Launched",
+    "Method",
+    "Way",
+    "best_first",
+    "describe_codec_times",
+    "describe_needs",
+    "launch_verdict",
+    "launched_length",
+    "launched_round",
+    "measure_codec",
+    "measure_codecs",
+    "measure_merge",
+    "measure_powersgd",
+    "parse_gpu_times",
+    "print_plan",
+    "recommended",
+    "verdict",
+    "ways",
+]
 
 RULE = (
     "Use local steps if the machines are distant, or may come and go. Use the hook if a fixed set of machines shares "
@@ -142,7 +171,8 @@ def recommended(found: Sequence[Method], job: Job) -> Method:
     the link or the loss of a machine.
     """
     candidates = _candidates(found, job)
-    ddp, last = candidates[0], candidates[-1]
+    ddp = candidates[0]
+    last = candidates[-1]
     if job.latency >= FAR and isinstance(last, Launched):
         return ddp if job.step / ddp.seconds(job) >= BUSY else last
 
@@ -162,7 +192,8 @@ def verdict(found: Sequence[Method], job: Job) -> str:
             text += " So one machine alone is faster."
         return f"{text} The rest applies only if you need local steps because machines may come and go."
 
-    text, exact = f"Recommended: local steps: {way.code}.", _best_for_every_step(found, job)
+    text = f"Recommended: local steps: {way.code}."
+    exact = _best_for_every_step(found, job)
     use = job.step / exact.seconds(job)
     if use >= BUSY:
         method = "The hook" if exact.name.startswith("codec_hook") else "DistributedOptimizer"
@@ -172,7 +203,8 @@ def verdict(found: Sequence[Method], job: Job) -> str:
 
 def _bottleneck(way: Way, job: Job) -> str:
     """Name the largest part of a round."""
-    sending, computing = way.bytes / job.rate, way.computing + way.gpu_computing
+    sending = way.bytes / job.rate
+    computing = way.computing + way.gpu_computing
     waiting = way.round_seconds(job) - computing - way.uneven * sending
     parts = {"bandwidth": sending, "latency and packet loss" if job.loss else "latency": waiting}
     parts["encoding and decoding"] = computing

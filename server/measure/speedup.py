@@ -24,7 +24,8 @@ MOST_MACHINES, LONGEST_ROUND = 8, 30
 
 def speedup_range(machines: int, length: int, parts: float) -> tuple[float, float]:
     """Return the range for rounds of `length` optimizer steps, of which `parts` make up one step of the script."""
-    fewest, longer = parts * math.pow(machines / parts, UNDIVIDED_EXPONENT), length / LengthRule().allowed(1)
+    fewest = parts * math.pow(machines / parts, UNDIVIDED_EXPONENT)
+    longer = length / LengthRule().allowed(1)
     worst, best = (1 + GAIN * (worth_of(count, longer) - 1) for count in (fewest, machines))
     return (1 - SPREAD) * worst, min((1 + SPREAD) * best, machines)
 

@@ -118,7 +118,8 @@ class History:
         """Take up what the scheduler knows `now`."""
         if self.status is NO_STATUS:
             self.began = now
-        self.status, self.now = status, now
+        self.status = status
+        self.now = now
         before = self.reports
         self.reports = {process.rank: process.report for process in self.workers if process.report is not None}
         fresh = {rank: report for rank, report in self.reports.items() if report != before.get(rank)}
@@ -141,7 +142,8 @@ class History:
         if round <= self.round:
             return
         if self._samples:  # the time before the first round does not count
-            seconds, rounds = self.now - self._samples[-1].now, round - self.round
+            seconds = self.now - self._samples[-1].now
+            rounds = round - self.round
             self.round_times[bisect_left(BUCKETS, seconds / rounds)] += rounds
             self.round_seconds += seconds
         self.round = round
@@ -166,7 +168,8 @@ class History:
         """Rounds a minute of late; 0 while nothing is known."""
         if len(self._samples) < 2:
             return 0.0
-        first, last = self._samples[0], self._samples[-1]
+        first = self._samples[0]
+        last = self._samples[-1]
         return 60 * (last.round - first.round) / max(self.now - first.now, 1e-9)
 
     @property
@@ -180,7 +183,8 @@ class History:
         """The seconds after which a push is late: the time of `ROUNDS` recent rounds, and at least `LATE`."""
         if len(self._samples) < 2:
             return LATE
-        first, last = self._samples[0], self._samples[-1]
+        first = self._samples[0]
+        last = self._samples[-1]
         return max(LATE, ROUNDS * (last.now - first.now) / (last.round - first.round))
 
     def spent(self) -> dict[int, Spent]:
@@ -235,12 +239,15 @@ class History:
         shares = {rank: share for rank, share in self.spent().items() if rank not in balanced}
         remarks = {}
         for rank, lost in holding_back(shares).items():
-            first, last = self._samples[0].reports[rank], self._samples[-1].reports[rank]
+            first = self._samples[0].reports[rank]
+            last = self._samples[-1].reports[rank]
             cause = "slow link" if has_slow_link(rank, shares, lost, first, last) else "straggler"
             remarks[rank] = f"{cause}; the others wait {100 * lost:.0f} % of their time for it"
-        newest, patience = max(self.moved.values(), default=self.now), self._patience
+        newest = max(self.moved.values(), default=self.now)
+        patience = self._patience
         for worker in self.workers:
-            rank, report = worker.rank, worker.report
+            rank = worker.rank
+            report = worker.report
             if worker.state == "lost":
                 remarks[rank] = f"lost; last heartbeat {worker.age:.0f} s ago"
             elif worker.state in ("left", "vacant", "joining"):

@@ -38,7 +38,8 @@ def _of_rounds(history: History) -> Iterator[Metric]:
     yield _histogram("gradkv_round_seconds", text, BUCKETS, history.round_times, history.round_seconds)
     text = "Workers that pushed in a recent round"
     yield GaugeMetricFamily("gradkv_round_contributors", text, history.contributors)
-    counts, total = [0] * (len(STALE) + 1), 0
+    counts = [0] * (len(STALE) + 1)
+    total = 0
     for process in history.status.processes:
         for age, pushes in process.report.staleness if process.report else ():
             counts[bisect_left(STALE, age)] += pushes

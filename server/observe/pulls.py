@@ -38,7 +38,8 @@ class PullNote:
         if self._periods >= PERIODS:
             return None
         if reports.keys() != self._since.keys():
-            self._since, self._periods = reports, 0
+            self._since = reports
+            self._periods = 0
         pairs = [(self._since[rank], last) for rank, last in reports.items()]
         if not pairs or not all(_spans_period(*pair) for pair in pairs):
             return None
@@ -63,7 +64,8 @@ def _remote_pulls(first: Report, last: Report) -> tuple[int, int]:
 def _gains_from_lossy_pulls(first: Report, last: Report) -> bool:
     """Return whether `"pull": "auto"` would have saved most of a worker's traffic between two reports."""
     pulled, raw_pulled = _remote_pulls(first, last)
-    sent, raw_sent = last.sent_bytes - first.sent_bytes, last.raw_bytes - first.raw_bytes
+    sent = last.sent_bytes - first.sent_bytes
+    raw_sent = last.raw_bytes - first.raw_bytes
     if not last.is_remote or not 0 < sent < MAX_PUSH_SIZE * raw_sent:
         return False
     if raw_pulled <= 0 or pulled < max(MIN_PULL_SIZE * raw_pulled, LEAST_BYTES * (last.round - first.round)):

@@ -24,7 +24,10 @@ LEAST_EXCHANGES = 2
 
 def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report]) -> str | None:
     """Return the warning if it holds between these reports of the live workers."""
-    throughputs, durations, exchange_slowdowns, push_slowdowns = [], [], [], []
+    throughputs = []
+    durations = []
+    exchange_slowdowns = []
+    push_slowdowns = []
     for rank, last in now.items():
         if not last.peak_bandwidth:  # it is on the first machine
             continue

@@ -30,7 +30,8 @@ SPARK_WIDTH = 40
 
 
 def screen(view: View) -> Group:
-    sent, raw = view.pushed.bytes + view.pulled.bytes, view.pushed.raw + view.pulled.raw
+    sent = view.pushed.bytes + view.pulled.bytes
+    raw = view.pushed.raw + view.pulled.raw
     head = f"Job {plain(view.job)}, {counted(len(view.workers), 'worker')}"
     traffic = f"{size(sent)} transferred, compression ratio {ratio(raw, sent)}." if sent else "No rounds yet."
     curves = [
@@ -55,7 +56,8 @@ def spark(points: Sequence[Point]) -> str:
     """Return a curve as a line of `SPARK_WIDTH` characters at most."""
     step = max(-(-len(points) // SPARK_WIDTH), 1)
     values = [point.mean for point in points[::step] if math.isfinite(point.mean)]
-    least, most = min(values, default=0.0), max(values, default=0.0)
+    least = min(values, default=0.0)
+    most = max(values, default=0.0)
     return "".join(LEVELS[int((value - least) / ((most - least) or 1.0) * (len(LEVELS) - 1))] for value in values)
 
 
@@ -64,7 +66,8 @@ def watch(config: Config, timeout: float) -> int:
 
     Raises KVStoreError as `ask_status`, for the first look.
     """
-    to, history = console(), History()
+    to = console()
+    history = History()
     with suppress(KeyboardInterrupt), Live(console=to, auto_refresh=False) as live:
         while True:
             try:

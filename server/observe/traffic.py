@@ -36,7 +36,8 @@ class TrafficNote:
     def take(self, reports: Mapping[int, Report]) -> str | None:
         """Return the note if it is due, given the live workers' latest reports."""
         remote = {rank: report for rank, report in reports.items() if report.peak_bandwidth}
-        counts_before, self._counts = self._counts, {rank: report.exchanges.count for rank, report in remote.items()}
+        counts_before = self._counts
+        self._counts = {rank: report.exchanges.count for rank, report in remote.items()}
         for rank, last in remote.items():
             if last.exchanges.count < FIRST_EXCHANGES:
                 self._since.pop(rank, None)  # that of an earlier worker with this rank
@@ -59,7 +60,8 @@ class TrafficNote:
 
 def _describe(first: Report, last: Report, remote_workers: int) -> str:
     seconds = last.seconds - first.seconds
-    sent, pulled = last.sent_bytes - first.sent_bytes, last.pulled_bytes - first.pulled_bytes
+    sent = last.sent_bytes - first.sent_bytes
+    pulled = last.pulled_bytes - first.pulled_bytes
     total = f" ({gigabytes_per_hour(remote_workers * pulled, seconds)} in all)" if remote_workers > 1 else ""
     text = (
         f"traffic, which clouds charge for: each joined machine sends about {gigabytes_per_hour(sent, seconds)}, and "

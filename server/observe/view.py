@@ -66,25 +66,36 @@ class View(msgspec.Struct, frozen=True):
 
 
 def view_of(history: History) -> View:
-    status, shares = history.status, history.spent()
+    status = history.status
+    shares = history.spent()
     workers = [
         WorkerView(
-            worker.rank, worker.state, worker.host, round(worker.age, 1), worker.report.round if worker.report else 0,
-            shares.get(worker.rank), *history.bytes_per_second(worker.rank),
+            worker.rank,
+            worker.state,
+            worker.host,
+            round(worker.age, 1),
+            worker.report.round if worker.report else 0,
+            shares.get(worker.rank),
+            *history.bytes_per_second(worker.rank),
         )
         for worker in sorted(history.workers, key=lambda worker: worker.rank)
         if worker.state != "vacant"
-    ]  # fmt: skip
+    ]
     reports = history.reports.values()
     codecs: Counter[str] = Counter()
     for report in reports:
         codecs.update(report.sent)
     return View(
-        job=status.job, seconds=history.now - history.began, round=history.round, pace=history.pace,
+        job=status.job,
+        seconds=history.now - history.began,
+        round=history.round,
+        pace=history.pace,
         lost=fmean(share.encoding + share.wire for share in shares.values()) if shares else None,
-        waiting=fmean(share.waiting for share in shares.values()) if shares else None, alerts=history.alerts(),
+        waiting=fmean(share.waiting for share in shares.values()) if shares else None,
+        alerts=history.alerts(),
         expected=status.num_workers - sum(worker.state == "vacant" for worker in history.workers),
-        workers=workers, remarks=history.remarks(),
+        workers=workers,
+        remarks=history.remarks(),
         servers=sum(process.role is Role.SERVER for process in status.processes),
         pushed=Traffic(sum(report.sent_bytes for report in reports), sum(report.raw_bytes for report in reports)),
         pulled=Traffic(
@@ -94,4 +105,4 @@ def view_of(history: History) -> View:
         groups=next((report.groups for report in reports if report.groups), []),
         curves={name: curve.points for name, curve in history.curves.items()},
         gossip=status.gossip,
-    )  # fmt: skip
+    )

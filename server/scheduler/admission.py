@@ -45,7 +45,9 @@ def check_settings(config: Config, register: Register) -> None:
     if config.num_servers:
         shared += ["num_servers", "chunk_elements"]
     for name in shared:
-        found, expected, variable = getattr(register, name), getattr(config, name), ENVIRONMENT[name]
+        found = getattr(register, name)
+        expected = getattr(config, name)
+        variable = ENVIRONMENT[name]
         if found != expected:
             text = f"{who} was started with {variable}={found}, the scheduler with {variable}={expected}"
             raise MismatchError(f"{text}: give every process of a job the same value", role=register.role)
@@ -116,7 +118,8 @@ def _check_rank_exists(config: Config, register: Register) -> None:
 
 
 def _no_room(config: Config, register: Register, reason: str, holders: Sequence[str]) -> JoinError:
-    role, total = register.role, _size(config, register.role)
+    role = register.role
+    total = _size(config, register.role)
     shown = "; ".join(holders[:_HOLDERS_SHOWN])
     if len(holders) > _HOLDERS_SHOWN:
         shown += " ..."

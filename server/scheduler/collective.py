@@ -74,7 +74,10 @@ class Participants:
 
     @classmethod
     def of(cls, workers: Iterable[Slot], tolerates_loss: bool) -> Participants:
-        original, replacements, entering, gone = set(), set(), set(), {}
+        original = set()
+        replacements = set()
+        entering = set()
+        gone = {}
         for slot in workers:
             if not slot.is_live:
                 if not tolerates_loss:

@@ -29,7 +29,8 @@ class Descriptions:
 
     def compare(self, request: AllGather) -> Part | None:
         """Return the job's part, if it has one yet. A difference is logged, since `launch` shows no remote output."""
-        own, parts = part_of(request), self._parts[request.topic]
+        own = part_of(request)
+        parts = self._parts[request.topic]
         for part in parts:  # a joiner repeats its script's start, so any of them is right for it
             if not differences(own, part):
                 return part

@@ -117,11 +117,13 @@ class Ending:
 
     def check_minimum(self, now: float, is_quiet: bool) -> str:
         """Log when the wait for joiners begins and ends. Once it has timed out, return why the job fails; else ''."""
-        minimum, timeout = self._policy.min_workers, self._policy.join_timeout
+        minimum = self._policy.min_workers
+        timeout = self._policy.join_timeout
         if not self.waits_for_joiners:
             if self._has_explained and not self._is_below_minimum:
                 inform("the job has its minimum of workers again (--min-workers %d)", minimum)
-            self._short_since, self._has_explained = math.inf, False
+            self._short_since = math.inf
+            self._has_explained = False
             return ""
         shortage = (
             f"the job has {len(self._table.live_workers())} of the {minimum} workers that it needs (--min-workers)"

@@ -259,7 +259,8 @@ class Membership:
             restart.restore(self.table, now)
         slot = restart.reconnect(self.table, process, now)
         actions = self.send_start(slot, now) + self.update_collectives()
-        deferred, self._deferred = self._deferred, []
+        deferred = self._deferred
+        self._deferred = []
         for sender, message in deferred:
             if sender == process.node or isinstance(message, Exited):
                 actions += self.receive(sender, message, (), now)
@@ -291,7 +292,8 @@ class Membership:
         # The same text is repeated, since it is the only heartbeat that waiting processes get from the scheduler.
         if not text or (text == self._waiting_text and now - self._waiting_sent_at < self.config.heartbeat):
             return []
-        self._waiting_text, self._waiting_sent_at = text, now
+        self._waiting_text = text
+        self._waiting_sent_at = now
         return [Send(node, messages.Waiting(text=text, extends=bool(self._slow_start.awaited))) for node in nodes]
 
     # --- running ---------------------------------------------------------------------------------------------------
@@ -339,7 +341,8 @@ class Membership:
         return [acknowledged, *self.remove([slot], Event.LEAVE, now)]
 
     def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
-        slot.activity, slot.since_exception = message.activity, message.since_exception
+        slot.activity = message.activity
+        slot.since_exception = message.since_exception
         if slot.since_exception and slot.is_live and has_given_up(slot, self.table.live_workers(), self.config):
             slot.failed = True
             text = (

@@ -87,7 +87,8 @@ class Rendezvous:
         for process, rank in self.assignments():
             identity = Identity.of(process.register)
             age = max(0.0, now - process.last_seen)
-            role, state = process.register.role, str(SlotState.JOINING)
+            role = process.register.role
+            state = str(SlotState.JOINING)
             rows.append(ProcessStatus(role, rank, state, age, identity.endpoint, identity.host, identity.pid))
         if self._policy.is_elastic:  # the start does not wait for all slots
             needed = self._policy.initial_workers - len(self.of_role(Role.WORKER))
@@ -107,9 +108,11 @@ class Rendezvous:
         return [rank for rank in self._missing(Role.WORKER) if rank < required]
 
     def _missing_text(self, *roles: Role) -> str:
-        counts, names = [], []
+        counts = []
+        names = []
         for role in roles:
-            missing, total = self._missing(role), self._sizes[role]
+            missing = self._missing(role)
+            total = self._sizes[role]
             if not missing:
                 continue
             counts.append(f"{total - len(missing)} of {total} {role}s")

@@ -159,9 +159,18 @@ class Slot:
         identity = self.identity or Identity()
         age = max(0.0, now - self.last_seen)
         return ProcessStatus(
-            self.role, self.rank, str(state), age, self.endpoint, identity.host, identity.pid, self.report, self.failed,
-            self.samples, self.earlier_throughput,
-        )  # fmt: skip
+            self.role,
+            self.rank,
+            str(state),
+            age,
+            self.endpoint,
+            identity.host,
+            identity.pid,
+            self.report,
+            self.failed,
+            self.samples,
+            self.earlier_throughput,
+        )
 
 
 @dataclass(eq=False)

@@ -31,7 +31,8 @@ class SlowStart:
 
     def follow(self, awaited: Sequence[int], now: float) -> None:
         if not self.awaited:
-            self._since, self._log_at = now, now + FIRST_LOG
+            self._since = now
+            self._log_at = now + FIRST_LOG
         self.awaited = awaited
         if awaited and now >= self._log_at:
             self._log_at = now + LONGEST_LOG_PAUSE

@@ -32,7 +32,8 @@ class StartWatch:
         if registered:
             self._deadline = math.inf
             if registered >= self._most:
-                self._most, self._missing = registered, missing
+                self._most = registered
+                self._missing = missing
         elif self._most:
             self._follow_deserted(now)
             return

@@ -42,7 +42,8 @@ class WorkerAddresses:
         Raises:
             ProtocolError: the job has no such rank.
         """
-        rank, incarnation = message.rank, message.incarnation
+        rank = message.rank
+        incarnation = message.incarnation
         if rank >= self._num_workers:
             raise ProtocolError(f"declaration by rank {rank}, but the job has ranks 0 to {self._num_workers - 1}")
         self._roster.note_replacement(rank, incarnation)  # the scheduler's notice may come later

@@ -75,7 +75,8 @@ class KeptPushes:
     def add(self, push: Encoded) -> None:
         if self.pushed is None:
             return
-        codec, size = push.codec, push.payload.nbytes
+        codec = push.codec
+        size = push.payload.nbytes
         self._bytes += size
         self._largest = max(self._largest, size)
         self._kinds.add(codec.accumulates)  # increments and gradients are summed separately
@@ -140,7 +141,9 @@ class Aggregate(Attendance):
         Raises:
             PayloadError: the bytes break the codec's format; nothing changed.
         """
-        codec, payload, context = push.codec, push.payload, push.context
+        codec = push.codec
+        payload = push.payload
+        context = push.context
         opened = codec.open(payload, context)
         self._held[context.rank] = Encoded(codec, payload, context, opened)
         if (indices := codec.sent_indices(opened)) is not None:
@@ -188,7 +191,8 @@ class Aggregate(Attendance):
 
     def join(self, whole_key: Aggregate, span: slice, rank: int) -> None:
         """The push of `rank` is among those of the whole key, of which this chunk is the part `span`."""
-        self.whole_key, self._span = whole_key, span
+        self.whole_key = whole_key
+        self._span = span
         self.ranks.add(rank)
 
     def grid(self) -> Grid | None:
@@ -222,7 +226,8 @@ class Aggregate(Attendance):
             if part is not None:
                 self._sum, self._owned = (part, False) if self._sum is None else (np.add(self._sum, part), True)
         if self._sum is None:  # all pushes are empty: the workers that were to push the machines' sums were lost
-            self._sum, self._owned = np.zeros(self._elements, self._dtype), True
+            self._sum = np.zeros(self._elements, self._dtype)
+            self._owned = True
         if writable:
             self._make_writable()
         return self._sum
@@ -270,16 +275,20 @@ class Aggregate(Attendance):
             self._sum += values
         else:
             out = self._new_array(values.size, self._dtype)
-            self._sum, self._owned = np.add(self._sum, values, out=out), True
+            self._sum = np.add(self._sum, values, out=out)
+            self._owned = True
 
     def _fold_encoded(self, pushes: list[Encoded]) -> None:
-        codec, opened = pushes[0].codec, [push.opened for push in pushes]
+        codec = pushes[0].codec
+        opened = [push.opened for push in pushes]
         is_first = self._sum is None
         if is_first:
-            self._sum, self._owned = self._new_array(pushes[0].context.n, self._dtype), True
+            self._sum = self._new_array(pushes[0].context.n, self._dtype)
+            self._owned = True
         self._make_writable()
         add_decoded(codec, opened, self._sum, is_first)
 
     def _make_writable(self) -> None:
         if not self._owned and self._sum is not None:
-            self._sum, self._owned = self._sum.astype(self._dtype), True
+            self._sum = self._sum.astype(self._dtype)
+            self._owned = True

@@ -58,7 +58,8 @@ class AsyncUpdates(Updates):
         return complete.finish()
 
     def _update(self, chunks: list[StoredChunk], total: Array, owner: int) -> KVStoreError | None:
-        stored, rule = self.stored, self._rule()
+        stored = self.stored
+        rule = self._rule()
         assert rule is not None  # `_admit` has checked it, and optimizers are only ever replaced
         factor = self._staleness.factor(stored, chunks, owner)
         if factor == 0:

@@ -75,7 +75,8 @@ class Declarations:
         if message.enters:
             self._quorum.roster.note_replacement(message.rank, message.incarnation, has_entered=True)
         entries = [self._declare_key(message, entry) for entry in message.entries]
-        position, latest = self._schedule.reached(), self._schedule.latest
+        position = self._schedule.reached()
+        latest = self._schedule.latest
         wait = 0.0  # if rounds cannot continue without this worker, it must not wait for one
         if all(self._quorum.has_enough_workers(entry.key) for entry in message.entries):
             wait = self._schedule.next_expected_in(now)
@@ -168,7 +169,8 @@ def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int, any_dtyp
         text = f"rank {rank} has trainable={entry.trainable}, but rank 0 has trainable={definition.trainable}"
         raise MismatchError(f"key {entry.key!r}: {text}: pass the same on all ranks", key=entry.key, rank=rank)
     for name in ("sync", "average", "staleness", "on_stale"):
-        declared, defined = getattr(entry, name), getattr(definition, name)
+        declared = getattr(entry, name)
+        defined = getattr(definition, name)
         if declared != defined:
             text = f"rank {rank} created its store with {name}={declared}, rank 0 with {name}={defined}"
             raise MismatchError(f"key {entry.key!r}: {text}", key=entry.key, rank=rank)

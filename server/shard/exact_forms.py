@@ -163,7 +163,8 @@ def cheapest(forms: Iterable[Form], terms: LosslessTerms, own: int | None, plain
     least: float = plain_bytes
     for form in forms:
         if (cost := form.cost(terms, own)) < least:
-            best, least = form, cost
+            best = form
+            least = cost
     return best
 
 

@@ -141,7 +141,8 @@ class LosslessPulls:
 
     def take_recipe(self) -> Recipe | None:
         """Remove and return the previous round's recipe. An update that fails may change the state, and leaves none."""
-        recipe, self._recipe = self._recipe, None
+        recipe = self._recipe
+        self._recipe = None
         return recipe
 
     def finish_recipe(self, recipe: Recipe, version: int, master: Array) -> None:
@@ -162,7 +163,8 @@ class LosslessPulls:
 
         `version`, `master` and `state` are the chunk's current ones.
         """
-        terms, recipe = asked.lossless, self._recipe
+        terms = asked.lossless
+        recipe = self._recipe
         if asked.held == version:
             return ValueEntry(asked, version), b""
         if terms is None or recipe is None or recipe.version != version:

@@ -135,7 +135,8 @@ class ServerStateMachine(MemberStateMachine):
                 work = self._take_checkpoint(message)
             case WriteFinal():
                 folder = self._checkpoint_dir() / final.FOLDER
-                job, rank = self.member.job, self.member.rank or 0
+                job = self.member.job
+                rank = self.member.rank or 0
                 work = self._write(self._final.receive(message, b"".join(frames), folder, job, rank))
             case WriteSnapshot():
                 work = self._checkpoints.write(message.round)
@@ -158,7 +159,8 @@ class ServerStateMachine(MemberStateMachine):
         return Path(self._config.snapshot_dir)
 
     def _take_checkpoint(self, message: TakeSnapshot) -> Future[None]:
-        config, job = self._config, short_name(self.member.job)
+        config = self._config
+        job = short_name(self.member.job)
         checkpoint = PeriodicCheckpoint(
             self._checkpoint_dir(), message.round, job, config.num_servers + message.with_model
         )
@@ -202,7 +204,8 @@ class ServerStateMachine(MemberStateMachine):
 
     def _catch_up(self, now: float) -> list[Action]:
         actions: list[Action] = []
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         for sender, message, frames in early:
             try:
                 actions += self.receive(sender, message, frames, now)
@@ -229,12 +232,20 @@ class ServerStateMachine(MemberStateMachine):
         }
         per_key = {name: [key[name] for key in keys] for name in keys[0]} if keys and message.keys else {}
         return messages.Status(
-            sequence=message.sequence, role=Role.SERVER, rank=self.member.rank or 0, job=self.member.job,
-            num_workers=self._config.num_workers, num_servers=self._config.num_servers,
-            keys=list(self.shard.stored) if message.keys else [], per_key=per_key, totals=totals,
-            optimizer=self.shard.optimizer, compression=self.shard.compression,
-            staleness=self.shard.staleness.histogram(), user_state=self._checkpoints.user_state,
-        )  # fmt: skip
+            sequence=message.sequence,
+            role=Role.SERVER,
+            rank=self.member.rank or 0,
+            job=self.member.job,
+            num_workers=self._config.num_workers,
+            num_servers=self._config.num_servers,
+            keys=list(self.shard.stored) if message.keys else [],
+            per_key=per_key,
+            totals=totals,
+            optimizer=self.shard.optimizer,
+            compression=self.shard.compression,
+            staleness=self.shard.staleness.histogram(),
+            user_state=self._checkpoints.user_state,
+        )
 
 
 def run_server(
@@ -253,7 +264,8 @@ def run_server(
     trace = Trace(config.trace) if config.trace else None
     network = ZmqTransport(config)
     transport = SharedTransport(PackedTransport(network), config)
-    compiler, writer = ThreadPoolExecutor(1, "kernels"), ThreadPoolExecutor(1, "snapshots")
+    compiler = ThreadPoolExecutor(1, "kernels")
+    writer = ThreadPoolExecutor(1, "snapshots")
     grace = GracePeriod(config.signal_grace, "a server")
     with caught_signals(transport.wake) as caught:
         try:
@@ -262,13 +274,24 @@ def run_server(
             endpoint = advertise(config, bound, network.offer_gateway(bound[0]) if is_public else 0)
             ready(bound[0])
             member = Member(
-                config, Role.SERVER, endpoint=endpoint, wanted_rank=config.server_id, pid=os.getpid(),
-                host=socket.gethostname(), scheduler=scheduler_endpoint(config),
-            )  # fmt: skip
+                config,
+                Role.SERVER,
+                endpoint=endpoint,
+                wanted_rank=config.server_id,
+                pid=os.getpid(),
+                host=socket.gethostname(),
+                scheduler=scheduler_endpoint(config),
+            )
             server = ServerStateMachine(
-                config, member, transport.empty, compiler.submit, writer.submit, trace.step if trace else None,
-                in_parallel, SpareMemory(),
-            )  # fmt: skip
+                config,
+                member,
+                transport.empty,
+                compiler.submit,
+                writer.submit,
+                trace.step if trace else None,
+                in_parallel,
+                SpareMemory(),
+            )
             loop = Loop.for_job(config, server, transport)
             loop.perform(server.member.join(time.monotonic()))
             loop.after_refusals = release_memory

@@ -42,7 +42,8 @@ def follow(stored: StoredKey, policy: CompressionPolicy | None, flush: bool = Tr
     If values are sent uncompressed from now on, workers get the optimizer's value; with `flush` also what encoded sums
     have left out.
     """
-    before, stored.pull_codec = stored.pull_codec, None
+    before = stored.pull_codec
+    stored.pull_codec = None
     if policy is not None and stored.sync and stored.trainable and not stored.row_sparse:
         stored.pull_codec = policy.pull_codec_for(stored.key, stored.elements, stored.dtype)
     if before is not None and stored.pull_codec is None:
@@ -95,9 +96,16 @@ def _convert(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool,
     target = master if feedback else kernels_for("outer", master).round_to(master, chunk.dtype)
     difference = master if is_sum else LazyDifference(target, value)
     context = Context(
-        key=chunk.key, n=master.size, chunk=chunk.index, offset=chunk.start, rank=JOINT, round=chunk.step,
-        seed=codec.params.seed, dtype=chunk.dtype, shape=stored.shape,
-    )  # fmt: skip
+        key=chunk.key,
+        n=master.size,
+        chunk=chunk.index,
+        offset=chunk.start,
+        rank=JOINT,
+        round=chunk.step,
+        seed=codec.params.seed,
+        dtype=chunk.dtype,
+        shape=stored.shape,
+    )
     payload = encode_difference(difference, codec, context)
     if payload is None:
         chunk.set_value(master)

@@ -291,7 +291,8 @@ class Screen:
     @property
     def error(self) -> KVStoreError | None:
         """Why the complete round is aborted: too few of its workers are finite to do without the others."""
-        finite, non_finite = len(self._finite), len(self._non_finite)
+        finite = len(self._finite)
+        non_finite = len(self._non_finite)
         if non_finite and (finite + non_finite < MIN_WORKERS or non_finite > finite):
             return self._non_finite[min(self._non_finite)]
         return None

@@ -244,9 +244,15 @@ class Shard:
         own_optimizer = self.own_optimizer(message.key)
         if message.counts_only:
             state = messages.State(
-                sequence=message.sequence, key=message.key, chunk=message.chunk, step=chunk.step, names=[], dtypes=[],
-                round=chunk.done[updates.owner(message.rank)], optimizer=own_optimizer,
-            )  # fmt: skip
+                sequence=message.sequence,
+                key=message.key,
+                chunk=message.chunk,
+                step=chunk.step,
+                names=[],
+                dtypes=[],
+                round=chunk.done[updates.owner(message.rank)],
+                optimizer=own_optimizer,
+            )
             self._out.add(Send(sender, state))
         else:
             self._out.add(chunk.read_state(sender, message, own_optimizer))

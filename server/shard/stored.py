@@ -102,7 +102,8 @@ class StoredChunk(ABC):
     def _decode_deferred(self) -> None:
         if self._decode is not None:
             self._value = self._decode()
-            self._master, self._decode = self._value.astype(accumulator(self.dtype), copy=False), None
+            self._master = self._value.astype(accumulator(self.dtype), copy=False)
+            self._decode = None
 
     @property
     def round(self) -> int:
@@ -116,7 +117,8 @@ class StoredChunk(ABC):
 
     def start_counting(self, step: int) -> None:
         """Continue counting updates from `step`, as if no worker had pulled yet."""
-        self.step, self.base = step, step
+        self.step = step
+        self.base = step
         self.seen.clear()
 
     def set_value(
@@ -127,7 +129,9 @@ class StoredChunk(ABC):
         unsent: Array | None = None,
     ) -> None:
         """Replace the value, by the master in the key's dtype unless another is given, and how workers come to it."""
-        self._master, self._decode, self._private = master, None, False
+        self._master = master
+        self._decode = None
+        self._private = False
         self._value = master.astype(self.dtype, copy=False) if value is None else value
         self.version += 1
         self.difference = difference

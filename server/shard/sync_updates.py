@@ -188,9 +188,11 @@ class SyncUpdates(Updates):
             log.warning(
                 "key %r has dtype %s, which cannot hold the mean of %d workers that average=True asks for: %s. "
                 "Initialize the key with a floating-point dtype, or use a store without average=True for exact sums",
-                stored.key, stored.dtype.name, count,
+                stored.key,
+                stored.dtype.name,
+                count,
                 "it is true where any worker's value is" if is_bool else "the mean is rounded down",
-            )  # fmt: skip
+            )
         result: Array = (total if is_bool else mean).astype(stored.dtype, copy=False)
         return result
 
@@ -270,7 +272,8 @@ def _divided(total: Array, count: int | Array) -> Array:
 def _gone_error(stored: StoredKey, chunk: StoredChunk, gone: Gone) -> KVStoreError:
     pushed = [number for (_, number), open_round in chunk.open.items() if gone.rank in open_round.ranks]
     rounds = max([chunk.round, *pushed])
-    after, lacking = f"after round {rounds} of key {stored.key!r}", f"round {chunk.round + 1} cannot complete"
+    after = f"after round {rounds} of key {stored.key!r}"
+    lacking = f"round {chunk.round + 1} cannot complete"
     if gone.lost:
         how = "failed (see its error)" if gone.has_failed else f"was lost (last heartbeat {gone.age:.1f} s earlier)"
         return PeerLostError(

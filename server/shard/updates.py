@@ -151,7 +151,8 @@ class Updates(ABC):
 
     def _sum_round(self, chunk: StoredChunk, owner: int) -> Array | KVStoreError:
         """Return the sum of the next round, which is complete, or the error that aborts it."""
-        key, number = self.stored.key, chunk.done[owner] + 1
+        key = self.stored.key
+        number = chunk.done[owner] + 1
         complete = chunk.open.get((owner, number))
         if complete is None:  # the round awaits nobody
             return PeerLostError(f"key {key!r}: all workers were lost before one pushed round {number}")

@@ -163,5 +163,6 @@ class Outbox:
         if self._values:
             for to, entries, frames in batched(self._values, self._message_bytes):
                 actions.append(Send(to, Values(entries=entries), frames))
-        self._actions, self._values = [], []
+        self._actions = []
+        self._values = []
         return actions

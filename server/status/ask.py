@@ -175,7 +175,8 @@ def _reach(advertised: str | None, check: _Check, config: Config) -> Status:
     except JoinError as error:
         text, _, hint = str(error).rpartition(": ")
     except KVStoreError as error:
-        text, hint = f"{endpoint} responded with an error: {error}", "run the same version of gradkv everywhere"
+        text = f"{endpoint} responded with an error: {error}"
+        hint = "run the same version of gradkv everywhere"
     raise KVStoreError(text, hint=hint)
 
 
@@ -204,12 +205,14 @@ def _connect(advertised: str | None, check: _Check, config: Config) -> str:
             socket.create_connection((host, int(port)), left).close()
         return endpoint
     except ConnectionRefusedError:
-        text, hint = f"nothing listens at {endpoint}", "is the process running, and is this its port?"
+        text = f"nothing listens at {endpoint}"
+        hint = "is the process running, and is this its port?"
     except TimeoutError:
         text = f"{endpoint} did not accept the connection in time (--timeout)"
         hint = "wrong address, host down, or a firewall in between?"
     except OSError as error:
-        text, hint = f"cannot connect to {endpoint}: {error.strerror or error}", "is this address reachable from here?"
+        text = f"cannot connect to {endpoint}: {error.strerror or error}"
+        hint = "is this address reachable from here?"
     raise KVStoreError(text, hint=hint)
 
 

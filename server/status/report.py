@@ -123,10 +123,14 @@ def _parameters(defaults: Params) -> list[tuple[str, str, str]]:
 def _properties(codec: Codec) -> str:
     """Return properties of the decoded values, and what the codec keeps from one push to the next."""
     named = {
-        "unbiased": codec.unbiased, "biased": not codec.unbiased, "contraction": codec.contraction,
-        "linear": codec.linear, "whole key": codec.unit == "key", "error feedback": codec.feedback,
+        "unbiased": codec.unbiased,
+        "biased": not codec.unbiased,
+        "contraction": codec.contraction,
+        "linear": codec.linear,
+        "whole key": codec.unit == "key",
+        "error feedback": codec.feedback,
         "accumulates what it sends": codec.accumulates,
-    }  # fmt: skip
+    }
     return ", ".join(text for text, holds in named.items() if holds)
 
 
@@ -139,7 +143,8 @@ def _processes(status: Status) -> Table:
         title += f", {counted(vacant, 'vacant slot')}"
     shown = table(title, ("process", "state", "last seen", "host", "pid", "address"))
     for process in sorted(processes, key=lambda process: (process.role, process.rank)):
-        seen, pid = f"{process.age:.1f} s ago", str(process.pid)
+        seen = f"{process.age:.1f} s ago"
+        pid = str(process.pid)
         endpoint = process.endpoint.partition("|")[0]  # what follows is a socket for processes of the same host
         shown.add_row(name(process.role, process.rank), *map(plain, (process.state, seen, process.host, pid, endpoint)))
     for role, count in counts.items():
@@ -153,7 +158,8 @@ def _servers(job: JobStatus) -> Table:
     shown = table("Servers", ("server",), columns)
     for rank, answer in job.answers.items():
         totals = answer.totals
-        raw, received = totals.get("raw_bytes", 0), totals.get("received_bytes", 0)
+        raw = totals.get("raw_bytes", 0)
+        received = totals.get("received_bytes", 0)
         counts = (str(totals.get(column, 0)) for column in ("keys", "elements", "rounds"))
         shares = ratio(raw, received), percentage(totals.get("sent_share", 1.0), received)
         shown.add_row(str(rank), *counts, size(raw), size(received), *shares, size(totals.get("pulled_bytes", 0)))
@@ -222,14 +228,17 @@ def _gossip_workers(status: Status, gossip: GossipStatus) -> Table:
     rows = zip(gossip.ranks, gossip.speeds, strict=False)  # large jobs have no speeds
     speeds = {rank: dict(zip(gossip.ranks, row, strict=True)) for rank, row in rows}
     for process in sorted(status.processes, key=lambda process: process.rank):
-        rank, peer, to_others = process.rank, peers.get(process.rank, -1), speeds.get(process.rank, {})
+        rank = process.rank
+        peer = peers.get(process.rank, -1)
+        to_others = speeds.get(process.rank, {})
         to_peer = f"{to_others[peer] / 1e6:.3g}" if to_others.get(peer, -1) >= 0 else "?" if peer in to_others else ""
         if len(to_others) <= _SHOWN:
             signs = (_SELF if to == rank else _mark(speed, gossip.threshold) for to, speed in to_others.items())
             shown_links = "".join(signs)
         else:
             shown_links = str(sum(speed > gossip.threshold for speed in to_others.values()))
-        seen, met = f"{process.age:.1f} s ago", "" if peer < 0 else str(peer)
+        seen = f"{process.age:.1f} s ago"
+        met = "" if peer < 0 else str(peer)
         shown.add_row(str(rank), process.state, seen, met, to_peer, shown_links)
     return shown
 

@@ -99,7 +99,8 @@ class FrozenState:
     def _buffers_beside(self, names: list[str]) -> list[str]:
         """Return the persistent buffers of the submodules that have one of these parameters, and no trained one."""
         frozen = self.modified.frozen
-        modified, trained = {id(frozen[name]) for name in names}, set(map(id, self.modified.trained()))
+        modified = {id(frozen[name]) for name in names}
+        trained = set(map(id, self.modified.trained()))
         found: set[int] = set()
         waiting = [] if self.module is None else [self.module]
         while waiting:

@@ -35,7 +35,8 @@ class OlderSettings:
         def read(start: int, stop: int) -> NDArray:
             piece = np.empty(stop - start, np.uint8)
             for at, data in layers:
-                first, end = max(start, at), min(stop, at + len(data))
+                first = max(start, at)
+                end = min(stop, at + len(data))
                 if first < end:
                     piece[first - start : end - start] = data[first - at : end - at]
             return piece

@@ -22,7 +22,8 @@ def optimizer_in(stateful: Any) -> Optimizer | None:
 
 def kind_of(optimizer: Optimizer) -> str:
     """Return a name such as 'torch.AdamW'. Several packages have a class `AdamW`, and their states differ."""
-    name, package = type(optimizer).__name__, _package_of(type(optimizer))
+    name = type(optimizer).__name__
+    package = _package_of(type(optimizer))
     if package == "bitsandbytes":  # one class has both precisions
         name += f" ({getattr(getattr(optimizer, 'args', None), 'optim_bits', 32)} bits)"
     return name if package in ("__main__", "__mp_main__") else f"{package}.{name}"

@@ -39,7 +39,8 @@ def load_state_dict(stateful: Any, saved: Any) -> None:
         return
     indices = [index for group in saved["param_groups"] for index in group["params"]]
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    rest, moments = dict(saved["state"]), {}
+    rest = dict(saved["state"])
+    moments = {}
     for index, parameter in zip(indices, parameters, strict=False):  # the optimizer reports a mismatch
         if index in rest and parameter.numel() >= _LEAST_PAGED_ELEMENTS:
             rest[index], moments[parameter] = _split(rest[index])

@@ -99,7 +99,8 @@ class RegisteredState:
                 self._add_unknown_parameters(stateful)
                 if not _buffers(stateful, self._parameters):
                     continue
-                stateful, label = NamedTensors(partial(_buffers, stateful, self._parameters)), "the model's buffers"
+                stateful = NamedTensors(partial(_buffers, stateful, self._parameters))
+                label = "the model's buffers"
             index = len(self.objects)
             self.objects.append(stateful)
             with ExitStack() as stack:
@@ -118,7 +119,8 @@ class RegisteredState:
         """
         if not isinstance(frozen, FrozenState):
             frozen = self._frozen_state(frozen, self._parameters.module)
-        store, name = self._store, self._entry_name(f"frozen parameters {len(self._frozen)}")
+        store = self._store
+        name = self._entry_name(f"frozen parameters {len(self._frozen)}")
         entry = _BindingEntry("the frozen parameters", self._replicated, partial(_serialize_frozen, frozen))
         if self._checkpoints.periodic:
             entry.serialize_periodic = partial(_serialize_frozen, frozen, self._checkpoints.steps)
@@ -168,7 +170,9 @@ class RegisteredState:
     def _register(
         self, name: str, stateful: Any, label: str, replicated: bool, periodic: Callable[[], NDArray]
     ) -> None:
-        store, name, restore = self._store, self._entry_name(name), partial(deserialize_into, stateful)
+        store = self._store
+        name = self._entry_name(name)
+        restore = partial(deserialize_into, stateful)
         entry = _BindingEntry(label, replicated, partial(serialize, stateful), restore)
         entry.keep_settings = OlderSettings if isinstance(stateful, torch.optim.Optimizer) else None
         if self._checkpoints.periodic:  # otherwise avoid the reference cycle, which would delay freeing a model
@@ -360,5 +364,6 @@ def _serialize_frozen(frozen: FrozenState, steps: StepCheckpoints | None = None)
 
 def _buffers(module: torch.nn.Module, parameters: Parameters) -> dict[str, torch.Tensor]:
     """Return those of `persistent_buffers` that the store's checkpoints have: not renamed, and not excluded."""
-    state, excluded = module.state_dict(), set(map(id, parameters.excluded.values()))
+    state = module.state_dict()
+    excluded = set(map(id, parameters.excluded.values()))
     return {name: b for name, b in persistent_buffers(module).items() if name in state and id(b) not in excluded}

@@ -52,9 +52,18 @@ FORMAT, FORMAT_3, FORMAT_4 = (f"gradkv torch optimizer {version}" for version in
 _TAGS = {FORMAT_1: TAGS_1, FORMAT: frozenset({"tensor", "stored tensor", "counted", "tuple"})}
 _TAGS[FORMAT_3] = _TAGS[FORMAT] | {"items", "counter", "set", "bytes", "array", "dtype", "device"}
 _TAGS[FORMAT_4] = _TAGS[FORMAT_3] | {
-    "tensor subclass", "tensor parts", "tensor shard", "safe object", "enum member", "ordered items", "torch.Size",
-    "torch.layout", "torch.qscheme", "bytearray", "complex",
-}  # fmt: skip
+    "tensor subclass",
+    "tensor parts",
+    "tensor shard",
+    "safe object",
+    "enum member",
+    "ordered items",
+    "torch.Size",
+    "torch.layout",
+    "torch.qscheme",
+    "bytearray",
+    "complex",
+}
 _STORED_NAMES = {"NamedTensors": "Tensors", "StateDictWrapper": "Plain"}
 """Serialized state records its class's name. These classes keep the names that existing files have."""
 PER_PROCESS_OF = "per process of"
@@ -78,7 +87,8 @@ def serialize(value: Any, memory: ReusedMemory | None = None, names: Sequence[st
     Raises CheckpointError if the state contains an unsupported type.
     """
     stateful = value if hasattr(value, "state_dict") else StateDictWrapper(lambda: value)
-    state, encoder = stateful.state_dict(), _Encoder()
+    state = stateful.state_dict()
+    encoder = _Encoder()
     if not isinstance(stateful, torch.optim.Optimizer):
         settings = [{name: group[name] for name in group if name != "params"} for group in _scheduled_groups(stateful)]
         state = {"state": state, "settings": settings}
@@ -115,7 +125,8 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
         plain, tensors = json.loads(metadata["plain"]), tensors_in(data, _header(data), _moves_state(stateful))
     except (SafetensorError, ValueError, KeyError, TypeError) as error:
         raise CheckpointError(f"{source} cannot be read: {error}", path=source) from error
-    name, kind = type(stateful).__name__, "optimizer" if isinstance(stateful, torch.optim.Optimizer) else "object"
+    name = type(stateful).__name__
+    kind = "optimizer" if isinstance(stateful, torch.optim.Optimizer) else "object"
     saved_name = plain.pop("name", None)
     if saved_name != stored_name(stateful):
         if _stands_for(saved_name, plain) == getattr(stateful, "stands_for", stored_name(stateful)):
@@ -369,7 +380,8 @@ class _Decoder:
                 return self.tensors[content]
             case "stored tensor":
                 name, dtype, shape = content
-                stored, dtype = self.tensors[name], _constant(dtype, torch.dtype)
+                stored = self.tensors[name]
+                dtype = _constant(dtype, torch.dtype)
                 # `view_as_complex` does not support bcomplex32.
                 tensor = stored.view(dtype).squeeze(-1) if dtype.is_complex else stored.view(dtype)
                 return tensor if shape is False else _as_shard(tensor, shape, self._sharded)

@@ -15,7 +15,8 @@ from kvstore.values.buckets import copy_all
 from kvstore.values.dtypes import NDArray
 from torch import Tensor
 
-_LARGE_FILE, _LARGE_TENSOR = 1 << 24, 1 << 16
+_LARGE_FILE = 1 << 24
+_LARGE_TENSOR = 1 << 16
 
 
 def safetensors_bytes(
@@ -33,8 +34,10 @@ def safetensors_bytes(
     downloads: dict[int, tuple[NDArray, Tensor]] = {}
     host_copies: list[tuple[NDArray, NDArray]] = []
     for name, form in ordered:
-        start, end = end, end + form.nbytes
-        target, value = data[start:end].view(form.dtype).reshape(form.shape), values[name]
+        start = end
+        end = end + form.nbytes
+        target = data[start:end].view(form.dtype).reshape(form.shape)
+        value = values[name]
         if isinstance(value, np.ndarray):
             host_copies.append((target, value))
         elif id(value) in downloads:
@@ -55,7 +58,8 @@ def tensors_in(data: NDArray | bytes, header: Mapping[str, Any], may_share: bool
     entries = {name: entry for name, entry in header.items() if name != "__metadata__"}
     if isinstance(data, bytes) or len(data) < _LARGE_FILE or any(one["dtype"] not in TYPES for one in entries.values()):
         return dict(load(bytes(data)))
-    body, tensors = data[8 + int.from_bytes(bytes(data[:8]), "little") :], {}
+    body = data[8 + int.from_bytes(bytes(data[:8]), "little") :]
+    tensors = {}
     for name, entry in entries.items():
         array = body[slice(*entry["data_offsets"])].view(TYPES[entry["dtype"]]).reshape(entry["shape"])
         is_shared = may_share and array.nbytes >= _LARGE_TENSOR and array.flags.writeable

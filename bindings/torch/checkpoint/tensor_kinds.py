@@ -8,7 +8,8 @@ import torch
 from kvstore.bindings.torch.internals import quantized_from
 from kvstore.torch_internals import indices_and_values
 
-_BY_ROW, _BY_COLUMN = (torch.sparse_csr, torch.sparse_bsr), (torch.sparse_csc, torch.sparse_bsc)
+_BY_ROW = (torch.sparse_csr, torch.sparse_bsr)
+_BY_COLUMN = (torch.sparse_csc, torch.sparse_bsc)
 
 
 def take_apart(tensor: torch.Tensor) -> list[Any] | None:
@@ -28,7 +29,8 @@ def take_apart(tensor: torch.Tensor) -> list[Any] | None:
         return None
     if tensor.qscheme() == torch.per_tensor_affine:
         return ["quantized", tensor.int_repr(), tensor.q_scale(), tensor.q_zero_point()]
-    scales, zero_points = tensor.q_per_channel_scales(), tensor.q_per_channel_zero_points()
+    scales = tensor.q_per_channel_scales()
+    zero_points = tensor.q_per_channel_zero_points()
     return ["quantized per channel", tensor.int_repr(), scales, zero_points, tensor.q_per_channel_axis()]
 
 

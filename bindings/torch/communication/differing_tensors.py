@@ -151,10 +151,12 @@ def _equalize(
 
 
 def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str], any_precision: bool) -> _Summary:
-    layout, summary = [], _Summary(0, [], {}, set(), set(), [])
+    layout = []
+    summary = _Summary(0, [], {}, set(), set(), [])
     for index, (name, tensor) in enumerate(tensors.items()):
         stored = as_stored(tensor)
-        shape, data = repr(tuple(stored.shape)), _as_bytes(stored)
+        shape = repr(tuple(stored.shape))
+        data = _as_bytes(stored)
         summary.checksums.append(zlib.crc32(data.numpy().data, zlib.crc32(shape.encode())))
         if stored.is_floating_point() and stored.numel() and data.view(stored.dtype).isnan().any():
             summary.with_nan.add(index)
@@ -183,7 +185,8 @@ def _batches(sizes: Mapping[str, int]) -> Iterator[list[str]]:
     for name, nbytes in sizes.items():
         if batch and size + nbytes > BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(name)
         size += nbytes
     yield batch

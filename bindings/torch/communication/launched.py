@@ -10,5 +10,6 @@ from kvstore.launchers.guard import REMOTE_MARK
 
 def worker_name() -> str | None:
     """Return what identifies the worker that was started; None if none was. Its child processes inherit it."""
-    worker, remote = os.environ.get(ENVIRONMENT["worker_id"]), os.environ.get(REMOTE_MARK)
+    worker = os.environ.get(ENVIRONMENT["worker_id"])
+    remote = os.environ.get(REMOTE_MARK)
     return f"{worker} {remote} {os.environ.get(ENVIRONMENT['local_rank'])}" if worker or remote else None

@@ -51,7 +51,8 @@ def pack(nbytes: Mapping[Key, int]) -> list[tuple[int, dict[Key, int]]]:
         size = _power_of_two(sum(left.values()))
         if size - sum(left.values()) > tolerated_waste:
             size = max(size // 2, _power_of_two(max(left.values())))
-        offsets, used = {}, 0
+        offsets = {}
+        used = 0
         for key, length in list(left.items()):
             if used + length <= size:
                 offsets[key] = used

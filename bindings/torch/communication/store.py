@@ -88,7 +88,8 @@ class BindingKeys:
                 "LocalSteps, only another LocalSteps can use the store, once you have called close() on the first"
             )
         count = len(self._sharing.compression)
-        self.number, self.prefix = count, f"{count}/" if count else ""
+        self.number = count
+        self.prefix = f"{count}/" if count else ""
         if compression_params is not None:
             self.compress(compression_params)
         self._sharing.compression[self.prefix] = compression_params
@@ -319,7 +320,8 @@ class BindingKeys:
     def release(self) -> None:
         """Let the next `LocalSteps` take over the store's optimizer, and the keys without a prefix."""
         self._sharing.compression.clear()
-        self._sharing.updates, self._sharing.released = False, True
+        self._sharing.updates = False
+        self._sharing.released = True
 
 
 def check_settings(store: KVStore, binding: str, compression: Compression | None, **settings: object) -> None:
@@ -363,8 +365,9 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
         log.warning(
             "this worker is training alone, with a %r store, in a job of %s workers: pass kvstore='dist_sync' to "
             "train together",
-            name, workers,
-        )  # fmt: skip
+            name,
+            workers,
+        )
     return store
 
 

@@ -83,12 +83,14 @@ class Names:
 
     def gradient(self, name: str, shape: Iterable[int], flat: Tensor) -> Gradient:
         """Describe a gradient in `flat`. Raises NotSupportedError for a dtype that cannot be averaged."""
-        shape, dtype = tuple(shape), str(flat.dtype).removeprefix("torch.")
+        shape = tuple(shape)
+        dtype = str(flat.dtype).removeprefix("torch.")
         if dtype not in FLOATS:
             raise NotSupportedError(
                 f"parameter {name!r} of shape {shape} has a gradient of {dtype}; only float16, bfloat16, float32 and "
-                f"float64 are averaged: train it in one of these", key=name,
-            )  # fmt: skip
+                f"float64 are averaged: train it in one of these",
+                key=name,
+            )
         return Gradient(name, shape, DTYPES[dtype], name in self.exempt)
 
     def read(self, bucket: Any) -> tuple[Tensor, list[Gradient]]:
@@ -98,7 +100,8 @@ class Names:
 
         A sparse gradient has a bucket of its own, which is not read here. Raises as `name` and `gradient`.
         """
-        flat, parameters = bucket.buffer().detach(), bucket.parameters()
+        flat = bucket.buffer().detach()
+        parameters = bucket.parameters()
         names = [self.name(parameter) for parameter in parameters]
         flat = flat.view(flat.real.dtype) if flat.is_complex() else flat
         gradients = [self.gradient(*pair, flat) for pair in zip(names, map(_shape_in_memory, parameters), strict=True)]

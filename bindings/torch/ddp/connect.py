@@ -109,7 +109,8 @@ class _Connector:
         if layout.is_flat:
             return fastest(everyone, self._timeout), None
         machine, local_rank = layout.place(self._group.rank())
-        local, rail = layout.machines[machine], None
+        local = layout.machines[machine]
+        rail = None
         sums, messages = self.connect_within(local, self._timeout)
         if local_rank < layout.rails:
             rail = fastest(self._gloo("rail", [ranks[local_rank] for ranks in layout.machines]), self._timeout)

@@ -156,7 +156,8 @@ class _ShardHook:
         group = self._group
         if group.replicas is not None and group.has_divisor():
             shards *= group.replicas.size()  # the divisor is meant for the sum over HSDP's replicas, not for their mean
-        trained, shapes = [], {}
+        trained = []
+        shapes = {}
         members = list(zip(self._own_names, group.parameters(), group.padded_shapes(), strict=True))
         for name, parameter, shape in (members[index] for index in group.flat_order()):
             if parameter.requires_grad:

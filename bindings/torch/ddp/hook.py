@@ -273,7 +273,8 @@ class CodecHook:
 
     def _finish_step(self, device: torch.device) -> None:
         """Called for the last bucket, when backward has computed all gradients."""
-        jobs, self._jobs = self._jobs, []
+        jobs = self._jobs
+        self._jobs = []
         if self._muon_watcher is not None:
             self._muon_watcher.backward_ended()
         if is_in_backward():  # under `join`, a rank without data calls hooks outside backward

@@ -71,12 +71,14 @@ def comm_hook(
             handles = [exchange_rows(bucket)]
             mean = partial(_mean_of_rows, handles[0], buffer, divisor)
         else:
-            handles, mean = exchange(bucket), partial(buffer.div_, divisor)
+            handles = exchange(bucket)
+            mean = partial(buffer.div_, divisor)
         keys[False].advance()
         return buckets.future(handles, mean, buffer.device, bucket.is_last())
 
     def exchange_rows(bucket: Any) -> Handle:
-        name, gradient = names.name(*bucket.parameters()), bucket.buffer()
+        name = names.name(*bucket.parameters())
+        gradient = bucket.buffer()
         if name not in in_store:
             keys[False].define_rows({name: gradient})
             in_store.add(name)

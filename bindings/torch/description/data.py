@@ -16,7 +16,9 @@ from kvstore.bindings.torch.checkpoint.random_state import seeded_temporarily
 from kvstore.bindings.torch.model.parameters import has_elements
 from torch.utils.data import DataLoader
 
-MOST_SAMPLES, FEWEST_SAMPLES, MOST_FIELDS = 32, 4, 8
+MOST_SAMPLES = 32
+FEWEST_SAMPLES = 4
+MOST_FIELDS = 8
 SECONDS = 1.0
 """Reading ends after this time, once it has the fewest samples."""
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2

@@ -71,19 +71,22 @@ class JobDescription:
 
     def compare_loaded(self, modified: Collection[str]) -> None:
         """Warn of differences from the checkpoint that the script has loaded, which has set the `modified` weights."""
-        self._saved, self._is_loaded = self._recorded(), True
+        self._saved = self._recorded()
+        self._is_loaded = True
         self.forget_weights(modified)
         for subject, own in self._own.items():
             self._compare_with_saved(subject, own, is_accepted=True)
         self._record()
 
     def _compare_with_saved(self, subject: Subject, part: Part, is_accepted: bool) -> None:
-        saved, advice = self._saved.get(subject, Part()), ""
+        saved = self._saved.get(subject, Part())
+        advice = ""
         if subject is Subject.OPTIMIZER:
             part, advice = as_saved(part), _NEW_OPTIMIZER if has_other_class(part, saved) else _STATE_WINS
         text = report(subject, "this run", part, "its checkpoint", saved)
         if subject is Subject.DATA and has_grown(part, saved):
-            advice, is_accepted = _GROWN, True
+            advice = _GROWN
+            is_accepted = True
         if not self._is_loaded:
             advice += _NEW_TRAINING
         refuse_or_warn(subject, text, is_accepted or self._is_loaded, advice)

@@ -30,7 +30,8 @@ def describe_configuration(model: nn.Module | None) -> Part:
     """Read the outermost configurations of transformers and of PEFT, wherever they are in the model."""
     settings: dict[str, Any] = {}
     for module in () if model is None else model.modules():
-        config, adapters = vars(module).get("config"), vars(module).get("peft_config")
+        config = vars(module).get("config")
+        adapters = vars(module).get("peft_config")
         if hasattr(config, "model_type") and "model_type" not in settings:
             settings |= {name: getattr(config, name, None) for name in _OF_TRANSFORMERS}
             rope = getattr(config, "rope_parameters", None) or getattr(config, "rope_scaling", None)

@@ -35,7 +35,8 @@ class _Track:
 
     def is_routine(self, size: float) -> bool:
         """Note an edit. Return whether the two steps before had similar ones, as an update by hand makes them."""
-        earlier, self.edits = self.edits, (*self.edits[-1:], (self.steps, size))
+        earlier = self.edits
+        self.edits = (*self.edits[-1:], (self.steps, size))
         in_a_row = [step for step, _ in earlier] == [self.steps - 2, self.steps - 1]
         return in_a_row and size <= 4 * max(other for _, other in earlier)
 
@@ -51,9 +52,9 @@ class Edits:
 
     def __init__(self, parameters: Parameters, resumed: bool = False, enabled: bool = True) -> None:
         """Args:
-            resumed: undo external updates before the first step, where the script repeats what it did at its start.
-            enabled: the bindings' `detect_edits`. If False, no weight is read and no update is ever reported.
-        """  # fmt: skip
+        resumed: undo external updates before the first step, where the script repeats what it did at its start.
+        enabled: the bindings' `detect_edits`. If False, no weight is read and no update is ever reported.
+        """
         self._parameters = parameters
         self._enabled = check_switch(enabled)
         self._tracks: dict[str, _Track] = {}
@@ -89,7 +90,8 @@ class Edits:
     def take(self) -> list[str]:
         """Return the parameters with an external update since the last call."""
         self._judge()
-        updates, self._updates = self._updates, {}
+        updates = self._updates
+        self._updates = {}
         return [name for name in updates if name in self._parameters.tensors]
 
     def trust_next_edit(self) -> None:
@@ -133,7 +135,9 @@ class Edits:
         steps = for_each("sub", found, [track.fingerprint for track in tracks])
         windows = for_each("add", [track.window for track in tracks], steps)
         for track, current, step, window in zip(tracks, found, steps, windows, strict=True):
-            track.fingerprint, track.step, track.window = current, step, window
+            track.fingerprint = current
+            track.step = step
+            track.window = window
             track.steps += 1
 
     def _read(self, names: Iterable[str]) -> dict[str, Tensor]:
@@ -181,7 +185,9 @@ class Edits:
         """Return the external updates among edits of these sizes. Replacing NaN by numbers is one, the reverse not."""
         tracks = [self._tracks[name] for name in edited]
         scales = iter(norms([part for t in tracks for part in (t.fingerprint, t.step, t.window, t.last_window)]))
-        real, above_window, above_step = [], [], False
+        real = []
+        above_window = []
+        above_step = False
         for (name, size), track in zip(edited.items(), tracks, strict=True):
             value, step, window, last_window = (next(scales) for _ in range(4))
             if not math.isfinite(value) or size <= ROUNDING * value or track.is_routine(size):
@@ -192,7 +198,8 @@ class Edits:
                 above_window.append(name)
         if 2 * len(real) <= compared or not above_step:
             return above_window
-        recurring, self._since_whole = self._since_whole < RECURRING, 0
+        recurring = self._since_whole < RECURRING
+        self._since_whole = 0
         return above_window if recurring else real
 
     def _undone_if_resumed(self, updates: list[str], compared: Iterable[str]) -> list[str]:
@@ -203,8 +210,10 @@ class Edits:
             self.accept(undone)
             log.warning(
                 "%d parameters, such as %r, were modified before the first step of a resumed job, and are reset to "
-                "the job's values. Load initial weights before creating the binding", len(undone), undone[0],
-            )  # fmt: skip
+                "the job's values. Load initial weights before creating the binding",
+                len(undone),
+                undone[0],
+            )
         return [name for name in updates if name not in saved]
 
 

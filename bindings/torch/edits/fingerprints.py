@@ -35,10 +35,12 @@ def fingerprint(tensor: Tensor) -> Tensor:
     size = flat.numel()
     if size <= _SMALL:
         return flat.to(dtype, copy=True)
-    whole, probe = size - size % BLOCK, _probe(dtype, flat.device)
+    whole = size - size % BLOCK
+    probe = _probe(dtype, flat.device)
     if whole == size <= _CONVERTED * BLOCK:  # for an adapter, the slicing below takes longer than the product
         return torch.mv(flat.view(-1, BLOCK).to(dtype), probe, out=probe.new_empty(size // BLOCK))
-    blocks, rest = flat[:whole].view(-1, BLOCK), flat[whole:]
+    blocks = flat[:whole].view(-1, BLOCK)
+    rest = flat[whole:]
     result = probe.new_empty(len(blocks) + len(rest))
     for part, product in zip(blocks.split(_CONVERTED), result[: len(blocks)].split(_CONVERTED), strict=True):
         torch.mv(part.to(dtype), probe, out=product)  # with `out`, autocast leaves the precision alone
@@ -71,7 +73,8 @@ def _bucket_kind(flat: Tensor) -> Hashable:
 
 
 def _of_bucket(flats: Sequence[Tensor]) -> Sequence[Tensor]:
-    first, sizes = flats[0], [flat.numel() for flat in flats]
+    first = flats[0]
+    sizes = [flat.numel() for flat in flats]
     dtype = torch.float64 if first.dtype == torch.float64 else torch.float32
     block = 1 if sizes[0] <= _SMALL else BLOCK
     lengths = [-(-size // block) for size in sizes]

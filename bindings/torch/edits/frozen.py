@@ -28,7 +28,8 @@ class FrozenEdits:
 
     def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return those of `tensors` that are new, or changed by more than rounding since the last call."""
-        before, self._known = self._known, self._fingerprints_of(tensors)
+        before = self._known
+        self._known = self._fingerprints_of(tensors)
         kept = [name for name, current in self._known.items() if name in before and before[name].shape == current.shape]
         sizes = norms([self._known[name] - before[name].to(self._known[name]) for name in kept])
         values = norms([self._known[name] for name in kept])
@@ -49,7 +50,8 @@ class FrozenEdits:
             renormalized_tables({name: tensors[name] for name in changed}, self._parameters.module)
         )
         changed.update(self._known.keys() - kept)
-        new, self._changed = changed - self._changed, changed
+        new = changed - self._changed
+        self._changed = changed
         return {name: tensor for name, tensor in tensors.items() if name in new}
 
     def accept(self, tensors: Mapping[str, Tensor]) -> None:

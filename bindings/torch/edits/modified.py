@@ -49,12 +49,14 @@ class ModifiedFrozen:
         With `exact`, it also returns those that differ only by rounding, and those of a subclass.
         """
         trained = list(self.trained())
-        trained_ids, trained_shapes = set(map(id, trained)), {tensor.shape for tensor in trained}
+        trained_ids = set(map(id, trained))
+        trained_shapes = {tensor.shape for tensor in trained}
         untrained = {name: t for name, t in self.frozen.items() if id(t) not in trained_ids and _is_readable(t)}
         unknown = [name for name, t in untrained.items() if name not in self.known and (exact or is_plain_parameter(t))]
         differing = set()
         for name, current in self._fingerprints(unknown):
-            tensor, initial = untrained[name], self._initial.get(name)
+            tensor = untrained[name]
+            initial = self._initial.get(name)
             if initial is not None and _have_same_bytes(current, initial.fingerprint):
                 continue
             differing.add(name)

@@ -41,10 +41,13 @@ class WeightSync:
         self, store: KVStore, parameters: Parameters, frozen: Mapping[str, Tensor], optimizer: Any, detect_edits: bool
     ) -> None:
         """Args:
-            frozen: the model's other tensors. The mapping is read again at each check.
-            optimizer: an object with the `state_dict` that all ranks' optimizers share.
-        """  # fmt: skip
-        self._store, self._parameters, self._frozen, self._optimizer = store, parameters, frozen, optimizer
+        frozen: the model's other tensors. The mapping is read again at each check.
+        optimizer: an object with the `state_dict` that all ranks' optimizers share.
+        """
+        self._store = store
+        self._parameters = parameters
+        self._frozen = frozen
+        self._optimizer = optimizer
         self._steps = 0
         self._stepped = False
         self._edited: list[str] = []
@@ -98,8 +101,10 @@ class WeightSync:
 
     def receive(self, flags: Sequence[bool]) -> None:
         """Take the logical or of all ranks' `flags`. If their weights differ, all get rank 0's, and its optimizer's."""
-        edited, stepped = self._edited, self._stepped
-        self._edited, self._stepped = [], False
+        edited = self._edited
+        stepped = self._stepped
+        self._edited = []
+        self._stepped = False
         some_edited, some_stepped, some_skipped = flags[: self.NUM_FLAGS]
         if not (some_edited or (some_stepped and some_skipped)):
             return

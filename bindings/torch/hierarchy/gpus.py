@@ -58,7 +58,8 @@ class Gpus:
         from kvstore.bindings.torch.ddp.connect import nccl_channel
 
         self.device = device
-        self._rank, self._ranks = rank, ranks
+        self._rank = rank
+        self._ranks = ranks
         timeout = group_timeout(dist.group.WORLD)
         self._channel = nccl_channel(_store(name), ranks.index(rank), ranks, device, timeout)
 
@@ -74,7 +75,8 @@ class Gpus:
             totals = torch.empty(sum(sizes), dtype=dtype, device=self.device)
             for place, total in zip(own, totals.split(sizes), strict=True):
                 sums[place] = total.view(tensors[place].shape)
-            elements, done = max(batch.SLAB // len(self._ranks), 1), 0
+            elements = max(batch.SLAB // len(self._ranks), 1)
+            done = 0
             slabs = [_slabs([tensors[place] for place in share], self.device, elements) for share in shares.values()]
             for parts in zip_longest(*slabs, fillvalue=[]):
                 first, *others = self._all_to_all(parts)
@@ -131,12 +133,14 @@ def _slabs(tensors: Sequence[Tensor], device: torch.device, elements: int) -> It
     for tensor in tensors:
         rest = tensor.to(device).contiguous().view(-1)
         while len(rest):
-            part, rest = rest[:room], rest[room:]
+            part = rest[:room]
+            rest = rest[room:]
             parts.append(part)
             room -= len(part)
             if not room:
                 yield parts
-                parts, room = [], elements
+                parts = []
+                room = elements
     if parts:
         yield parts
 

@@ -51,7 +51,8 @@ in SyncBatchNorm's. The sum is then made in a later call or wait."""
 WARN_FROM_BYTES = 2**28
 """From this size of a model on GPUs, sums in host memory get a warning."""
 
-_SUM, _RESULT = "sum", "result"
+_SUM = "sum"
+_RESULT = "result"
 
 
 @dataclass
@@ -73,13 +74,15 @@ class TensorHierarchy(Hierarchy):
         self._gpus: Gpus | None = None
         self._meetings = Meetings(store.rank, peers.ranks)
         self._transfers: dict[Offer, _Transfer] = {}
-        self._notices, self._gathers = Topic(peers, "notices", Notice), Topic(peers, "gathers", list)
+        self._notices = Topic(peers, "notices", Notice)
+        self._gathers = Topic(peers, "gathers", list)
         self._failure: BaseException | None = None
         """What went wrong within a meeting. The workers may then disagree on NCCL's next call, so there is none."""
 
     def connect_gpus(self, tensors: Sequence[Tensor]) -> bool:
         """Return whether NCCL can sum the gradients of these parameters. All workers of the machine call it."""
-        name, ranks = f"{self._store.job_id}/sums/{self._peers.ranks[0]}", self._peers.ranks
+        name = f"{self._store.job_id}/sums/{self._peers.ranks[0]}"
+        ranks = self._peers.ranks
         obstacle: str | None
         if self._store.checkpoints.workers_replaceable:
             obstacle = "this job outlives a lost worker, as with --min-workers or --max-restarts, which NCCL does not"
@@ -94,8 +97,10 @@ class TensorHierarchy(Hierarchy):
         if obstacle is not None and nbytes >= WARN_FROM_BYTES and self._rank == ranks[0]:
             log.warning(
                 "workers %s sum their gradients in host memory, %d MB each in every step, because %s",
-                listed_ranks(ranks), nbytes // 10**6, obstacle,
-            )  # fmt: skip
+                listed_ranks(ranks),
+                nbytes // 10**6,
+                obstacle,
+            )
         return obstacle is None
 
     def all_reduce_on_host(self, values: Mapping[Key, Tensor], outs: Mapping[Key, Tensor], priority: int) -> Handle:
@@ -304,7 +309,8 @@ class TensorHierarchy(Hierarchy):
                 self._meetings.receive(peer, notice)
 
     def _send_notices(self) -> None:
-        notices, self._meetings.outbox = self._meetings.outbox, []
+        notices = self._meetings.outbox
+        self._meetings.outbox = []
         for notice in notices:
             self._notices.send(notice)
 
@@ -322,7 +328,8 @@ class TensorHierarchy(Hierarchy):
         """Return True once a message of one of these peers is there, or False if one has exited."""
         started = time.monotonic()
         while True:
-            changes, gone = self._peers.changes, self._peers.ended()
+            changes = self._peers.changes
+            gone = self._peers.ended()
             if any(map(topic.has_next, peers)):
                 return True
             if gone & peers:

@@ -34,7 +34,8 @@ class Average:
         return self._given.state_dict() if self._is_stateful else self._given
 
     def load_state_dict(self, state: Any) -> None:
-        own, loaded = _tensors_in(self.state_dict()), _tensors_in(state)
+        own = _tensors_in(self.state_dict())
+        loaded = _tensors_in(state)
         if _shapes(own) != _shapes(loaded):
             raise ValueError("the saved average has other tensors")
         for path, tensor in own.items():

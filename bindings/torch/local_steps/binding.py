@@ -166,7 +166,7 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             MismatchError: the configuration or the frozen weights are not those of the job, or of its checkpoint.
 
         Other parameters and errors: as for `kvstore.LocalSteps`.
-        """  # fmt: skip
+        """
         if isinstance(every, Optimizer):
             raise refused("every", type(every).__name__, "a number of steps: write LocalSteps(model, optimizer=...)")
         settings = Settings.parse(settings_among(locals()), Interface.TORCH)
@@ -183,7 +183,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         layout.replica.check_settings("LocalSteps", settings.compared() | {"sync_frozen": settings.sync_frozen})
         if layout.job_per_shard:
             settings = settings_for_shards(settings)
-        self.replica, self.num_replicas = layout.index, layout.count
+        self.replica = layout.index
+        self.num_replicas = layout.count
         vars(self)["replica_size"] = layout.replica.size  # `FixedSettings` refuses the assignment
         _, group_size = rank_and_size() or (0, 1)
         self.group_spans_replicas = group_size > self.replica_size
@@ -200,7 +201,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
                 description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
                 self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, run, description)
         self._copies.align()
-        interval, fragments = self.sync_every, settings.fragments
+        interval = self.sync_every
+        fragments = settings.fragments
         self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, interval, fragments)
         self._link.observe(self._optimizers, settings.detect_edits)
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
@@ -218,7 +220,8 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
             loads.view = StoreView(layout, self._link, name, loads.finish_store_load)
-        self._steps.just_resumed, self._auto_resume = bool(self.kvstore.joined_at), settings.auto_resume
+        self._steps.just_resumed = bool(self.kvstore.joined_at)
+        self._auto_resume = settings.auto_resume
 
     @staticmethod
     def has_job() -> bool:

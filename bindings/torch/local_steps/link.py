@@ -72,10 +72,12 @@ class WorkerLink:
 
     def observe(self, optimizers: InnerOptimizers, detect_edits: bool) -> None:
         """Begin to detect edits. Every process calls it after the call that has set `worker`."""
-        worker, gathered = self.worker, self._gathered
+        worker = self.worker
+        gathered = self._gathered
         resumed = with_frozen = False
         if worker is not None:
-            resumed, with_frozen = bool(worker.kvstore.joined_at), watches_frozen(worker.kvstore)
+            resumed = bool(worker.kvstore.joined_at)
+            with_frozen = watches_frozen(worker.kvstore)
         if gathered is not None:
             resumed, with_frozen = self._layout.replica.leader_value((resumed, with_frozen))
             edits = ProcessEdits(self._parameters, optimizers, gathered.note_loaded, detect_edits, resumed, with_frozen)
@@ -165,7 +167,8 @@ class WorkerLink:
         own.is_ending = is_ending()
         outcomes = msgspec.convert(self.requests.exchange_outcomes(own), list[_Outcome])
         of_worker = outcomes[self._layout.worker_position]
-        self.status, self.has_periodic_checkpoints = of_worker.status, of_worker.has_periodic_checkpoints
+        self.status = of_worker.status
+        self.has_periodic_checkpoints = of_worker.has_periodic_checkpoints
         if self.has_periodic_checkpoints and self._layout.is_follower and self._layout.sigterm is None:
             self._layout.sigterm = Watch(outlive_leader)
         if any(outcome.is_ending for outcome in outcomes) and not is_ending():

@@ -43,7 +43,8 @@ class Loads:
 
     def finish(self, loaded: Loaded) -> None:
         """Make the parts of `LocalSteps` follow a state that the worker has by now."""
-        link, steps = self.link, self.steps
+        link = self.link
+        steps = self.steps
         if Loaded.LEADER_OBJECTS in loaded:  # first, or the followers would align their old optimizers' copies
             with self.copies.loading():
                 self.checkpoints.distribute_loaded()

@@ -188,7 +188,8 @@ class ReplicaSteps:
     @contextmanager
     def round(self, step: int) -> Iterator[Worker | None]:
         """`WorkerLink.call`, with the part that every process of the replica has in a round."""
-        times_left_out, worker = self._link.status.times_left_out, self._link.worker
+        times_left_out = self._link.status.times_left_out
+        worker = self._link.worker
         with ExitStack() as stack:
             if worker is not None:
                 stack.enter_context(worker.engine.in_round())

@@ -40,8 +40,11 @@ class StoreView:
         finish_load: Callable[[], None],
     ) -> None:
         self._link = link
-        self.type, self.rank, self.num_workers = name, layout.rank, layout.processes
-        self._layout, self._finish_load = layout, finish_load
+        self.type = name
+        self.rank = layout.rank
+        self.num_workers = layout.processes
+        self._layout = layout
+        self._finish_load = finish_load
         self._store: KVStore = layout.store or LocalStore("device")
         self.workers_replaceable: bool = layout.replica.leader_value(self._store.checkpoints.workers_replaceable)
         """Of the replicas' job. Reading `checkpoints` would create the store of all processes."""
@@ -130,6 +133,7 @@ class StoreView:
         if layout.has_followers and saved_by_more(fspath(path), layout.processes - 1):
             raise CheckpointError(
                 f"{fspath(path)} was saved by a job in which each of the {layout.processes} processes was a worker. "
-                "To continue it, pass kvstore=kvstore.create('dist_sync') to LocalSteps", path=fspath(path),
-            )  # fmt: skip
+                "To continue it, pass kvstore=kvstore.create('dist_sync') to LocalSteps",
+                path=fspath(path),
+            )
         self._store.load(shard_files.file_to_load(path, layout.replica.position) if layout.job_per_shard else path)

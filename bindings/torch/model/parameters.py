@@ -91,7 +91,8 @@ class Parameters:
         Raises ConfigError: a trained tensor is on the meta device.
         """
         source = list(source) if isinstance(source, Iterator) else source
-        self._exclusion, self._model = Exclusion(exclude), model
+        self._exclusion = Exclusion(exclude)
+        self._model = model
         self._exclusion.check(source if model is None else model)
         self.excluded: dict[str, Tensor] = {}
         """Parameters and buffers that are neither broadcast nor averaged."""
@@ -144,7 +145,9 @@ class Parameters:
         )
         self._former.update((old, True) for old in gone.values())
         self.source: Source = source
-        self.tensors, self._forms, self.excluded = tensors, forms, excluded
+        self.tensors = tensors
+        self._forms = forms
+        self.excluded = excluded
         self.names = {id(tensor): name for name, tensor in tensors.items()}
         self.frozen.clear()  # others hold this mapping
         self.frozen.update(frozen)
@@ -190,8 +193,9 @@ class Parameters:
             what = f"shape from {tuple(shape)} to {tuple(tensor.shape)}"
             raise ArrayError(
                 f"parameter {name!r} has changed its {f'dtype to {tensor.dtype}' if tensor.shape == shape else what}: "
-                "create a new DistributedOptimizer for the modified model, on every rank", key=name,
-            )  # fmt: skip
+                "create a new DistributedOptimizer for the modified model, on every rank",
+                key=name,
+            )
         if tensor.grad is None:
             tensor.grad = _no_rows(tensor) if name in self.sparse else torch.zeros_like(tensor)
         elif tensor.grad.layout != torch.strided and name in self.tied:
@@ -199,8 +203,9 @@ class Parameters:
         elif tensor.grad.layout != torch.strided and name not in self.sparse:
             raise NotSupportedError(
                 f"parameter {name!r} has a sparse gradient, but was not declared sparse: add "
-                f"sparse_parameters=[{name!r}] to the arguments of the DistributedOptimizer or Trainer", key=name,
-            )  # fmt: skip
+                f"sparse_parameters=[{name!r}] to the arguments of the DistributedOptimizer or Trainer",
+                key=name,
+            )
         return tensor.grad
 
     def gradients(self) -> dict[str, Tensor]:
@@ -318,7 +323,8 @@ def as_stored(tensor: Tensor) -> Tensor:
 
 
 def _no_rows(tensor: Tensor) -> Tensor:
-    ids, rows = tensor.new_empty((1, 0), dtype=torch.int64), tensor.new_empty((0, *tensor.shape[1:]))
+    ids = tensor.new_empty((1, 0), dtype=torch.int64)
+    rows = tensor.new_empty((0, *tensor.shape[1:]))
     return torch.sparse_coo_tensor(ids, rows, tensor.shape, check_invariants=False)
 
 

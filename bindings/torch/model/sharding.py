@@ -22,7 +22,8 @@ def check_averaging(model: object) -> None:
     if group is None or f"{group.device.type}:gloo" not in dist.get_backend_config(group.shards):
         return
     shards = group.shards
-    mean, ones = torch.empty(1, device=group.device), torch.ones(shards.size(), device=group.device)
+    mean = torch.empty(1, device=group.device)
+    ones = torch.ones(shards.size(), device=group.device)
     reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
     reduce_scatter(mean, ones, op=dist.ReduceOp.AVG, group=shards)
     if round(mean.item()) != 1:

@@ -23,7 +23,8 @@ def merge_buffers(group: Group, net: nn.Module, samples: int) -> None:
 
     This uses the group and not keys of the store, whose codec and optimizer are meant for gradients.
     """
-    saved, excluded = net.state_dict().keys(), Exclusion().select(net)
+    saved = net.state_dict().keys()
+    excluded = Exclusion().select(net)
     buffers = {name: buffer for name, buffer in net.named_buffers() if name in saved and id(buffer) not in excluded}
     if statistics := [buffer for name, buffer in buffers.items() if name.rpartition(".")[2] in _STATISTICS]:
         _average_on_root(group, statistics, samples)

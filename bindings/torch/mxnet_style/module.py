@@ -57,9 +57,14 @@ class Module:
         self.net = net
         self.loss = loss
         self.trainer = Trainer(
-            net, optimizer, optimizer_params, kvstore, compression_params, hierarchical=hierarchical,
+            net,
+            optimizer,
+            optimizer_params,
+            kvstore,
+            compression_params,
+            hierarchical=hierarchical,
             detect_edits=detect_edits,
-        )  # fmt: skip
+        )
         self._epochs = 0
 
     @property
@@ -111,7 +116,9 @@ class Module:
                 sampler: Any = getattr(loader, "sampler", None)
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(self._epochs)
-                name, start, loss = f"epoch {epoch}/{epochs}", time.monotonic(), 0.0
+                name = f"epoch {epoch}/{epochs}"
+                start = time.monotonic()
+                loss = 0.0
                 progress.reset(bar, total=steps, description=name)
                 for loss in self._run_epoch(loader):
                     progress.update(bar, advance=1, description=f"{name}: loss {loss:.4f}")
@@ -149,7 +156,8 @@ class Module:
 
         `metric` must return the mean over a batch. The default is accuracy for integer targets, and `loss` otherwise.
         """
-        total, samples = 0.0, 0
+        total = 0.0
+        samples = 0
         with self._evaluating():
             for batch in loader:
                 *inputs, targets = self._moved(batch)
@@ -174,7 +182,8 @@ class Module:
     def _run_epoch(self, loader: Iterable[Any]) -> Iterator[float]:
         """Yield, after each step with a batch, the mean loss over this worker's samples until then."""
         self.net.train()
-        total_loss, seen = 0.0, 0
+        total_loss = 0.0
+        seen = 0
         joint = self.trainer.optimizer is not None  # then this worker keeps stepping until no worker has a batch left
         times = self.kvstore.num_workers if self.kvstore.average else 1  # cancels an averaging store's division
         for batch in chain(loader, repeat(None)) if joint else loader:
@@ -191,7 +200,8 @@ class Module:
                 share = samples * self.kvstore.num_workers / samples_of_all  # this batch's size over the mean size
             if loss is not None:
                 (loss * share).backward()
-                total_loss, seen = total_loss + float(loss.detach()) * samples, seen + samples
+                total_loss = total_loss + float(loss.detach()) * samples
+                seen = seen + samples
             self.trainer.step()
             if loss is not None:
                 yield total_loss / seen

@@ -10,7 +10,8 @@ import numpy as np
 from kvstore.bindings.torch.edits.propagation import WeightSync
 from kvstore.piggyback import Piggyback
 
-_SIZE, _LAST_SIZE = WeightSync.NUM_FLAGS, WeightSync.NUM_FLAGS + 1
+_SIZE = WeightSync.NUM_FLAGS
+_LAST_SIZE = WeightSync.NUM_FLAGS + 1
 
 
 class StepTable(Piggyback):

@@ -21,7 +21,8 @@ class StoredWeights:
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, detect_edits: bool) -> None:
         store = keys.store
-        self._keys, self._parameters = keys, parameters
+        self._keys = keys
+        self._parameters = parameters
         self._edits = Edits(parameters, resumed=bool(store.joined_at), enabled=detect_edits)
         self._flags: Piggyback | None = None
         """One flag, for an edit of tensors that no pull overwrites: frozen ones, and rows of sparse ones."""
@@ -50,7 +51,8 @@ class StoredWeights:
 
     def exchange(self, gradients: Mapping[str, Tensor]) -> None:
         """Give the store the weights that rank 0 edited, then push the gradients and pull the new weights."""
-        store, tensors = self._keys.store, self._parameters.tensors
+        store = self._keys.store
+        tensors = self._parameters.tensors
         before = self._edits.fingerprints()
         updated = set(self._edits.detect(tensors))
         now = self._parameters.versions()
@@ -81,7 +83,8 @@ class StoredWeights:
 
     def _reconcile_unpulled(self, edited: list[str]) -> None:
         """Give all ranks rank 0's frozen and sparse parameters, since some rank has edited one."""
-        parameters, frozen = self._parameters, without_buffers(self._parameters.frozen)
+        parameters = self._parameters
+        frozen = without_buffers(self._parameters.frozen)
         tables = {name: tensor for name, tensor in parameters.tensors.items() if name in parameters.sparse}
         if equalize_workers(self._keys.store, tables | frozen, "edited weights", unknown_to_joiners=frozen) and edited:
             log.warning(EDITED, self._keys.store.rank, edited[0], "all ranks continue with rank 0's weights")
@@ -89,7 +92,8 @@ class StoredWeights:
 
     def _exchange_rows(self, gradients: Mapping[str, Tensor]) -> None:
         """Take the updated rows of sparse parameters. An asynchronous round lacks other workers' rows: pull all."""
-        store, tables = self._keys.store, self._parameters.sparse.intersection(gradients)
+        store = self._keys.store
+        tables = self._parameters.sparse.intersection(gradients)
         if store.type.endswith("_async"):
             whole = tables
         else:

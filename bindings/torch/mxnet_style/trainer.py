@@ -110,9 +110,13 @@ class Trainer:
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
         store = open_store(kvstore, for_sums=self.optimizer is not None)
         check_settings(
-            store, "Trainer", compression_params, update_on_kvstore=self.optimizer is None, hierarchical=hierarchical,
+            store,
+            "Trainer",
+            compression_params,
+            update_on_kvstore=self.optimizer is None,
+            hierarchical=hierarchical,
             detect_edits=detect_edits,
-        )  # fmt: skip
+        )
         self._keys = BindingKeys(store, compression_params, hierarchical=hierarchical)
         self._divisor: float | None = None  # of the last step with the store's optimizer
         if isinstance(self._optimizer, OptimizerSpec):
@@ -210,7 +214,8 @@ class Trainer:
                 "params: pass the Trainer a module that contains it, on every rank"
             )
         scale_gradients(self._parameters.tensors.values(), 1.0)
-        gradients, tables = self._parameters.gradients(), self._parameters.sparse
+        gradients = self._parameters.gradients()
+        tables = self._parameters.sparse
         assert isinstance(self._weights, WeightSync)
         if self._flags is not None:
             self._flags.fill(self._weights.flags(), batch_size, self._updated_with)
@@ -235,8 +240,10 @@ class Trainer:
             log.warning(
                 "the ranks passed different values of batch_size to Trainer.update (%g to %g), so all get rank 0's "
                 "weights and optimizer state in the next step, and differ after the last one. Pass the same size on "
-                "every rank, or call step, which takes their mean", sizes[0], sizes[-1],
-            )  # fmt: skip
+                "every rank, or call step, which takes their mean",
+                sizes[0],
+                sizes[-1],
+            )
 
     def update(self, batch_size: float | None = None) -> None:
         """Divide the summed gradients by `batch_size` (see `step`), in place, and update the parameters.
@@ -246,7 +253,8 @@ class Trainer:
         Raises:
             ConfigError: the optimizer runs in the store; call `step` instead.
         """
-        optimizer, divisor = self._torch_optimizer("update"), self._checked_size(batch_size)
+        optimizer = self._torch_optimizer("update")
+        divisor = self._checked_size(batch_size)
         scale_gradients(self._parameters.tensors.values(), self.kvstore.num_workers / divisor)
         for gradient in self._parameters.gradients().values():
             scale(gradient, self._factor(divisor))
@@ -258,7 +266,8 @@ class Trainer:
     def learning_rate(self) -> float:
         """The learning rate of the first parameter group, or of the store optimizer's last update."""
         if isinstance(self._optimizer, OptimizerSpec):
-            base, schedule = float(self._optimizer.params["learning_rate"]), self._optimizer.schedule
+            base = float(self._optimizer.params["learning_rate"])
+            schedule = self._optimizer.schedule
             return base if schedule is None else schedule.rate(base, self.kvstore.schedule_position())
         return float(self._optimizer.param_groups[0]["lr"])
 
@@ -305,7 +314,8 @@ class Trainer:
             load_states(self._optimizer, path)
 
     def _load_into_store(self, path: str | PathLike[str]) -> None:
-        store, headers = self.kvstore, list[Checkpoint]()
+        store = self.kvstore
+        headers = list[Checkpoint]()
         if not store.replaces:  # the store refuses its load
             context = f"{path} was not loaded, and nothing was changed"
             store.group.run_on_all_ranks(lambda: headers.append(read_header(path)), "load_states", context)
@@ -315,7 +325,8 @@ class Trainer:
 
     def _load_by_names(self, optimizer: torch.optim.Optimizer, path: str | PathLike[str]) -> None:
         """PyTorch matches state by position, but the first group has its parameters in the order of unfreezing."""
-        names, group = saved_names(path), optimizer.param_groups[0]
+        names = saved_names(path)
+        group = optimizer.param_groups[0]
         self._include(names)
         before = group["params"]
         by_name = {self._parameters.names.get(id(tensor)): tensor for tensor in before}

@@ -79,16 +79,23 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             ParameterError: names what was given and what is allowed, or the parameter without a name.
             MismatchError: the ranks differ in `compression_params`, `hierarchical`, `detect_edits` or `exclude`.
             ConfigError: an asynchronous store. Also the errors of `kvstore.create` and `set_gradient_compression`.
-        """  # fmt: skip
+        """
         if not isinstance(optimizer, torch.optim.Optimizer) or isinstance(optimizer, DistributedOptimizer):
             raise refused("optimizer", type(optimizer).__name__, "an optimizer of torch.optim")
         if scaler is not None and not hasattr(scaler, "get_scale"):
             raise refused("scaler", repr(scaler), "a torch.amp.GradScaler")
         self._stepping = Stepping(
-            optimizer, named_parameters, kvstore, compression_params, Timing(backward_passes_per_step, sync_when),
-            scaler, sparse_parameters=sparse_parameters, exclude=exclude, hierarchical=hierarchical,
+            optimizer,
+            named_parameters,
+            kvstore,
+            compression_params,
+            Timing(backward_passes_per_step, sync_when),
+            scaler,
+            sparse_parameters=sparse_parameters,
+            exclude=exclude,
+            hierarchical=hierarchical,
             detect_edits=detect_edits,
-        )  # fmt: skip
+        )
 
     @property
     def kvstore(self) -> KVStore:

@@ -211,7 +211,8 @@ class GradientExchange:
 
     def _conclude(self) -> None:
         """Turn the sums, which have all arrived, into the parameters' gradients."""
-        store, tensors = self._keys.store, self._parameters.tensors
+        store = self._keys.store
+        tensors = self._parameters.tensors
         if self._flags is not None:
             self._flags.after_round()
             used_by_any_rank = self._flags.result[WeightSync.NUM_FLAGS :]
@@ -348,7 +349,8 @@ class GradientExchange:
 
     def _is_final(self, name: str) -> bool:
         """Whether a gradient can be sent now. In the step's last pass, also queue `_backward_ended`."""
-        passes, sync_when = self._timing.passes, self._timing.sync_when
+        passes = self._timing.passes
+        sync_when = self._timing.sync_when
         if not (sync_when() if sync_when is not None else passes is not None and self._passes_seen[name] >= passes):
             return False
         if (task := backward_pass_id()) != self._graph_task:
@@ -357,7 +359,8 @@ class GradientExchange:
         return passes is not None
 
     def _make_ready(self, name: str) -> None:
-        unused, gradient = self._parameters.tensors[name].grad is None, self._parameters.gradient(name)
+        unused = self._parameters.tensors[name].grad is None
+        gradient = self._parameters.gradient(name)
         if unused:
             self._unused.add(name)
         if self._scaler is not None:
@@ -370,7 +373,8 @@ class GradientExchange:
         self._note_versions({name: gradient})
 
     def _take(self) -> dict[str, Tensor]:
-        gradients, self._ready = self._ready, {}
+        gradients = self._ready
+        self._ready = {}
         self._sent_elements += self._ready_elements
         self._ready_elements = 0
         self._sent.update({name: (gradient, None) for name, gradient in gradients.items()})

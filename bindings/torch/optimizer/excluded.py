@@ -19,7 +19,8 @@ class SharedState:
     """The optimizer's settings, and the state of the parameters that are averaged."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, parameters: Parameters) -> None:
-        self._optimizer, self._parameters = optimizer, parameters
+        self._optimizer = optimizer
+        self._parameters = parameters
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -41,7 +42,8 @@ class ExcludedState:
     """This rank's excluded tensors, and the optimizer's state for them."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, parameters: Parameters) -> None:
-        self._optimizer, self._parameters = optimizer, parameters
+        self._optimizer = optimizer
+        self._parameters = parameters
         self._values = NamedTensors(lambda: parameters.excluded)
 
     def state_dict(self) -> dict[str, Any]:
@@ -65,7 +67,8 @@ def _state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -
 
 
 def _load_state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor], saved: Mapping[str, Any]) -> None:
-    whole, indices = optimizer.state_dict(), _indices(optimizer, tensors)
+    whole = optimizer.state_dict()
+    indices = _indices(optimizer, tensors)
     replaced = set(indices.values())
     kept = {index: state for index, state in whole["state"].items() if index not in replaced}
     load_state_dict(optimizer, {**whole, "state": kept | {indices[name]: state for name, state in saved.items()}})

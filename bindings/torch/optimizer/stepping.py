@@ -64,17 +64,25 @@ class Stepping:
         check_switch(hierarchical, "hierarchical")
         store = open_store(kvstore, for_sums=True)
         self.optimizer = optimizer
-        self._named, self._parameters, self._timing, self._scaler = named, parameters, timing, scaler
+        self._named = named
+        self._parameters = parameters
+        self._timing = timing
+        self._scaler = scaler
         self._sparse = sparse
         self.synchronizes = True
         self._interrupted = False
         """Whether Ctrl-C ended a step while it waited for the means."""
         self._mean_loss: MeanLoss | None = None
-        compression, excludes = self._suited(compression_params), exclude is not None or bool(parameters.excluded)
+        compression = self._suited(compression_params)
+        excludes = exclude is not None or bool(parameters.excluded)
         check_settings(
-            store, "DistributedOptimizer", compression, hierarchical=hierarchical, detect_edits=detect_edits,
+            store,
+            "DistributedOptimizer",
+            compression,
+            hierarchical=hierarchical,
+            detect_edits=detect_edits,
             exclude=f"leaves {len(parameters.tensors)} parameters to average" if excludes else None,
-        )  # fmt: skip
+        )
         if store.rank == 0:
             warn_if_muon(optimizer, compression_params)
         self.keys = BindingKeys(store, compression, hierarchical=hierarchical)
@@ -200,9 +208,10 @@ def _trained(optimizer: torch.optim.Optimizer, named: list[tuple[str, Tensor]]) 
     if wanted:
         unnamed = next(iter(wanted.values()))
         raise refused(
-            "named_parameters", f"no name for the optimizer's {unnamed}, of shape {tuple(trained[unnamed].shape)}",
+            "named_parameters",
+            f"no name for the optimizer's {unnamed}, of shape {tuple(trained[unnamed].shape)}",
             "names for all of the optimizer's parameters, as net.named_parameters() gives them",
-        )  # fmt: skip
+        )
     return found
 
 

@@ -23,7 +23,9 @@ from torch import Tensor
 def mean_of_rows(name: str, gradient: Tensor, channel: BaseChannel) -> Steps[Tensor]:
     """Return the mean of all ranks' COO gradients, coalesced. Every rank calls it with the same parameter."""
     template = describe_value(gradient, name)
-    count, width, ranks = template.shape[0], width_of(template.shape), channel.size
+    count = template.shape[0]
+    width = width_of(template.shape)
+    ranks = channel.size
     own = rows_of(template, [gradient], name, "gradient")
     form = zlib.crc32(repr((name, template.shape, template.dtype.name)).encode()) >> 1
     tag = channel.tag()

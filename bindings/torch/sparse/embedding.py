@@ -81,7 +81,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
 
         Raises:
             ParameterError, UnknownNameError: name the argument, what was given and what is allowed.
-        """  # fmt: skip
+        """
         super().__init__()
         for argument, size in (("num_embeddings", num_embeddings), ("embedding_dim", embedding_dim)):
             if not hasattr(size, "__index__") or size < 1:
@@ -97,7 +97,8 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         if scaler is not None and not hasattr(scaler, "get_scale"):
             raise refused("scaler", repr(scaler), "a torch.amp.GradScaler")
         spec = make_spec(optimizer, **(optimizer_params or {}))
-        self.num_embeddings, self.embedding_dim = int(num_embeddings), int(embedding_dim)
+        self.num_embeddings = int(num_embeddings)
+        self.embedding_dim = int(embedding_dim)
         self.padding_idx = None if padding_idx is None else int(padding_idx) % self.num_embeddings
         self.scaler = scaler
         self.anchor = nn.Parameter(torch.empty(0, device=device, dtype=dtype))
@@ -171,7 +172,8 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
             raise ArrayError(f"ids for {table.key!r} must be a tensor of int64 or int32, got {given}", key=table.key)
         distinct, positions = ids.unique(return_inverse=True)
         distinct = distinct.to("cpu", torch.int64)
-        rows, padding = table.pull(distinct), None
+        rows = table.pull(distinct)
+        padding = None
         if self.padding_idx is not None and (found := (distinct == self.padding_idx).nonzero()).numel():
             padding = int(found)
             rows[padding] = 0
@@ -237,15 +239,21 @@ class ServerEmbeddingBag(ServerEmbedding):
         if mode not in ("sum", "mean", "max"):
             raise refused("mode", repr(mode), "'sum', 'mean' or 'max'")
         super().__init__(*args, **kwargs)
-        self.mode, self.include_last_offset = mode, include_last_offset
+        self.mode = mode
+        self.include_last_offset = include_last_offset
 
     def forward(self, input: Tensor, offsets: Tensor | None = None, per_sample_weights: Tensor | None = None) -> Tensor:
         """Return one row for each bag."""
         positions, rows, padding = self._look_up(input)
         return nn.functional.embedding_bag(
-            positions, rows, None if offsets is None else offsets.to(positions), mode=self.mode,
-            per_sample_weights=per_sample_weights, include_last_offset=self.include_last_offset, padding_idx=padding,
-        )  # fmt: skip
+            positions,
+            rows,
+            None if offsets is None else offsets.to(positions),
+            mode=self.mode,
+            per_sample_weights=per_sample_weights,
+            include_last_offset=self.include_last_offset,
+            padding_idx=padding,
+        )
 
 
 def tables_among(tensors: Iterable[Tensor]) -> list[ServerEmbedding]:

@@ -36,7 +36,8 @@ class SparseGradients:
 
     def define(self, parameters: Parameters, names: Iterable[str]) -> None:
         """Tell `parameters` the storage types of these, whose keys are about to be created."""
-        in_sparse_layers, in_other_layers = set[int](), set[int]()
+        in_sparse_layers = set[int]()
+        in_other_layers = set[int]()
         for layer in () if self._model is None else self._model.modules():
             sparse = isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.sparse
             for name, tensor in layer.named_parameters(recurse=False):
@@ -55,8 +56,9 @@ class SparseGradients:
             self._were_dense.add(name)
             log.warning(
                 "parameter %r is declared sparse but has a dense gradient, so all its rows are sent uncompressed. If "
-                "it is tied to a dense layer, leave it out of sparse_parameters and create it with sparse=False", name,
-            )  # fmt: skip
+                "it is tied to a dense layer, leave it out of sparse_parameters and create it with sparse=False",
+                name,
+            )
         gradient = coalesced(rows.indices, rows.values, sent)
         return gradient.to_dense() if name in self._were_dense else gradient
 

@@ -155,7 +155,8 @@ class WeightCopies(StepObserver):
         try:
             yield
         finally:  # a call that fails may have written some
-            before, self._before = self._before, {}
+            before = self._before
+            self._before = {}
             copies = [copy for copy in self._copies() if copy.name in before] if before else []
             for copy, old in moved((copy, before[copy.name], copy.tensor.device) for copy in copies):
                 new = self._weight(copy.name)
@@ -210,7 +211,8 @@ class WeightCopies(StepObserver):
         self.named.tensors.clear()
 
     def _align(self, copy: _Copy) -> None:
-        weight, saved = self._weight(copy.name), copy.owner.saved
+        weight = self._weight(copy.name)
+        saved = copy.owner.saved
         old = dict(saved["weights"]).get(copy.name) if saved else None
         if saved and old is not None and old.shape == weight.shape:
             if copy.entry is None:
@@ -263,7 +265,8 @@ class WeightCopies(StepObserver):
         masters = self._known[optimizer].masters
         if not self.named.tensors:
             return masters
-        held, trained = set(map(id, held_by(optimizer))), self._parameters.tensors
+        held = set(map(id, held_by(optimizer)))
+        trained = self._parameters.tensors
         named = {name: one for name, one in self.named.tensors.items() if held & {id(one), id(trained.get(name))}}
         taken = set(map(id, self.named.tensors.values()))
         return {name: one for name, one in masters.items() if id(one) not in taken} | named
@@ -295,13 +298,16 @@ class WeightCopies(StepObserver):
         }
 
     def _on_load(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
-        known, saved = self._known[optimizer], state_dict.get(SAVED)
+        known = self._known[optimizer]
+        saved = state_dict.get(SAVED)
         if saved is not None:
             check_version(saved, VERSION, f"the optimizer's entry {SAVED}")
             held = held_by(optimizer)
             known.entries.update(saved["entries"])
             known.masters |= {name: held[place] for name, place in saved["places"] if place < len(held)}
-        known.saved, known.is_aligned, known.has_trained = saved, False, False
+        known.saved = saved
+        known.is_aligned = False
+        known.has_trained = False
 
 
 @contextmanager
@@ -321,7 +327,8 @@ def followed_by_masters(parameters: Parameters, optimizer: Any) -> Iterator[None
 
 def _move(copy: Tensor, old: Tensor, new: Tensor) -> None:
     """Add `new - old` to the copy. Where it rounded to `old`, it rounds to `new`."""
-    old, new = old.to(copy.device), new.to(copy.device)
+    old = old.to(copy.device)
+    new = new.to(copy.device)
     wide = torch.promote_types(copy.dtype, torch.float32)
     result = (new.to(wide) + (copy.to(wide) - old.to(wide))).to(copy.dtype)
     # A smaller weight has a finer spacing, which the master's remainder may exceed.

@@ -19,10 +19,10 @@ _ALLOWED = "names of entries in the optimizer's state, or a mapping from paramet
 
 class NamedCopies:
     """Attributes:
-        entries: names in the optimizers' state.
-        tensors: copies by the name of their parameter.
-        denies_copies: whether the script has said that there are none.
-    """  # fmt: skip
+    entries: names in the optimizers' state.
+    tensors: copies by the name of their parameter.
+    denies_copies: whether the script has said that there are none.
+    """
 
     def __init__(self, names: Names, parameters: Parameters) -> None:
         """Raises ParameterError: an item has another type, a key is not of the model, or a tensor does not fit."""

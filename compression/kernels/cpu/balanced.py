@@ -78,7 +78,9 @@ def _scales_of(codes: Codes, table: Floats) -> Floats:
 @jit
 def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses: Floats) -> tuple[Codes, Codes, int]:
     """Return the row codes, the column codes, and the number of elements in live rows."""
-    mean_squares, live, size = np.empty(rows), 0, 0
+    mean_squares = np.empty(rows)
+    live = 0
+    size = 0
     for r in range(rows):
         start, stop, _ = _row(r, len(x), columns, first)
         length = stop - start
@@ -121,7 +123,8 @@ def _padded(n: int, block: int) -> int:
     """As `reference.eden.padded_size`."""
     if not n:
         return 0
-    whole, width = (n - 1) // block * block, LEAST_WIDTH
+    whole = (n - 1) // block * block
+    width = LEAST_WIDTH
     while width < n - whole:
         width *= 2
     return whole + width
@@ -129,73 +132,123 @@ def _padded(n: int, block: int) -> int:
 
 @jit
 def _encode(
-    x: Floats, rows: int, least: int, columns: int, first: int, inverses: Floats, key: np.uint64, chunk: int,
-    block: int, level: Floats, bits: int, scaled: bool, most: float,
-) -> Codes:  # fmt: skip
+    x: Floats,
+    rows: int,
+    least: int,
+    columns: int,
+    first: int,
+    inverses: Floats,
+    key: np.uint64,
+    chunk: int,
+    block: int,
+    level: Floats,
+    bits: int,
+    scaled: bool,
+    most: float,
+) -> Codes:
     row_codes, column_codes, size = _codes(x, rows, least, columns, first, inverses)
-    padded, head = _padded(size, block), (len(row_codes) + len(column_codes) + 3) // 4 * 4
+    padded = _padded(size, block)
+    head = (len(row_codes) + len(column_codes) + 3) // 4 * 4
     split = head + 4 * ((size + block - 1) // block)
     data = np.zeros(split + bits * padded // 8, np.uint8)
     for i in range(len(row_codes)):
         data[i] = row_codes[i]
     for i in range(len(column_codes)):
         data[len(row_codes) + i] = column_codes[i]
-    scales, planes = data[head:split].view(np.float32), data[split:].view(np.uint32)
+    scales = data[head:split].view(np.float32)
+    planes = data[split:].view(np.uint32)
     row_factors = _scales_of(row_codes, inverses)
     column_factors = _column_scales(column_codes, inverses, min(columns, len(x)))
-    signs, scratch = words(key, chunk, padded // 32), np.empty(block // 16)
-    piece, done, filled = np.empty(block, np.float32), 0, 0
+    signs = words(key, chunk, padded // 32)
+    scratch = np.empty(block // 16)
+    piece = np.empty(block, np.float32)
+    done = 0
+    filled = 0
     for r in range(rows):
         start, stop, column = _row(r, len(x), columns, first)
-        factor, column = row_factors[r], column if len(column_codes) else 0
+        factor = row_factors[r]
+        column = column if len(column_codes) else 0
         while factor and start < stop:
             count = min(stop - start, block - filled)
             for j in range(count):
                 piece[uint64(filled + j)] = x[uint64(start + j)] * factor * column_factors[uint64(column + j)]
-            start, column, filled = start + count, column + count, filled + count
+            start = start + count
+            column = column + count
+            filled = filled + count
             if filled == min(block, size - done):
-                word, rotated, ahead = done // 32, piece[: padded - done], x[start:]
+                word = done // 32
+                rotated = piece[: padded - done]
+                ahead = x[start:]
                 scale = encode_block(
                     piece[:filled], signs[word:], level, bits, scaled, planes[word * bits :], rotated, scratch, ahead
                 )
                 scales[done // block] = min(scale, most)
-                done, filled = done + filled, 0
+                done = done + filled
+                filled = 0
     return data
 
 
 @jit
 def _decode(
-    row_codes: Codes, column_codes: Codes, columns: int, first: int, table: Floats, size: int, scales: Floats,
-    planes: Words, key: np.uint64, chunk: int, block: int, level: Floats, mask: Words, bits: int, add: bool,
+    row_codes: Codes,
+    column_codes: Codes,
+    columns: int,
+    first: int,
+    table: Floats,
+    size: int,
+    scales: Floats,
+    planes: Words,
+    key: np.uint64,
+    chunk: int,
+    block: int,
+    level: Floats,
+    mask: Words,
+    bits: int,
+    add: bool,
     out: Floats,
-) -> None:  # fmt: skip
-    row_scales, most, padded = _scales_of(row_codes, table), float32(FLOAT32_MAX), _padded(size, block)
+) -> None:
+    row_scales = _scales_of(row_codes, table)
+    most = float32(FLOAT32_MAX)
+    padded = _padded(size, block)
     column_scales = _column_scales(column_codes, table, min(columns, len(out)))
-    signs, piece, y = words(key, chunk, padded // 32), np.empty(block, np.float32), np.empty(block, np.float32)
-    done, used, held = 0, 0, 0
+    signs = words(key, chunk, padded // 32)
+    piece = np.empty(block, np.float32)
+    y = np.empty(block, np.float32)
+    done = 0
+    used = 0
+    held = 0
     for r in range(len(row_scales)):
         start, stop, column = _row(r, len(out), columns, first)
-        scale, column = row_scales[r], column if len(column_codes) else 0
+        scale = row_scales[r]
+        column = column if len(column_codes) else 0
         if not scale and not add:
             out[start:stop] = 0
         while scale and start < stop:
             if used == held:
-                word, used, held = done // 32, 0, min(block, size - done)
+                word = done // 32
+                used = 0
+                held = min(block, size - done)
                 if held <= 0:  # `size` was too small
                     return
-                codes, rotated, ahead = planes[word * bits :], y[: padded - done], out[start:]
+                codes = planes[word * bits :]
+                rotated = y[: padded - done]
+                ahead = out[start:]
                 decode_block(
                     codes, scales[done // block], signs[word:], level, mask, bits, rotated, False, piece[:held], ahead
                 )
                 done += held
             count = min(stop - start, held - used)
-            source, row, factors = piece[used:], out[start : start + count], column_scales[column:]
+            source = piece[used:]
+            row = out[start : start + count]
+            factors = column_scales[column:]
             for j in range(count):
                 value = source[j] * factors[j] * scale
                 value = most if value > most else value
                 value = -most if value < -most else value
                 row[j] = (row[j] if add else float32(0)) + value
-            start, column, used = start + count, column + count, used + count
+            start = start + count
+            column = column + count
+            used = used + count
 
 
 def encode(
@@ -204,22 +257,59 @@ def encode(
     """Return the codec's payload: what `balance` and `eden.encode` make in the other backends."""
     x, rows = read(x, np.float32, x.size), row_count(x.size, columns, first)
     data: Codes = _encode(
-        x, rows, least_live(rows, columns), columns, first, INVERSES, np.uint64(key), chunk, block,
-        levels_of(bits, whole), bits, scaled, largest_scale(bits, block),
-    )  # fmt: skip
+        x,
+        rows,
+        least_live(rows, columns),
+        columns,
+        first,
+        INVERSES,
+        np.uint64(key),
+        chunk,
+        block,
+        levels_of(bits, whole),
+        bits,
+        scaled,
+        largest_scale(bits, block),
+    )
     return data
 
 
 def decode(
-    row_codes: Codes, column_codes: Codes, columns: int, first: int, size: int, scales: Floats, codes: Words, key: int,
-    chunk: int, block: int, bits: int, add: bool, out: Floats, whole: bool = False,
-) -> None:  # fmt: skip
+    row_codes: Codes,
+    column_codes: Codes,
+    columns: int,
+    first: int,
+    size: int,
+    scales: Floats,
+    codes: Words,
+    key: int,
+    chunk: int,
+    block: int,
+    bits: int,
+    add: bool,
+    out: Floats,
+    whole: bool = False,
+) -> None:
     """What `eden.decode` of `size` elements and `restore` do in the other backends."""
     row_codes = read(row_codes, np.uint8, 1 + row_count(out.size, columns, first))
     column_codes = read(column_codes, np.uint8, 1 + columns if column_codes.size else 0)
     scales = read(scales, np.float32, blocks_of(size, block))
     codes = read(codes, np.uint32, padded_size(size, block) // 32 * bits)
     _decode(
-        row_codes, column_codes, columns, first, SCALES, size, scales, codes, np.uint64(key), chunk, block,
-        levels_of(bits, whole), masks_of(bits, whole), bits, add, write(out, np.float32, out.size),
-    )  # fmt: skip
+        row_codes,
+        column_codes,
+        columns,
+        first,
+        SCALES,
+        size,
+        scales,
+        codes,
+        np.uint64(key),
+        chunk,
+        block,
+        levels_of(bits, whole),
+        masks_of(bits, whole),
+        bits,
+        add,
+        write(out, np.float32, out.size),
+    )

@@ -19,8 +19,12 @@ from kvstore.compression.kernels.reference.twobit import Floats
 Bits: TypeAlias = NDArray[np.uint16]
 
 _PIECE = 16384  # elements that are summed as float32
-_MAGNITUDE, _INFINITY, _LARGEST, _QUIET_NAN = 0x7FFFFFFF, 0x7F800000, 0x7F7F0000, 0x7FC00000
-_SIGN, _UPPER_HALF = 0x80000000, 0xFFFF0000
+_MAGNITUDE = 0x7FFFFFFF
+_INFINITY = 0x7F800000
+_LARGEST = 0x7F7F0000
+_QUIET_NAN = 0x7FC00000
+_SIGN = 0x80000000
+_UPPER_HALF = 0xFFFF0000
 
 
 @jit
@@ -48,7 +52,9 @@ def _narrow_one(value: np.float32) -> np.uint16:
 def _squared_distance(first: Bits, second: Bits) -> float:
     total = 0.0
     for start in range(0, len(first), _PIECE):
-        a, b, part = first[start : start + _PIECE], second[start:], float32(0)
+        a = first[start : start + _PIECE]
+        b = second[start:]
+        part = float32(0)
         for i in range(len(a)):
             value = _round(_widen(a[i]) - _widen(b[i]))
             part = add_in_any_order(part, value * value)

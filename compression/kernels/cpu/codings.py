@@ -19,7 +19,8 @@ from kvstore.compression.kernels.huffman import MOST_LENGTH, MOST_SIZE, BrokenCo
 from kvstore.compression.kernels.huffman import canonical as canonical_python
 from kvstore.compression.kernels.huffman import code_lengths as code_lengths_python
 
-canonical, code_lengths = jit(canonical_python), jit(code_lengths_python)
+canonical = jit(canonical_python)
+code_lengths = jit(code_lengths_python)
 
 _PAD = 16  # bytes that may be read or written behind the last
 _SURE = 57  # a load yields at least this many valid bits, wherever in a byte it starts
@@ -28,7 +29,9 @@ _SURE = 57  # a load yields at least this many valid bits, wherever in a byte it
 @jit
 def _swapped(x: np.uint64) -> np.uint64:
     """The 8 bytes in reverse order."""
-    a, b, c = np.uint64(0x00FF00FF00FF00FF), np.uint64(0x0000FFFF0000FFFF), np.uint64(32)
+    a = np.uint64(0x00FF00FF00FF00FF)
+    b = np.uint64(0x0000FFFF0000FFFF)
+    c = np.uint64(32)
     x = ((x >> np.uint64(8)) & a) | ((x & a) << np.uint64(8))
     x = ((x >> np.uint64(16)) & b) | ((x & b) << np.uint64(16))
     return (x >> c) | (x << c)
@@ -83,14 +86,20 @@ def _levels(pairs: NDArray[np.uint8], twos: NDArray[np.uint32]) -> None:
 
 @jit
 def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], sent: NDArray[Any]) -> Any:
-    size, count, last = 0, 0, -1
+    size = 0
+    count = 0
+    last = -1
     for i in range(len(symbols)):  # to avoid a branch, always write, but advance only if the symbol is sent
-        gap, is_sent = i - last - 1, symbols[i] != zero
+        gap = i - last - 1
+        is_sent = symbols[i] != zero
         while gap * is_sent >= largest:  # one condition that is rarely true; `is_sent` alone cannot be predicted
             gaps[size] = largest
-            size, gap = size + 1, gap - largest
-        gaps[size], sent[count] = gap, symbols[i]
-        size, count = size + is_sent, count + is_sent
+            size = size + 1
+            gap = gap - largest
+        gaps[size] = gap
+        sent[count] = symbols[i]
+        size = size + is_sent
+        count = count + is_sent
         last += (i - last) * is_sent
     return size, count
 
@@ -98,13 +107,22 @@ def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], 
 @jit
 def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: int) -> Any:
     """Write the codewords and return the number of bits. `at_once` (1, 2 or 4) of them must fit into 56 bits."""
-    low, eight, full = np.uint64(255), np.uint64(8), len(symbols) // 4 * 4
-    at, word, count = 0, np.uint64(0), np.int64(0)
+    low = np.uint64(255)
+    eight = np.uint64(8)
+    full = len(symbols) // 4 * 4
+    at = 0
+    word = np.uint64(0)
+    count = np.int64(0)
     for i in range(0, full, 4):
-        a, b, c, d = words[symbols[i]], words[symbols[i + 1]], words[symbols[i + 2]], words[symbols[i + 3]]
+        a = words[symbols[i]]
+        b = words[symbols[i + 1]]
+        c = words[symbols[i + 2]]
+        d = words[symbols[i + 3]]
         if at_once > 1:
-            first, m = (a >> eight) << (b & low) | b >> eight, (a & low) + (b & low)
-            second, n = (c >> eight) << (d & low) | d >> eight, (c & low) + (d & low)
+            first = (a >> eight) << (b & low) | b >> eight
+            m = (a & low) + (b & low)
+            second = (c >> eight) << (d & low) | d >> eight
+            n = (c & low) + (d & low)
             if at_once > 2:
                 at, word, count = _put(out, at, word, count, first << n | second, m + n)
             else:
@@ -121,15 +139,25 @@ def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: 
 
 @jit
 def _read(
-    data: int, bits: int, head: int, heads: NDArray[np.uint32], starts: NDArray[np.uint64],
-    order: NDArray[np.uint32], s: int, levels: NDArray[np.int16],
-) -> Any:  # fmt: skip
+    data: int,
+    bits: int,
+    head: int,
+    heads: NDArray[np.uint32],
+    starts: NDArray[np.uint64],
+    order: NDArray[np.uint32],
+    s: int,
+    levels: NDArray[np.int16],
+) -> Any:
     """Fill in the levels, and return whether they took exactly `bits` bits. The tables are those of `_lookup`."""
-    place, i, m, rest = np.int64(0), 0, len(levels), np.uint64(64 - head)
+    place = np.int64(0)
+    i = 0
+    m = len(levels)
+    rest = np.uint64(64 - head)
     while i < m:
         if place > bits:
             return False
-        word, stop = _load(data, place), min(m, i + _SURE // head)
+        word = _load(data, place)
+        stop = min(m, i + _SURE // head)
         entry = heads[word >> rest]
         if entry == 0:  # longer than `head` bits, or invalid: search all codewords
             at = np.searchsorted(starts, word, side="right") - 1
@@ -150,7 +178,9 @@ def _read(
 @jit
 def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
     """Read four codewords, and return the position behind them and their four bytes."""
-    low, top, found = np.uint32(255), np.uint64(64 - MOST_LENGTH), uint32(0)
+    low = np.uint32(255)
+    top = np.uint64(64 - MOST_LENGTH)
+    found = uint32(0)
     word = _load(data, place)
     for i in range(4):
         entry = heads[word >> top]
@@ -163,7 +193,11 @@ def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
 @jit
 def _read_pairs(data: int, ends: NDArray[np.int64], heads: NDArray[np.uint32], fours: NDArray[np.uint32]) -> Any:
     """Read the four quarters of a `huffman` stream into the rows of `fours`, interleaved for the CPU to overlap."""
-    p0, p1, p2, p3, last = 8 * ends[0], 8 * ends[1], 8 * ends[2], 8 * ends[3], 8 * ends[4]
+    p0 = 8 * ends[0]
+    p1 = 8 * ends[1]
+    p2 = 8 * ends[2]
+    p3 = 8 * ends[3]
+    last = 8 * ends[4]
     for i in range(fours.shape[1]):
         if max(max(p0, p1), max(p2, p3)) > last:
             return False
@@ -196,7 +230,8 @@ def levels_of(pairs: Bytes) -> Levels:
 
 
 def sparse(symbols: NDArray[np.uint16], zero: int, largest: int) -> tuple[NDArray[np.uint16], NDArray[np.uint16]]:
-    gaps, sent = np.empty(symbols.size + symbols.size // largest + 1, np.uint16), np.empty_like(symbols)
+    gaps = np.empty(symbols.size + symbols.size // largest + 1, np.uint16)
+    sent = np.empty_like(symbols)
     size, count = _sparse(symbols, zero, largest, gaps, sent)
     return gaps[:size], sent[:count]
 
@@ -220,7 +255,8 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
     lengths = words[symbols] & np.uint64(255)
     starts = (words[symbols] >> np.uint64(8)) << (np.uint64(64) - lengths)
     order = np.argsort(starts)
-    starts, entries = starts[order], (symbols.astype(np.uint64) << np.uint64(8) | lengths)[order]
+    starts = starts[order]
+    entries = (symbols.astype(np.uint64) << np.uint64(8) | lengths)[order]
     head = fixed_bits(s) if coding == Coding.FIXED else MOST_LENGTH
     nexts = np.arange(1 << head, dtype=np.uint64) << np.uint64(64 - head)
     found = np.maximum(np.searchsorted(starts, nexts, side="right") - 1, 0)
@@ -235,7 +271,8 @@ def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
 
 
 def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
-    pairs, padded = np.empty(count, np.uint8), _padded(data)
+    pairs = np.empty(count, np.uint8)
+    padded = _padded(data)
     _check(_read_pairs(address_of(padded), ends, canonical(lengths)[1], pairs.view(np.uint32).reshape(4, -1)))
     return pairs
 

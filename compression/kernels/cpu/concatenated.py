@@ -81,7 +81,9 @@ def _threshold_for(x: Floats, residual: Floats, round: int, sample: int, scratch
 @jit
 def _quantise_keys(gradients: Floats, table: Longs, fixed: float, sample: int) -> tuple[Bytes, Doubles]:
     """The rows of `table` have each key's address of its residual, its size, and its round."""
-    addresses, elements, rounds = table[0], table[1], table[2]
+    addresses = table[0]
+    elements = table[1]
+    rounds = table[2]
     codes = np.empty(_total_packed_size(elements), np.uint8)
     thresholds = np.empty(len(elements), np.float64)
     scratch = np.empty(0 if fixed else len(gradients), np.float32)  # only the longest key's part is ever touched

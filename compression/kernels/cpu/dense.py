@@ -14,7 +14,8 @@ from kvstore.compression.kernels.reference.dense import LANES, LARGEST, SHRINK, 
 from kvstore.compression.kernels.reference.twobit import Bytes, Floats, Words
 
 _PIECE = 512  # elements worked on at once, in scratch that stays in the L1 cache
-_SHRINK, _GROW = np.float32(SHRINK), np.float32(1 / SHRINK)
+_SHRINK = np.float32(SHRINK)
+_GROW = np.float32(1 / SHRINK)
 
 Kind: TypeAlias = tuple[int, int, int, int]
 """The fields of a `Format`."""
@@ -62,11 +63,16 @@ def _round_floats(
     format's smallest step.
     """
     nbytes, mantissa, bias, top = kind
-    scaled_bits, shifted_bits, n = scaled.view(np.uint32), shifted.view(np.uint32), len(values)
+    scaled_bits = scaled.view(np.uint32)
+    shifted_bits = shifted.view(np.uint32)
+    n = len(values)
     drop = uint32(23 - mantissa)  # float32 has 23 bits of mantissa, and an exponent bias of 127
-    half, rebias = uint32((1 << (22 - mantissa)) - 1), uint32((127 - bias) << mantissa)
-    magic_bits, least = uint32((151 - bias - mantissa) << 23), uint32((128 - bias) << 23)
-    most, sign = uint32(top), uint32(32 - 8 * nbytes)
+    half = uint32((1 << (22 - mantissa)) - 1)
+    rebias = uint32((127 - bias) << mantissa)
+    magic_bits = uint32((151 - bias - mantissa) << 23)
+    least = uint32((128 - bias) << 23)
+    most = uint32(top)
+    sign = uint32(32 - 8 * nbytes)
     shifted_bits[0] = magic_bits
     magic = shifted[0]
     for i in range(n):
@@ -87,7 +93,8 @@ def _round_floats(
 
 @jit
 def _encode_floats(x: Floats, scales: Floats, block: int, kind: Kind, codes: NDArray[Any]) -> None:
-    scaled, shifted = np.empty(_PIECE, np.float32), np.empty(_PIECE, np.float32)
+    scaled = np.empty(_PIECE, np.float32)
+    shifted = np.empty(_PIECE, np.float32)
     for b in range(len(scales)):
         stop = min(len(x), (b + 1) * block)
         for base in range(b * block, stop, _PIECE):
@@ -104,11 +111,15 @@ def _encode_floats(x: Floats, scales: Floats, block: int, kind: Kind, codes: NDA
 def _widen(codes: NDArray[Any], scale: np.float32, kind: Kind, f: Floats, target: Floats) -> None:
     """target += decoded codes * scale. `f` is scratch, and `w` is its bits."""
     nbytes, mantissa, bias, _ = kind
-    w, shift = f.view(np.uint32), uint32(23 - mantissa)
-    magnitude, top = uint32((1 << (8 * nbytes - 1)) - 1), uint32(1 << (8 * nbytes - 1))
+    w = f.view(np.uint32)
+    shift = uint32(23 - mantissa)
+    magnitude = uint32((1 << (8 * nbytes - 1)) - 1)
+    top = uint32(1 << (8 * nbytes - 1))
     # A subnormal code first gets the exponent of the smallest normal number. `excess` is what this adds, and is
     # subtracted below. Processors are slow with subnormal factors.
-    least, rebias, unit = uint32(1 << mantissa), uint32((127 - bias) << 23), uint32(1 << 23)
+    least = uint32(1 << mantissa)
+    rebias = uint32((127 - bias) << 23)
+    unit = uint32(1 << 23)
     w[0] = uint32(rebias + unit)
     excess = f[0]
     for i in range(len(codes)):
@@ -135,10 +146,12 @@ def _encode_ints(x: Floats, scales: Floats, block: int, codes: NDArray[np.int8])
     magic = float32(12582912)  # 1.5 * 2^23: adding it rounds to an integer, ties to even
     rounded = np.empty(_PIECE, np.float32)
     for b in range(len(scales)):
-        stop, scale = min(len(x), (b + 1) * block), scales[b]
+        stop = min(len(x), (b + 1) * block)
+        scale = scales[b]
         for base in range(b * block, stop, _PIECE):
             end = min(stop, base + _PIECE)
-            piece, target = x[base:end], codes[base:end]
+            piece = x[base:end]
+            target = codes[base:end]
             if scale == 0:
                 target[:] = 0
                 continue
@@ -152,7 +165,9 @@ def _encode_ints(x: Floats, scales: Floats, block: int, codes: NDArray[np.int8])
 @jit
 def _decode_ints_add(codes: NDArray[np.int8], scales: Floats, block: int, out: Floats) -> None:
     for b in range(len(scales)):
-        scale, piece, part = scales[b], out[b * block : (b + 1) * block], codes[b * block : (b + 1) * block]
+        scale = scales[b]
+        piece = out[b * block : (b + 1) * block]
+        part = codes[b * block : (b + 1) * block]
         for i in range(len(piece)):
             piece[i] += float32(part[i]) * scale
 
@@ -199,19 +214,26 @@ def _mean(total: np.float32, count: int) -> np.float32:
 
 @jit
 def _encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: Floats, bits: Bytes) -> None:
-    n, codes = len(x), np.zeros((min(bucket, len(x)) + 63) // 64 * 64, np.uint8)
+    n = len(x)
+    codes = np.zeros((min(bucket, len(x)) + 63) // 64 * 64, np.uint8)
     words = codes.view(np.uint64)
-    up, down = np.empty(LANES, np.float32), np.empty(LANES, np.float32)
+    up = np.empty(LANES, np.float32)
+    down = np.empty(LANES, np.float32)
     for b in range(len(scales) // means):
-        start, stop = b * bucket, min(n, (b + 1) * bucket)
+        start = b * bucket
+        stop = min(n, (b + 1) * bucket)
         m = stop - start
         full = m // LANES * LANES
-        gs, rs = x[start:stop], residual[start:stop]
-        up[:], down[:] = 0, 0
+        gs = x[start:stop]
+        rs = residual[start:stop]
+        up[:] = 0
+        down[:] = 0
         if m < len(codes):
             codes[:] = 0
         for base in range(0, full, LANES):
-            gl, rl, cl = gs[base : base + LANES], rs[base : base + LANES], codes[base : base + LANES]
+            gl = gs[base : base + LANES]
+            rl = rs[base : base + LANES]
+            cl = codes[base : base + LANES]
             for line in range(start + base + 2 * AHEAD, start + base + LANES + 2 * AHEAD, 16):
                 prefetch(x, line)
                 prefetch(residual, line)
@@ -230,9 +252,12 @@ def _encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: 
             up[i - full] += small if small >= 0 else float32(0)
             down[i - full] += float32(0) if small >= 0 else -small
             codes[i] = uint8(v >= 0)
-        count, packed = uint64(0), bits[start // 8 : (stop + 7) // 8]
+        count = uint64(0)
+        packed = bits[start // 8 : (stop + 7) // 8]
         for base in range(0, len(packed), 128):
-            part, eights, sums = packed[base : base + 128], words[base : base + 128], uint64(0)
+            part = packed[base : base + 128]
+            eights = words[base : base + 128]
+            sums = uint64(0)
             for j in range(len(part)):
                 z = eights[j]
                 sums = uint64(sums + z)  # each byte counts to 128 at most
@@ -243,8 +268,10 @@ def _encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: 
             pairs = uint64(uint64(sums & even) + uint64(uint64(sums >> uint64(8)) & even))
             count += uint64(uint64(pairs * uint64(0x0001000100010001)) >> uint64(48))
         if means == 2:
-            first, last = _mean(sum_lanes(up), np.int64(count)), _mean(sum_lanes(down), m - np.int64(count))
-            scales[2 * b], scales[2 * b + 1] = first, last
+            first = _mean(sum_lanes(up), np.int64(count))
+            last = _mean(sum_lanes(down), m - np.int64(count))
+            scales[2 * b] = first
+            scales[2 * b + 1] = last
         else:
             first = _mean(sum_lanes(up) + sum_lanes(down), m)
             last = first
@@ -260,10 +287,12 @@ def _decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out:
     words = codes.view(np.uint64)
     for b in range(len(scales) // means):
         stop = min(len(out), (b + 1) * bucket)
-        first, last = scales[means * b], -scales[means * b + means - 1]
+        first = scales[means * b]
+        last = -scales[means * b + means - 1]
         for base in range(b * bucket, stop, _PIECE):
             end = min(stop, base + _PIECE)
-            piece, line = out[base:end], bits[base // 8 : (end + 7) // 8]
+            piece = out[base:end]
+            line = bits[base // 8 : (end + 7) // 8]
             for ahead in range(base + AHEAD, end + AHEAD, 16):
                 prefetch(out, ahead)
             for j in range(len(line)):
@@ -289,7 +318,8 @@ def encode_floats(x: Floats, scales: Floats, block: int, kind: Format, codes: ND
 
 
 def decode_floats_add(codes: NDArray[Any], scales: Floats, block: int, kind: Format, out: Floats) -> None:
-    codes, scales = read(codes, kind.dtype, out.size), read(scales, np.float32, blocks_of(out.size, block))
+    codes = read(codes, kind.dtype, out.size)
+    scales = read(scales, np.float32, blocks_of(out.size, block))
     _decode_floats_add(codes, scales, block, tuple(kind), write(out, np.float32, out.size))
 
 
@@ -299,7 +329,8 @@ def encode_ints(x: Floats, scales: Floats, block: int, codes: NDArray[np.int8]) 
 
 
 def decode_ints_add(codes: NDArray[np.int8], scales: Floats, block: int, out: Floats) -> None:
-    codes, scales = read(codes, np.int8, out.size), read(scales, np.float32, blocks_of(out.size, block))
+    codes = read(codes, np.int8, out.size)
+    scales = read(scales, np.float32, blocks_of(out.size, block))
     _decode_ints_add(codes, scales, block, write(out, np.float32, out.size))
 
 
@@ -310,8 +341,6 @@ def encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: F
 
 
 def decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out: Floats) -> None:
-    bits, scales = (
-        read(bits, np.uint8, blocks_of(out.size, 8)),
-        read(scales, np.float32, blocks_of(out.size, bucket) * means),
-    )
+    bits = read(bits, np.uint8, blocks_of(out.size, 8))
+    scales = read(scales, np.float32, blocks_of(out.size, bucket) * means)
     _decode_signs_add(bits, scales, bucket, means, write(out, np.float32, out.size))

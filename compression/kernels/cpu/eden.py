@@ -28,10 +28,13 @@ Doubles: TypeAlias = NDArray[np.float64]
 @jit
 def _collect_signs(y: Floats, plane: Words, sums: Floats) -> None:
     """Set the bits of negative elements in `plane`, and sum the magnitudes of each word's elements."""
-    lanes, bits = len(plane), y.view(np.uint32)
-    plane[:], sums[:] = 0, 0
+    lanes = len(plane)
+    bits = y.view(np.uint32)
+    plane[:] = 0
+    sums[:] = 0
     for k in range(32):
-        values, group = y[k * lanes : (k + 1) * lanes], bits[k * lanes : (k + 1) * lanes]
+        values = y[k * lanes : (k + 1) * lanes]
+        group = bits[k * lanes : (k + 1) * lanes]
         for j in range(lanes):
             plane[j] = uint32(uint32(plane[j] >> uint32(1)) | uint32(group[j] & uint32(0x80000000)))
             sums[j] += abs(values[j])
@@ -41,9 +44,11 @@ def _collect_signs(y: Floats, plane: Words, sums: Floats) -> None:
 def _collect_large(y: Floats, bound: np.float32, plane: Any, sums: Floats) -> None:
     """Set the bits of magnitudes from `bound` on in `plane`, and sum these magnitudes for each word."""
     lanes = len(plane)
-    plane[:], sums[:] = 0, 0
+    plane[:] = 0
+    sums[:] = 0
     for k in range(32):
-        values, bit = y[k * lanes : (k + 1) * lanes], uint32(uint32(1) << uint32(k))
+        values = y[k * lanes : (k + 1) * lanes]
+        bit = uint32(uint32(1) << uint32(k))
         for j in range(lanes):
             magnitude = abs(values[j])
             plane[j] = uint32(plane[j] | (bit if magnitude >= bound else uint32(0)))
@@ -55,7 +60,8 @@ def _flip(y: Words, plane: Words, mask: np.uint32) -> None:
     """Flip the bits of `mask` in the elements whose bit is set in the plane."""
     lanes = len(plane)
     for k in range(32):
-        group, bit = y[k * lanes : (k + 1) * lanes], uint32(uint32(1) << uint32(k))
+        group = y[k * lanes : (k + 1) * lanes]
+        bit = uint32(uint32(1) << uint32(k))
         for j in range(lanes):
             group[j] = uint32(group[j] ^ (mask if uint32(plane[j] & bit) == bit else uint32(0)))
 
@@ -65,7 +71,8 @@ def _fill(y: Floats, plane: Words, value: np.float32) -> None:
     """Fill y with `value`, or with its negative where the plane's bit is set."""
     lanes = len(plane)
     for k in range(32):
-        group, bit = y[k * lanes : (k + 1) * lanes], uint32(uint32(1) << uint32(k))
+        group = y[k * lanes : (k + 1) * lanes]
+        bit = uint32(uint32(1) << uint32(k))
         for j in range(lanes):
             group[j] = -value if uint32(plane[j] & bit) == bit else value
 
@@ -75,7 +82,8 @@ def _multiply(x: Floats, plane: Words, factor: np.float32, y: Floats) -> None:
     """y = x * factor, or its negative where the plane's bit is set. x may be shorter: the rest is left."""
     lanes = len(plane)
     for k in range(32):
-        source, target = x[k * lanes : (k + 1) * lanes], y[k * lanes : (k + 1) * lanes]
+        source = x[k * lanes : (k + 1) * lanes]
+        target = y[k * lanes : (k + 1) * lanes]
         bit = uint32(uint32(1) << uint32(k))
         for j in range(len(source)):
             target[j] = source[j] * (-factor if uint32(plane[j] & bit) == bit else factor)
@@ -86,7 +94,8 @@ def _multiply_add(y: Floats, plane: Words, factor: np.float32, out: Floats) -> N
     """out += y * factor, or its negative where the plane's bit is set. `out` may be shorter."""
     lanes = len(plane)
     for k in range(32):
-        source, target = y[k * lanes : (k + 1) * lanes], out[k * lanes : (k + 1) * lanes]
+        source = y[k * lanes : (k + 1) * lanes]
+        target = out[k * lanes : (k + 1) * lanes]
         bit = uint32(uint32(1) << uint32(k))
         for j in range(len(target)):
             target[j] += source[j] * (-factor if uint32(plane[j] & bit) == bit else factor)
@@ -112,9 +121,11 @@ def _quantise_any(y: Floats, level: Floats, bits: int, planes: Words, sums: Floa
     _collect_signs(y, planes[:lanes], sums)
     planes[lanes:] = 0
     step = np.float64(level[0])
-    product, square = step * np.float64(sum_lanes(sums)), step * step * len(y)
+    product = step * np.float64(sum_lanes(sums))
+    square = step * step * len(y)
     for i in range(1, len(level)):
-        low, high = np.float64(level[i - 1]), np.float64(level[i])
+        low = np.float64(level[i - 1])
+        high = np.float64(level[i])
         _collect_large(y, (level[i] + level[i - 1]) / float32(2), large, sums)
         product += (high - low) * np.float64(sum_lanes(sums))
         square += (high * high - low * low) * _count(large)
@@ -128,7 +139,9 @@ def _quantise_any(y: Floats, level: Floats, bits: int, planes: Words, sums: Floa
 @jit
 def _quantise_fused(y: Floats, level: Floats, planes: Words, sums: Floats) -> tuple[float, float]:
     """The same for WIDTH elements at two bits."""
-    lanes, low, high = WIDTH // 32, np.float64(level[0]), np.float64(level[1])
+    lanes = WIDTH // 32
+    low = np.float64(level[0])
+    high = np.float64(level[1])
     quantise(y, (level[1] + level[0]) / float32(2), planes, sums)
     product = low * np.float64(sum_lanes(sums[:lanes])) + (high - low) * np.float64(sum_lanes(sums[lanes : 2 * lanes]))
     return product, low * low * WIDTH + (high * high - low * low) * _count(planes[lanes:])
@@ -136,15 +149,24 @@ def _quantise_fused(y: Floats, level: Floats, planes: Words, sums: Floats) -> tu
 
 @jit
 def encode_block(
-    piece: Floats, signs: Words, level: Floats, bits: int, scaled: bool, planes: Words, y: Floats, scratch: Doubles,
+    piece: Floats,
+    signs: Words,
+    level: Floats,
+    bits: int,
+    scaled: bool,
+    planes: Words,
+    y: Floats,
+    scratch: Doubles,
     ahead: Floats,
-) -> float:  # fmt: skip
+) -> float:
     """Write a block's planes and return its scale. `ahead` may be prefetched.
 
     `y` is scratch of the padded width, and may be the memory of `piece`. `scratch` has a 16th of that width.
     """
-    width, lanes = len(y), len(y) // 32
-    lengths, sums = scratch[:lanes], scratch[lanes : 2 * lanes].view(np.float32)
+    width = len(y)
+    lanes = len(y) // 32
+    lengths = scratch[:lanes]
+    sums = scratch[lanes : 2 * lanes].view(np.float32)
     fused = bits == 2 and len(piece) == width == WIDTH
     if fused:
         sum_squares(piece, lengths)
@@ -168,9 +190,17 @@ def encode_block(
 
 @jit
 def decode_block(
-    planes: Words, scale: np.float32, signs: Words, level: Floats, mask: Words, bits: int, y: Floats, add: bool,
-    piece: Floats, ahead: Floats,
-) -> None:  # fmt: skip
+    planes: Words,
+    scale: np.float32,
+    signs: Words,
+    level: Floats,
+    mask: Words,
+    bits: int,
+    y: Floats,
+    add: bool,
+    piece: Floats,
+    ahead: Floats,
+) -> None:
     """piece = the decoded block, or piece += it. `y` is scratch of the padded width; `ahead` may be prefetched."""
     if bits == 2 and level[0] == LOW * UNIT and len(piece) == len(y) == WIDTH:
         unrotate(planes, signs, scale, y, add, piece, ahead)
@@ -193,28 +223,55 @@ def decode_block(
 
 @jit
 def _encode(
-    values: Floats, padded: int, key: np.uint64, chunk: int, block: int, level: Floats, bits: int, scaled: bool,
-    most: float, scales: Floats, planes: Words,
-) -> None:  # fmt: skip
-    signs, y, scratch = words(key, chunk, padded // 32), np.empty(block, np.float32), np.empty(block // 16)
+    values: Floats,
+    padded: int,
+    key: np.uint64,
+    chunk: int,
+    block: int,
+    level: Floats,
+    bits: int,
+    scaled: bool,
+    most: float,
+    scales: Floats,
+    planes: Words,
+) -> None:
+    signs = words(key, chunk, padded // 32)
+    y = np.empty(block, np.float32)
+    scratch = np.empty(block // 16)
     for b in range(len(scales)):
-        start, word = b * block, b * block // 32
-        piece, rotated = values[start : start + block], y[: padded - start]
-        codes, ahead = planes[word * bits :], values[start + block :]
+        start = b * block
+        word = b * block // 32
+        piece = values[start : start + block]
+        rotated = y[: padded - start]
+        codes = planes[word * bits :]
+        ahead = values[start + block :]
         scale = encode_block(piece, signs[word:], level, bits, scaled, codes, rotated, scratch, ahead)
         scales[b] = min(scale, most)
 
 
 @jit
 def _decode(
-    scales: Floats, planes: Words, padded: int, key: np.uint64, chunk: int, block: int, level: Floats, mask: Words,
-    bits: int, add: bool, target: Floats,
-) -> None:  # fmt: skip
-    signs, y = words(key, chunk, padded // 32), np.empty(block, np.float32)
+    scales: Floats,
+    planes: Words,
+    padded: int,
+    key: np.uint64,
+    chunk: int,
+    block: int,
+    level: Floats,
+    mask: Words,
+    bits: int,
+    add: bool,
+    target: Floats,
+) -> None:
+    signs = words(key, chunk, padded // 32)
+    y = np.empty(block, np.float32)
     for b in range(len(scales)):
-        start, word = b * block, b * block // 32
-        piece, rotated = target[start : start + block], y[: padded - start]
-        codes, ahead = planes[word * bits :], target[start + block :]
+        start = b * block
+        word = b * block // 32
+        piece = target[start : start + block]
+        rotated = y[: padded - start]
+        codes = planes[word * bits :]
+        ahead = target[start + block :]
         decode_block(codes, scales[b], signs[word:], level, mask, bits, rotated, add, piece, ahead)
 
 
@@ -231,9 +288,16 @@ def masks_of(bits: int, whole: bool) -> Words:
 
 
 def encode(
-    x: Floats, key: int, chunk: int, block: int, bits: int, scaled: bool, scales: Floats, codes: Words,
+    x: Floats,
+    key: int,
+    chunk: int,
+    block: int,
+    bits: int,
+    scaled: bool,
+    scales: Floats,
+    codes: Words,
     whole: bool = False,
-) -> None:  # fmt: skip
+) -> None:
     padded = padded_size(x.size, block)
     x, scales = read(x, np.float32, x.size), write(scales, np.float32, blocks_of(x.size, block))
     codes = write(codes, np.uint32, padded // 32 * bits)
@@ -242,11 +306,19 @@ def encode(
 
 
 def decode(
-    scales: Floats, codes: Words, key: int, chunk: int, block: int, bits: int, add: bool, out: Floats,
+    scales: Floats,
+    codes: Words,
+    key: int,
+    chunk: int,
+    block: int,
+    bits: int,
+    add: bool,
+    out: Floats,
     whole: bool = False,
-) -> None:  # fmt: skip
+) -> None:
     padded = padded_size(out.size, block)
-    scales, codes = read(scales, np.float32, blocks_of(out.size, block)), read(codes, np.uint32, padded // 32 * bits)
+    scales = read(scales, np.float32, blocks_of(out.size, block))
+    codes = read(codes, np.uint32, padded // 32 * bits)
     out = write(out, np.float32, out.size)
     rule = levels_of(bits, whole), masks_of(bits, whole), bits
     _decode(scales, codes, padded, np.uint64(key), chunk, block, *rule, add, out)

@@ -70,7 +70,10 @@ def _signed_six_stages(
     x: Memory, y: Memory, start: Scalar, signs: Memory, word: Scalar, shift: Scalar, factor: Scalar
 ) -> None:
     """`shift` moves the bit of these elements to the top of their words."""
-    source, words, up, factors = x + start, signs + word, shift.in_all_lanes(), factor.in_all_lanes()
+    source = x + start
+    words = signs + word
+    up = shift.in_all_lanes()
+    factors = factor.in_all_lanes()
     vectors = [source[i] * (factors ^ (words[i] << up) & SIGN) for i in range(0, _RUN, LANES)]
     _store_six_stages(vectors, y + start)
 
@@ -92,7 +95,9 @@ def _integer_stages(planes: Memory, y: Memory, word: Scalar, ahead: Memory, star
     k and k + 16 of word j, as two 16-bit integers.
     """
     (ahead + start).prefetch(_RUN * 2)
-    words, target, up = planes + word, y + word, [7 - bit for bit in range(LANES)]
+    words = planes + word
+    target = y + word
+    up = [7 - bit for bit in range(LANES)]
     levels = []
     for j in range(LANES):
         negative, large = ((words.in_all_lanes(plane + j) << up).packed(8) for plane in (0, WORDS))
@@ -109,14 +114,19 @@ def _last_stages(adds: bool) -> Any:
         y: Memory, out: Memory, start: Scalar, signs: Memory, shift: Scalar, scale: Scalar, ahead: Memory, at: Scalar
     ) -> None:
         """The other five stages for bits k and k + 16 of all words. `shift` moves bit k + 16 to the top."""
-        source, target, up, scales = y + start, out + start, shift.in_all_lanes(), scale.in_all_lanes()
+        source = y + start
+        target = out + start
+        up = shift.in_all_lanes()
+        scales = scale.in_all_lanes()
         (ahead + at).prefetch(_RUN * 2)
-        unit, opposite = UNIT / 2**16, scales ^ SIGN
+        unit = UNIT / 2**16
+        opposite = scales ^ SIGN
         for first, operation in ((0, add), (_RUN, sub)):
             pairs = [(source[j].packed(16), source[_RUN + j].packed(16)) for j in range(0, _RUN, LANES)]
             for number, vector in enumerate(_across([operation(*pair) for pair in pairs])):
                 j = first + number * LANES
-                low, high = (vector.words() << 16).floats() * unit, (vector.words() & 0xFFFF0000).floats()
+                low = (vector.words() << 16).floats() * unit
+                high = (vector.words() & 0xFFFF0000).floats()
                 bits = signs[j] << up
                 for place, factor, negative in ((j, unit, bits << 16), (WIDTH // 2 + j, -unit, bits)):
                     value = high.exact_product_plus(factor, low) * negative.select(opposite, scales)
@@ -125,13 +135,15 @@ def _last_stages(adds: bool) -> Any:
     return stages
 
 
-_write_last_stages, _add_last_stages = _last_stages(adds=False), _last_stages(adds=True)
+_write_last_stages = _last_stages(adds=False)
+_add_last_stages = _last_stages(adds=True)
 
 
 @routine
 def _sum_squares(x: Memory, sums: Memory, word: Scalar) -> None:
     """Sum the squares of each word's elements as doubles, for 2 * LANES words."""
-    source, target = x + word, sums + word
+    source = x + word
+    target = sums + word
     for first in (0, LANES):
         values = [source[first + k * WORDS].doubles() for k in range(32)]
         total = values[0] * values[0]
@@ -143,16 +155,23 @@ def _sum_squares(x: Memory, sums: Memory, word: Scalar) -> None:
 @routine
 def _collect(y: Memory, planes: Memory, sums: Memory, word: Scalar, bound: Scalar) -> None:
     """Write both planes of LANES words, and their sums of all magnitudes and of those from `bound` on."""
-    source, bounds = y + word, bound.in_all_lanes()
+    source = y + word
+    bounds = bound.in_all_lanes()
     signs = large = total = large_total = bounds ^ bounds
     for k in range(32):
         value = source[k * WORDS]
         magnitude = value & (SIGN - 1)
         is_large = magnitude >= bounds
-        signs, large = signs >> 1 | value & SIGN, large >> 1 | is_large & SIGN
-        total, large_total = total + magnitude, large_total + (magnitude & is_large)
-    words, totals = planes + word, sums + word
-    words[0], words[WORDS], totals[0], totals[WORDS] = signs, large, total, large_total
+        signs = signs >> 1 | value & SIGN
+        large = large >> 1 | is_large & SIGN
+        total = total + magnitude
+        large_total = large_total + (magnitude & is_large)
+    words = planes + word
+    totals = sums + word
+    words[0] = signs
+    words[WORDS] = large
+    totals[0] = total
+    totals[WORDS] = large_total
 
 
 @jit
@@ -175,9 +194,11 @@ def transform(values: Floats) -> None:
         h *= 8
     while h < width:
         for start in range(0, width, 2 * h):
-            first, second = values[start : start + h], values[start + h : start + 2 * h]
+            first = values[start : start + h]
+            second = values[start + h : start + 2 * h]
             for i in range(h):
-                a, b = first[i], second[i]
+                a = first[i]
+                b = second[i]
                 first[i] = a + b
                 second[i] = a - b
         h *= 2

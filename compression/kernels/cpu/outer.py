@@ -23,7 +23,9 @@ _LEAST_STREAMED = 65536
 def _squared_distance(first: Floats, second: Floats) -> float:
     total = 0.0
     for start in range(0, len(first), _PIECE):
-        a, b, part = first[start : start + _PIECE], second[start:], float32(0)
+        a = first[start : start + _PIECE]
+        b = second[start:]
+        part = float32(0)
         for i in range(len(a)):
             part = add_in_any_order(part, (a[i] - b[i]) * (a[i] - b[i]))
         total += part
@@ -146,6 +148,7 @@ def copy(source: Array, target: Array) -> None:
 def nesterov(value: Array, grad: Array, momentum: Array, factor: Array, rate: Array) -> Array:
     if not (value.dtype == grad.dtype == momentum.dtype == np.float32 and momentum.flags.carray):
         return reference.nesterov(value, grad, momentum, factor, rate)
-    n, new = value.size, np.empty(value.size, np.float32)
+    n = value.size
+    new = np.empty(value.size, np.float32)
     _nesterov(read(value, np.float32, n), read(grad, np.float32, n), write(momentum, np.float32, n), factor, rate, new)
     return new

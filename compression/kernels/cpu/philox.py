@@ -20,13 +20,21 @@ _HALF = np.uint64(32)
 @routine
 def _draw(words: Memory, start: Scalar, key_low: Scalar, key_high: Scalar, chunk: Scalar, counter: Scalar) -> None:
     """Draw the words of LANES counters. Each word is the low half of a long, whose high half is ignored."""
-    c0, c1 = counter.in_all_longs().counting_up(), chunk.in_all_longs()
+    c0 = counter.in_all_longs().counting_up()
+    c1 = chunk.in_all_longs()
     c2 = c3 = c1 ^ c1
     for number in range(ROUNDS):
-        k0, k1 = key_low.plus(number * WEYL_0).in_all_longs(), key_high.plus(number * WEYL_1).in_all_longs()
-        p0, p1 = c0.low_word_times(MULTIPLIER_0), c2.low_word_times(MULTIPLIER_1)
-        c0, c1, c2, c3 = p1 >> 32 ^ (c1 ^ k0), p1, p0 >> 32 ^ (c3 ^ k1), p0
-    first, second, target = c0 & LOW_WORD | c1 << 32, c2 & LOW_WORD | c3 << 32, words + start
+        k0 = key_low.plus(number * WEYL_0).in_all_longs()
+        k1 = key_high.plus(number * WEYL_1).in_all_longs()
+        p0 = c0.low_word_times(MULTIPLIER_0)
+        p1 = c2.low_word_times(MULTIPLIER_1)
+        c0 = p1 >> 32 ^ (c1 ^ k0)
+        c1 = p1
+        c2 = p0 >> 32 ^ (c3 ^ k1)
+        c3 = p0
+    first = c0 & LOW_WORD | c1 << 32
+    second = c2 & LOW_WORD | c3 << 32
+    target = words + start
     for half in (0, LANES // 2):
         target[4 * half] = first.shuffled([half + i // 2 + i % 2 * LANES for i in range(LANES)], second)
 
@@ -36,7 +44,9 @@ def fill_dither(
     words: NDArray[np.uint32], key_low: np.uint32, key_high: np.uint32, chunk: np.uint32, first_block: int, blocks: int
 ) -> None:
     """Write four random words for each of `blocks` counters from `first_block` on, and more up to a whole `GROUP`."""
-    low, high, number = np.int64(key_low), np.int64(key_high), np.int64(chunk)
+    low = np.int64(key_low)
+    high = np.int64(key_high)
+    number = np.int64(chunk)
     for j in range(0, blocks, LANES):
         _draw((words, 4 * j, low, high, number, first_block + j))
 

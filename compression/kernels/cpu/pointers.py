@@ -31,7 +31,11 @@ from kvstore.errors import ArrayError
 # hints: in compiled functions `int` is int64.
 _numba: Any = importlib.import_module("numba")
 ir: Any = importlib.import_module("llvmlite.ir")
-carray, float32, uint8, uint32, uint64 = _numba.carray, _numba.float32, _numba.uint8, _numba.uint32, _numba.uint64
+carray = _numba.carray
+float32 = _numba.float32
+uint8 = _numba.uint8
+uint32 = _numba.uint32
+uint64 = _numba.uint64
 types = _numba.types
 intrinsic: Callable[[Callable[..., Any]], Any] = importlib.import_module("numba.extending").intrinsic
 _caching: Any = importlib.import_module("numba.core.caching")
@@ -138,7 +142,8 @@ def jit(function: Callable[..., Any]) -> Any:
         compiled._cache = Cache(function)
         return compiled
     if (folder := private_folder()) is not None:
-        before, _numba.config.CACHE_DIR = _numba.config.CACHE_DIR, str(folder)
+        before = _numba.config.CACHE_DIR
+        _numba.config.CACHE_DIR = str(folder)
         try:
             with contextlib.suppress(RuntimeError):  # numba cannot write beside a package imported from a zip file
                 compiled._cache = Cache(function)
@@ -162,7 +167,8 @@ def pointer_to(item: Any) -> Any:
     return pointer
 
 
-bytes_at, longs_at = pointer_to(types.uint8), pointer_to(types.uint64)
+bytes_at = pointer_to(types.uint8)
+longs_at = pointer_to(types.uint64)
 
 
 def address_of(array: NDArray[Any]) -> int:
@@ -172,7 +178,8 @@ def address_of(array: NDArray[Any]) -> int:
 
 
 def emit_prefetch(builder: Any, place: Any) -> None:
-    pointer, number = builder.bitcast(place, ir.IntType(8).as_pointer()), ir.IntType(32)
+    pointer = builder.bitcast(place, ir.IntType(8).as_pointer())
+    number = ir.IntType(32)
     kind = ir.FunctionType(ir.VoidType(), [pointer.type, number, number, number])
     call = builder.module.declare_intrinsic("llvm.prefetch", [pointer.type], kind)
     builder.call(call, [pointer, number(0), number(3), number(1)])

@@ -27,15 +27,19 @@ def _quantise(
     x: Floats, d: int, s: int, l2: bool, key: np.uint64, chunk: np.uint32, norms: Floats, levels: Levels
 ) -> int:
     """Fill in norms and levels, and return the number of levels."""
-    bit_norms, bit_x = norms.view(np.uint32), x.view(np.uint32)
-    low, high = uint32(key), uint32(key >> np.uint64(32))
+    bit_norms = norms.view(np.uint32)
+    bit_x = x.view(np.uint32)
+    low = uint32(key)
+    high = uint32(key >> np.uint64(32))
     words = np.empty(_BLOCK // 2 + GROUP, np.uint32)
     numbers = words.view(np.uint16)
     lanes = np.empty(LANES)
-    top, step = float32(s), float32(65536)
+    top = float32(s)
+    step = float32(65536)
     written = 0
     for bucket in range(len(norms)):
-        first, stop = bucket * d, min(bucket * d + d, len(x))
+        first = bucket * d
+        stop = min(bucket * d + d, len(x))
         if l2:
             sums_of_squares(x[first:stop], lanes)
             norms[bucket] = min(np.sqrt(sum_lanes(lanes)), FLOAT32_MAX)
@@ -49,7 +53,8 @@ def _quantise(
             # Random numbers come in groups of eight, and a block may begin inside a group.
             skip = start & 7
             fill_dither(words, low, high, chunk, start >> 3, (size + skip + 7) >> 3)
-            block, dither = x[start : start + size], numbers[skip : skip + size]
+            block = x[start : start + size]
+            dither = numbers[skip : skip + size]
             target = levels[written : written + size]
             for i in range(size):
                 a = min(abs(block[i]) / nu * top, top)
@@ -87,15 +92,18 @@ def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add:
 @jit
 def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add: bool) -> None:
     # level / s without a division: 16 bits of 1 / s times 7 bits of the level are exact, so the sum is rounded once
-    s, scale = (1 << (bits - 1)) - 1, 1 << (18 if bits == 4 else 22)
+    s = (1 << (bits - 1)) - 1
+    scale = 1 << (18 if bits == 4 else 22)
     near = np.float64((2 * scale + s) // (2 * s)) / np.float64(scale)
     # These two add up to 1 / s.
-    coarse, rest = float32(near), float32(1 / np.float64(s) - near)
+    coarse = float32(near)
+    rest = float32(1 / np.float64(s) - near)
     fours = np.empty(_BLOCK // 4, np.uint32)
     codes = fours.view(np.uint8)
     at = 0
     for bucket in range(len(norms)):
-        first, stop = bucket * d, min(bucket * d + d, len(out))
+        first = bucket * d
+        stop = min(bucket * d + d, len(out))
         nu = norms[bucket]
         if nu == float32(0):
             if not add:
@@ -110,7 +118,8 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
             if bits == 4:
                 packed = data[at // 2 : at // 2 + (size + 1) // 2]
                 for j in range(len(packed)):
-                    high, low = uint32(packed[j] >> 4), uint32(packed[j] & 15)
+                    high = uint32(packed[j] >> 4)
+                    low = uint32(packed[j] & 15)
                     codes[2 * j] = uint8(uint32(128) + high if high < uint32(8) else uint32(136) - high)
                     codes[2 * j + 1] = uint8(uint32(128) + low if low < uint32(8) else uint32(136) - low)
             else:
@@ -130,7 +139,8 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
 
 
 def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:
-    norms, levels = np.empty(-(-x.size // d), np.float32), np.empty(x.size, np.int16)
+    norms = np.empty(-(-x.size // d), np.float32)
+    levels = np.empty(x.size, np.int16)
     d = min(d, max(x.size, 1))
     m = _quantise(read(x, np.float32, x.size), d, s, l2, np.uint64(key), np.uint32(chunk), norms, levels)
     return norms, levels[:m]

@@ -24,8 +24,10 @@ _SMALL = 8192  # elements below which NumPy is as fast
 @jit
 def _collect(bits: Words, least: np.uint32, room: int, where: Indices, magnitudes: Words) -> int:
     """Indices and magnitude bits of the elements of at least `least`; their number, -1 if it exceeds `room`."""
-    mask, hits = np.zeros(_PIECE, np.uint8), np.empty(_PIECE // 8, np.int32)
-    words, count = mask.view(np.uint64), 0
+    mask = np.zeros(_PIECE, np.uint8)
+    hits = np.empty(_PIECE // 8, np.int32)
+    words = mask.view(np.uint64)
+    count = 0
     for base in range(0, len(bits), _PIECE):
         for line in range(base + AHEAD, base + _PIECE + AHEAD, 16):
             prefetch(bits, line)
@@ -52,12 +54,16 @@ def select_largest(x: Floats, k: int) -> Indices:
     x = read(x, np.float32, x.size)
     if not 0 < k < x.size or x.size < _SMALL:
         return sparse_numpy.select_largest(x, k)
-    least, room = _sampled_threshold(x, k), 3 * k + _SMALL
-    indices, sizes = np.empty(room + _PIECE, np.int64), np.empty(room + _PIECE, np.uint32)
+    least = _sampled_threshold(x, k)
+    room = 3 * k + _SMALL
+    indices = np.empty(room + _PIECE, np.int64)
+    sizes = np.empty(room + _PIECE, np.uint32)
     count = _collect(x.view(np.uint32), np.uint32(least), room, indices, sizes)
     if count < (k if least > 1 else 0):  # too many (-1), or too few although non-zero elements were left out
         return sparse_numpy.select_largest(x, k)
-    indices, sizes, surplus = indices[:count], sizes[:count], count - k
+    indices = indices[:count]
+    sizes = sizes[:count]
+    surplus = count - k
     if surplus <= 0:
         return indices
     cut = np.partition(sizes, surplus)[surplus]

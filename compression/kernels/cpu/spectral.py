@@ -16,7 +16,8 @@ def _gram_matrices(blocks: Array, grams: Array) -> None:
     sums = np.empty(PARTS, np.float32)
     for block, i in np.ndindex(blocks.shape[:2]):
         for j in range(i + 1):
-            left, right = blocks[block, i], blocks[block, j]
+            left = blocks[block, i]
+            right = blocks[block, j]
             sums[:] = 0
             for start in range(len(left) // PARTS):
                 for part in range(PARTS):
@@ -31,10 +32,17 @@ def _gram_matrices(blocks: Array, grams: Array) -> None:
 @jit
 def _products(squares: Array, blocks: Array, out: Array) -> None:
     for block, i in np.ndindex(blocks.shape[:2]):
-        total, factors = out[block, i], squares[block, i]
+        total = out[block, i]
+        factors = squares[block, i]
         for k in range(0, blocks.shape[1], 4):  # four terms for each pass over the row
-            a, b, c, d = blocks[block, k], blocks[block, k + 1], blocks[block, k + 2], blocks[block, k + 3]
-            p, q, r, s = factors[k], factors[k + 1], factors[k + 2], factors[k + 3]
+            a = blocks[block, k]
+            b = blocks[block, k + 1]
+            c = blocks[block, k + 2]
+            d = blocks[block, k + 3]
+            p = factors[k]
+            q = factors[k + 1]
+            r = factors[k + 2]
+            s = factors[k + 3]
             for j in range(len(total)):
                 total[j] = total[j] + p * a[j] + q * b[j] + r * c[j] + s * d[j]
 

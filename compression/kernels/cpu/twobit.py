@@ -32,11 +32,14 @@ _BLOCK = 512  # elements; the scratch of codes takes as many bytes
 @jit
 def _quantise2(gradient: Floats, residual: Floats, threshold: float, cutoff: float, out: Bytes) -> None:
     t, least = float32(threshold), float32(cutoff)  # converted here: NumPy's scalars are slow to make and to pass
-    n, codes = len(gradient), np.empty(_BLOCK, np.uint8)
+    n = len(gradient)
+    codes = np.empty(_BLOCK, np.uint8)
     words = codes.view(np.uint32)
     for base in range(0, n, _BLOCK):
         m = min(_BLOCK, n - base)
-        g, r, packed = gradient[base : base + m], residual[base : base + m], out[base // 4 : (base + m + 15) // 16 * 4]
+        g = gradient[base : base + m]
+        r = residual[base : base + m]
+        packed = out[base // 4 : (base + m + 15) // 16 * 4]
         if m < _BLOCK:
             codes[:] = 0
         for line in range(base + AHEAD, base + m + AHEAD, 16):
@@ -44,7 +47,8 @@ def _quantise2(gradient: Floats, residual: Floats, threshold: float, cutoff: flo
             prefetch(residual, line)
         for i in range(m):
             v = r[i] + g[i]
-            up, down = v >= least, v <= -least
+            up = v >= least
+            down = v <= -least
             codes[i] = uint8(up) + (uint8(up | down) << uint8(1))
             lowered = v - t if up else v
             r[i] = v + t if down else lowered
@@ -55,20 +59,28 @@ def _quantise2(gradient: Floats, residual: Floats, threshold: float, cutoff: flo
 
 @jit
 def _best_threshold(x: Floats) -> float:
-    bits, counts, sums = x.view(np.uint32), np.zeros(256, np.int64), np.zeros(256, np.float64)
+    bits = x.view(np.uint32)
+    counts = np.zeros(256, np.int64)
+    sums = np.zeros(256, np.float64)
     for i in range(len(x)):
         exponent = uint32(bits[i] >> uint32(23)) & uint32(255)
         counts[exponent] += 1
         sums[exponent] += abs(x[i])
     # `count` and `total` cover the magnitudes >= threshold / 2; `gain` is how much sending them cuts the squared error.
-    best, most, count, total = 0.0, 0.0, counts[255], sums[255]
-    count, total = count + counts[254], total + sums[254]
+    best = 0.0
+    most = 0.0
+    count = counts[255]
+    total = sums[255]
+    count = count + counts[254]
+    total = total + sums[254]
     threshold = 2.0**127
     for exponent in range(253, 0, -1):
-        count, total = count + counts[exponent], total + sums[exponent]
+        count = count + counts[exponent]
+        total = total + sums[exponent]
         gain = threshold * (2 * total - threshold * count)
         if gain > 0 and gain >= most:
-            best, most = threshold, gain
+            best = threshold
+            most = gain
         threshold /= 2
     return best
 
@@ -123,7 +135,8 @@ def _address(payload: Bytes) -> int:
 
 def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float, out: Bytes) -> None:
     n = gradient.size
-    gradient, residual = read(gradient, np.float32, n), write(residual, np.float32, n)
+    gradient = read(gradient, np.float32, n)
+    residual = write(residual, np.float32, n)
     _quantise2(gradient, residual, float(threshold), float(least), write(out, np.uint8, packed_size(n)))
 
 

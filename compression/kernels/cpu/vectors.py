@@ -15,10 +15,13 @@ from typing import Any
 from kvstore.compression.kernels.cpu.pointers import emit_prefetch, intrinsic, ir, types
 
 LANES = 8
-SIGN, LOW_WORD = 0x80000000, 0xFFFFFFFF
+SIGN = 0x80000000
+LOW_WORD = 0xFFFFFFFF
 _WORD = ir.IntType(32)
-_FLOATS, _WORDS = ir.VectorType(ir.FloatType(), LANES), ir.VectorType(_WORD, LANES)
-_DOUBLES, _LONGS = ir.VectorType(ir.DoubleType(), LANES), ir.VectorType(ir.IntType(64), LANES)
+_FLOATS = ir.VectorType(ir.FloatType(), LANES)
+_WORDS = ir.VectorType(_WORD, LANES)
+_DOUBLES = ir.VectorType(ir.DoubleType(), LANES)
+_LONGS = ir.VectorType(ir.IntType(64), LANES)
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,8 @@ _LANES = 32
 
 
 def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
-    n, rows = x.size, row_count(x.size, columns, first)
+    n = x.size
+    rows = row_count(x.size, columns, first)
     check(x, np.float32, n)
     lanes = min(_LANES, columns)
     sums = np.empty_like(x, np.float64, shape=(rows, lanes))
@@ -35,7 +36,8 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     lengths[-1] -= -(first + n) % columns
     row_codes = codes_of(sums.sum(axis=1) / lengths)
     live, size = live_size(row_codes, n, columns, first)
-    column_codes, row_factors = row_codes[:0], scales_of(row_codes, INVERSES)
+    column_codes = row_codes[:0]
+    row_factors = scales_of(row_codes, INVERSES)
     if live >= least_live(rows, columns):
         sums = np.empty_like(sums, shape=(min(_LANES, rows), columns))
         launch("balanced_column_squares", sums.size, x, n, columns, first, rows, len(sums), row_factors, sums)

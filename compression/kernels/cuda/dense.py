@@ -28,7 +28,8 @@ def max_abs(x: Array) -> float:
 
 
 def block_scales(x: Array, block: int, top: float, scales: Array) -> None:
-    n, blocks = x.size, blocks_of(x.size, block)
+    n = x.size
+    blocks = blocks_of(x.size, block)
     check(scales, np.float32, blocks).fill(0)
     launch("block_maxima", blocks * LANES, check(x, np.float32, n), n, block, scales)
     launch("block_scales", blocks, scales, blocks, np.float32(top))
@@ -58,13 +59,15 @@ def decode_ints_add(codes: Array, scales: Array, block: int, out: Array) -> None
 
 
 def encode_signs(x: Array, residual: Array, bucket: int, means: int, scales: Array, bits: Array) -> None:
-    n, buckets = x.size, blocks_of(x.size, bucket)
+    n = x.size
+    buckets = blocks_of(x.size, bucket)
     check(x, np.float32, n)
     check(residual, np.float32, n)
     check(scales, np.float32, buckets * means)
     check(bits, np.uint8, blocks_of(n, 8))
     # Each lane has a float32 sum for either sign, and each bucket counts its elements that are not negative.
-    lanes, counts = empty_bytes(8 * LANES * buckets, x).view(np.float32), empty_bytes(4 * buckets, x).view(np.uint32)
+    lanes = empty_bytes(8 * LANES * buckets, x).view(np.float32)
+    counts = empty_bytes(4 * buckets, x).view(np.uint32)
     counts.fill(0)
     launch("sign_lanes", buckets * LANES, x, residual, n, bucket, lanes, counts)
     launch("sign_means", buckets, lanes, counts, n, bucket, np.int32(means), scales)

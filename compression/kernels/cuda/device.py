@@ -85,10 +85,12 @@ def moved(array: Array, device: int | None) -> Array:
     if not array.size:
         return empty(0, array.dtype, device).reshape(array.shape)
     with array.device:
-        source, producer = cupy.ascontiguousarray(array), cupy.cuda.get_current_stream()
+        source = cupy.ascontiguousarray(array)
+        producer = cupy.cuda.get_current_stream()
         produced = producer.record(cupy.cuda.Event(disable_timing=True))
     with cupy.cuda.Device(device):
-        copy, consumer = cupy.empty(array.shape, array.dtype), cupy.cuda.get_current_stream()
+        copy = cupy.empty(array.shape, array.dtype)
+        consumer = cupy.cuda.get_current_stream()
         consumer.wait_event(produced)
         copy.data.copy_from_device_async(source.data, source.nbytes, consumer)
         copied = consumer.record(cupy.cuda.Event(disable_timing=True))
@@ -126,7 +128,8 @@ def launch(name: str, threads: int, *arguments: Any) -> None:
     Arguments are arrays that were checked, integers, which become `long long`, and NumPy's numbers for all other types.
     """
     if threads:
-        device, blocks = arguments[0].device, min(-(-threads // _THREADS), _BLOCKS)
+        device = arguments[0].device
+        blocks = min(-(-threads // _THREADS), _BLOCKS)
         converted = tuple(np.int64(value) if type(value) is int else value for value in arguments)
         with device:
             _function(name, device.id)((blocks,), (_THREADS,), converted)

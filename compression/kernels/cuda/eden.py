@@ -13,10 +13,19 @@ from kvstore.validation import FLOAT32_MAX
 
 
 def encode(
-    x: Array, key: int, chunk: int, block: int, bits: int, scaled: bool, scales: Array, codes: Array,
+    x: Array,
+    key: int,
+    chunk: int,
+    block: int,
+    bits: int,
+    scaled: bool,
+    scales: Array,
+    codes: Array,
     whole: bool = False,
-) -> None:  # fmt: skip
-    n, blocks, padded = x.size, blocks_of(x.size, block), padded_size(x.size, block)
+) -> None:
+    n = x.size
+    blocks = blocks_of(x.size, block)
+    padded = padded_size(x.size, block)
     words = padded // 32
     check(x, np.float32, n)
     check(scales, np.float32, blocks)
@@ -37,7 +46,8 @@ def encode(
 def decode(
     scales: Array, codes: Array, key: int, chunk: int, block: int, bits: int, add: bool, out: Array, whole: bool = False
 ) -> None:
-    n, padded = out.size, padded_size(out.size, block)
+    n = out.size
+    padded = padded_size(out.size, block)
     words = padded // 32
     check(out, np.float32, n)
     check(scales, np.float32, blocks_of(n, block))

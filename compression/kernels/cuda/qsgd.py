@@ -19,12 +19,15 @@ from kvstore.compression.kernels.reference.twobit import Bytes, Floats
 
 def quantise(x: Array, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:
     """The results lie on the host."""
-    n, count = x.size, -(-x.size // d)
+    n = x.size
+    count = -(-x.size // d)
     check(x, np.float32, n)
-    norms, levels = empty_bytes(4 * count, x).view(np.float32), empty_bytes(2 * x.size, x).view(np.int16)
+    norms = empty_bytes(4 * count, x).view(np.float32)
+    levels = empty_bytes(2 * x.size, x).view(np.int16)
     launch("qsgd_norms", count, x, n, d, np.int32(l2), norms)
     launch("qsgd_levels", -(-n // 8), x, n, d, np.int32(s), norms, np.uint64(key), np.uint32(chunk), levels)
-    host_norms, all_levels = on_host(norms), on_host(levels)
+    host_norms = on_host(norms)
+    all_levels = on_host(levels)
     return host_norms, all_levels[_held(host_norms, d, x.size)]
 
 
@@ -38,7 +41,8 @@ def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Array, add: b
 
 
 def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Array, add: bool) -> None:
-    s, m = (1 << (bits - 1)) - 1, int(_held(norms, d, out.size).sum())
+    s = (1 << (bits - 1)) - 1
+    m = int(_held(norms, d, out.size).sum())
     dequantise(decode(Coding.FIXED, data, bits * m, m, s), norms, d, s, out, add)
 
 

@@ -51,11 +51,13 @@ def moved_in_buckets(arrays: Sequence[Array], place: int | None) -> Iterator[dic
 
 def in_buckets(indices: Sequence[int], sizes: Sequence[int], limit: int = BUCKET_BYTES) -> Iterator[list[int]]:
     """Split indices into runs whose sizes add up to at most `limit`. A larger one is alone."""
-    bucket, total = list[int](), 0
+    bucket = list[int]()
+    total = 0
     for index, size in zip(indices, sizes, strict=True):
         if bucket and total + size > limit:
             yield bucket
-            bucket, total = [], 0
+            bucket = []
+            total = 0
         bucket.append(index)
         total += size
     if bucket:

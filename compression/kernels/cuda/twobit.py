@@ -39,11 +39,14 @@ def quantise_all(chunks: Sequence[Chunk]) -> None:
     """Each `out` must begin at a multiple of four bytes."""
     rows = [
         (
-            chunk.gradient.size, *map(address_of, (chunk.gradient, chunk.residual, chunk.out)),
-            _bits(chunk.threshold), _bits(chunk.least), 0 if chunk.sent is None else address_of(chunk.sent),
+            chunk.gradient.size,
+            *map(address_of, (chunk.gradient, chunk.residual, chunk.out)),
+            _bits(chunk.threshold),
+            _bits(chunk.least),
+            0 if chunk.sent is None else address_of(chunk.sent),
         )
         for chunk in chunks
-    ]  # fmt: skip
+    ]
     launch("quantise2", *tiled(chunks[0].gradient, rows))
 
 

@@ -78,7 +78,8 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     row, column = _positions(x, columns, first)
     row_codes = codes_of(np.bincount(row, np.square(x, dtype=np.float64)) / np.bincount(row))
     live = row_codes[1:][row] > 0
-    y, column = (x * scales_of(row_codes, INVERSES)[row])[live], column[live]
+    y = (x * scales_of(row_codes, INVERSES)[row])[live]
+    column = column[live]
     rows, _ = live_size(row_codes, x.size, columns, first)
     if rows < least_live(row_codes.size - 1, columns):
         return row_codes, row_codes[:0], y

@@ -77,7 +77,8 @@ def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
 
 def _read(text: str, symbols: dict[str, int], count: int) -> tuple[list[int], int]:
     """What the first codewords stand for, and where they end."""
-    found, start = [], 0
+    found = []
+    start = 0
     for _ in range(count):
         stops = range(start + 1, min(start + 32, len(text)) + 1)
         stop = next((stop for stop in stops if text[start:stop] in symbols), None)

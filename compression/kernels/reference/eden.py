@@ -32,7 +32,9 @@ _MAGNITUDES = {
 }
 LEVELS = {bits: np.array(magnitudes, np.float32) for bits, magnitudes in _MAGNITUDES.items()}
 """By number of bits, the magnitudes that are best for N(0, 1) (Max 1960); each stands for both signs."""
-UNIT, LOW, HIGH = 309 / 2048, 3, 10
+UNIT = 309 / 2048
+LOW = 3
+HIGH = 10
 _WHOLE_LEVELS = np.array([LOW * UNIT, HIGH * UNIT], np.float32)
 
 
@@ -68,9 +70,16 @@ def padded_size(n: int, block: int) -> int:
 
 
 def encode(
-    x: Array, key: int, chunk: int, block: int, bits: int, scaled: bool, scales: Array, codes: Array,
+    x: Array,
+    key: int,
+    chunk: int,
+    block: int,
+    bits: int,
+    scaled: bool,
+    scales: Array,
+    codes: Array,
     whole: bool = False,
-) -> None:  # fmt: skip
+) -> None:
     """Rotate each block, and round it to the levels.
 
     Args:
@@ -83,7 +92,8 @@ def encode(
             lowest bit first; written.
         whole: see `levels_of`.
     """
-    levels, bounds = levels_of(bits, whole).astype(np.float64), bounds_of(levels_of(bits, whole))
+    levels = levels_of(bits, whole).astype(np.float64)
+    bounds = bounds_of(levels_of(bits, whole))
     for which, part, padded, width in _groups(x.size, block):
         rows = np.zeros_like(x, shape=(padded.stop - padded.start,))
         rows[: part.stop - part.start] = x[part]
@@ -93,9 +103,11 @@ def encode(
             factors = np.minimum(1 / np.sqrt(squared_norms), FLOAT32_MAX).astype(np.float32)
         signs = _signs(x, key, chunk, padded, width)
         y = transform(_negated(rows * factors[:, None, None], signs).reshape(-1, width)).reshape(rows.shape)
-        magnitudes, index = np.abs(y), np.zeros_like(y, np.uint32)
+        magnitudes = np.abs(y)
+        index = np.zeros_like(y, np.uint32)
         # Build up <y, c> and |c|^2 level by level, where c is y rounded to the levels.
-        products, squares = levels[0] * _sum(magnitudes), np.full_like(squared_norms, levels[0] * levels[0] * width)
+        products = levels[0] * _sum(magnitudes)
+        squares = np.full_like(squared_norms, levels[0] * levels[0] * width)
         for i, bound in enumerate(bounds, 1):
             large = magnitudes >= bound
             index += large
@@ -133,7 +145,8 @@ def transform(rows: Array) -> Array:
     h = 1
     while h < width:
         pairs = rows.reshape(m, width // (2 * h), 2, h)
-        first, second = pairs[:, :, 0], pairs[:, :, 1]
+        first = pairs[:, :, 0]
+        second = pairs[:, :, 1]
         rows = np.stack([first + second, first - second], axis=2).reshape(m, width)
         h *= 2
     return rows

@@ -23,7 +23,8 @@ def select_largest(x: Floats, k: int) -> Indices:
     if k == 0:
         return np.zeros_like(x, np.int64, shape=(0,))
     least = np.partition(size, x.size - k)[x.size - k]
-    above, equal = np.flatnonzero(size > least), np.flatnonzero(size == least)
+    above = np.flatnonzero(size > least)
+    equal = np.flatnonzero(size == least)
     return np.sort(np.concatenate([above, equal[: k - above.size]]))
 
 

@@ -24,7 +24,8 @@ STEPS = np.array([(1.8206, 1.6386), (1.7777, 1.4544), (1.6968, 1.1523), (1.5545,
 def gram_matrices(blocks: Array) -> Array:
     """Return X X^T for each block X."""
     count, height, _ = blocks.shape
-    grams, parts = np.zeros((count, height, BLOCK), np.float32), blocks.reshape(count, height, -1, PARTS)
+    grams = np.zeros((count, height, BLOCK), np.float32)
+    parts = blocks.reshape(count, height, -1, PARTS)
     for row in range(height):
         sums = np.add.reduce(parts[:, row, None] * parts, axis=2, initial=0)  # in order, since it is not the last axis
         while half := sums.shape[2] // 2:

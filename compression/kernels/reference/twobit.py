@@ -40,13 +40,15 @@ def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float
 
     What is sent is subtracted from r.
     """
-    t, low = np.float32(threshold), np.float32(least)
+    t = np.float32(threshold)
+    low = np.float32(least)
     out[:] = 0
     for span in spans(gradient.size):
         r = residual[span]
         with np.errstate(over="ignore", invalid="ignore"):
             r += gradient[span]
-            up, down = r >= low, r <= -low
+            up = r >= low
+            down = r <= -low
             np.subtract(r, t, out=r, where=up)
             np.add(r, t, out=r, where=down)
         codes = np.zeros(4 * -(-r.size // 4), np.uint8)

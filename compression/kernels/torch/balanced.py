@@ -88,7 +88,8 @@ class Scaling:
             first_lines: Any = np.repeat(np.cumsum(self._lines) - self._lines, rows)
             first_lines[np.cumsum(rows) - rows] += [piece.first for piece in pieces]
         else:
-            counts, first_lines = lengths, np.arange(lengths.size)
+            counts = lengths
+            first_lines = np.arange(lengths.size)
         self._line_of_elements = Runs(first_lines, lengths, int(by_columns), device)
         self._counts = upload(counts, device, widest_float(device))
         self._piece_of_line = upload(np.repeat(np.arange(len(pieces)), self._lines), device, np.int64)
@@ -98,12 +99,15 @@ class Scaling:
 
     def divide(self, chunks: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
         """Return the float32 chunks, joined and divided by their lines' scales; each chunk's base; each line's code."""
-        x, line, tables = joined(chunks), self._line_of_elements.index(), self._tables
+        x = joined(chunks)
+        line = self._line_of_elements.index()
+        tables = self._tables
         found = self._mean_squares(x, line) if has_float64(self._device) else self._roots(x, line)
         index = torch.bucketize(found, tables.bounds, right=True)  # int64, or each lookup would convert it
         tops = self._least_top.clone().scatter_reduce_(0, self._piece_of_line, index, "amax")
         top = tops.index_select(0, self._piece_of_line)
-        bases, codes = tables.base_of_top.index_select(0, tops), tables.code_of_top_and_index[top, index]
+        bases = tables.base_of_top.index_select(0, tops)
+        codes = tables.code_of_top_and_index[top, index]
         y = tables.inverse_of_top_and_index[top, index].index_select(0, line).mul_(x)
         return y, bases, codes
 
@@ -124,7 +128,8 @@ class Scaling:
 
     def _roots(self, x: Tensor, line: Tensor) -> Tensor:
         """Return the root mean squares without float64. Sums are integers, so their order does not matter."""
-        tiny, magnitudes = torch.finfo(torch.float32).tiny, x.abs()
+        tiny = torch.finfo(torch.float32).tiny
+        magnitudes = x.abs()
         peaks = self._zero.expand(self._counts.shape).scatter_reduce(0, line.long(), magnitudes, "amax")
         shares = magnitudes.div_(peaks.clamp(min=tiny).index_select(0, line)).square_()
         shares.mul_((_FIXED_POINT / self._counts).index_select(0, line)).round_()

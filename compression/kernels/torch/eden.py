@@ -35,7 +35,11 @@ class EdenKernels:
         self, sizes: Sequence[int], block: int, bits: int, scaled: bool, device: torch.device, whole: bool = False
     ) -> None:
         self._whole = whole
-        self._sizes, self._block, self._bits, self._scaled, self._device = sizes, block, bits, scaled, device
+        self._sizes = sizes
+        self._block = block
+        self._bits = bits
+        self._scaled = scaled
+        self._device = device
         self._width = width = min(block, max(padded_size(n, block) for n in sizes))
         self._lanes = width // 32
         self._full = [n // width for n in sizes]
@@ -81,8 +85,11 @@ class EdenKernels:
 
     def _upload_tables(self) -> None:
         """Upload what depends on the bits. A *class* is a level's index, plus the number of levels if positive."""
-        device, levels, wide = self._device, levels_of(self._bits, self._whole), widest_float(self._device)
-        index, negative = np.tile(np.arange(levels.size), 2), np.repeat([1, 0], levels.size)
+        device = self._device
+        levels = levels_of(self._bits, self._whole)
+        wide = widest_float(self._device)
+        index = np.tile(np.arange(levels.size), 2)
+        negative = np.repeat([1, 0], levels.size)
         bounds = bounds_of(levels)
         self._bounds = upload(np.concatenate([-bounds, [0], bounds], dtype=np.float32).view(np.int32), device)
         codes = negative + 2 * index
@@ -103,7 +110,9 @@ class EdenKernels:
 
     def _upload_short_indices(self) -> None:
         """Upload the indices that spread the short blocks' elements and words over rows, and collect them again."""
-        elements, code_words, unused = [], [], np.ones((self._short_rows, 1, self._lanes), bool)
+        elements = []
+        code_words = []
+        unused = np.ones((self._short_rows, 1, self._lanes), bool)
         short = [(rest, width) for rest, width in zip(self._rests, self._short_widths, strict=True) if rest]
         for row, (rest, width) in enumerate(short):
             step = self._width // width
@@ -148,7 +157,8 @@ class EdenKernels:
         The signs are drawn on the host: Philox would take a hundred operations, and they are one bit per element.
         """
         signs = np.full((self._rows, self._lanes), 2**32 - 1, np.uint32)
-        row, short_row = 0, self._full_rows
+        row = 0
+        short_row = self._full_rows
         for (key, chunk), full, width in zip(streams, self._full, self._short_widths, strict=True):
             drawn = words(key, chunk, full * self._lanes + width // 32)
             signs[row : row + full] = drawn[: full * self._lanes].reshape(full, self._lanes)
@@ -165,7 +175,8 @@ class EdenKernels:
         A stage writes the sums of neighbours into the first half of the row and their differences into the second
         (Pease 1968), so it adds the same pairs as the reference's. A product with 1 or -1 is exact, fused or not.
         """
-        other, half = torch.empty_like(rows), self._width // 2
+        other = torch.empty_like(rows)
+        half = self._width // 2
         for _ in range(half.bit_length()):
             first, second = rows.view(-1, 1, half, 2).unbind(3)
             torch.addcmul(first, second, self._plus_minus, out=other.view(-1, 2, half))
@@ -221,7 +232,8 @@ class EdenKernels:
         ]
 
     def _payloads(self, scales: Tensor, planes: Tensor) -> Fragments:
-        full, short = planes[: self._full_rows], planes[self._full_rows :]
+        full = planes[: self._full_rows]
+        short = planes[self._full_rows :]
         if self._short_rows:
             short = short.view(-1).index_select(0, self._words_from_rows)
         sources = (scales[: self._full_rows], scales[self._full_rows :], full, short)

@@ -27,7 +27,8 @@ class TwoBitKernels:
     """Encodes and decodes chunks of the given sizes, none of which is 0."""
 
     def __init__(self, sizes: Sequence[int], device: torch.device) -> None:
-        self._sizes, self._device = sizes, device
+        self._sizes = sizes
+        self._device = device
         self._lines = [-(-n // _LINE) for n in sizes]
         self._first_lines = np.cumsum([1, *self._lines])
         self._repeats = upload(self._lines, device, np.int32)
@@ -61,7 +62,8 @@ class TwoBitKernels:
 
     def encode(self, lines: Tensor, thresholds: Tensor, least_share: float) -> tuple[Fragments, Fragments]:
         """Send what reaches `least_share` of its chunk's threshold. Return the payloads, and what is left unsent."""
-        lines, t = lines[1:], self._for_lines(thresholds)
+        lines = lines[1:]
+        t = self._for_lines(thresholds)
         least = t * least_share
         sent = lines.abs() >= least
         codes = (lines >= least).view(torch.uint8).add(sent.view(torch.uint8), alpha=2)
@@ -94,7 +96,8 @@ class TwoBitKernels:
         """Return every k-th non-zero element of each chunk, filled up with zeros."""
         counts = (values != 0).cumsum(0, dtype=torch.int32)
         limits = counts.index_select(0, self._limits)[:, None]
-        before, after = limits[:-1], limits[1:]
+        before = limits[:-1]
+        after = limits[1:]
         steps = (after - before).floor_divide_(SAMPLE).clamp_(min=1)
         ranks = torch.addcmul(before, steps, self._ranks)
         places = torch.searchsorted(counts, ranks, right=True, out_int32=True).masked_fill_(ranks >= after, 0)

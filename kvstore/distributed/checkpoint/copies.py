@@ -60,7 +60,8 @@ class Copy:
 
     def update_own(self, serialize: Callable[[], States | None], optimizers: Mapping[str, KeepSettings]) -> None:
         """Add the states that `serialize` returns, or None for a failure. `optimizers` are among them."""
-        previous, states = self.previous, None
+        previous = self.previous
+        states = None
         if previous is not None:
             previous._prepare_to_give(optimizers)
         givers = [copy for copy in (previous, self) if copy is not None and optimizers and copy.is_large]

@@ -59,15 +59,20 @@ class DistCheckpoints(Checkpoints):
     ) -> None:
         """`locked` takes the store's lock. Without `sync`, there are no common rounds and no periodic checkpoints."""
         super().__init__()
-        self._config, self._member, self._locked = config, state_machine.member, locked
-        self._calls, self._settings, self._keys = calls, settings, keys
+        self._config = config
+        self._member = state_machine.member
+        self._locked = locked
+        self._calls = calls
+        self._settings = settings
+        self._keys = keys
         self._group = settings.group
         self.periodic = bool(config.snapshot_dir)
         self.round_offset = 0
         """The rounds of the training before this job."""
         self.resumption: Resumption | None = None
         replacement = self._member.incarnation > 0
-        self.elastic, self.lacks_own_checkpoint = bool(config.max_workers), replacement
+        self.elastic = bool(config.max_workers)
+        self.lacks_own_checkpoint = replacement
         self._own_files = OwnFiles(config, self._member)
         if config.resume:
             checkpoint, self.user_state = resumed(config.resume)
@@ -79,7 +84,7 @@ class DistCheckpoints(Checkpoints):
                         "the training in %s has already finished, or was stopped early. This run continues from its "
                         "last checkpoint to the script's last step. For a new training, choose an empty directory",
                         checkpoint.folder,
-                    )  # fmt: skip
+                    )
                 own_file = self._own_files.match_resumed(self._group)
                 self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint), own_file)
                 self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
@@ -108,8 +113,10 @@ class DistCheckpoints(Checkpoints):
 
     def placement(self) -> Placement:
         """A worker knows only of the lower local ranks, so the last one on a machine counts them all."""
-        config, servers = self._config, self._member.servers
-        workers, near = 1, 0
+        config = self._config
+        servers = self._member.servers
+        workers = 1
+        near = 0
         if not self._member.incarnation:  # a late worker finds the others' memory in use already
             workers = (config.local_rank or 0) + 1
             near = sum(not is_on_another_host(server, config) for server in servers)
@@ -139,7 +146,8 @@ class DistCheckpoints(Checkpoints):
     def forget_earlier_run(self) -> None:
         super().forget_earlier_run()
         if self.resumption is not None:
-            self.resumption, self.registry.unclaimed = None, {}
+            self.resumption = None
+            self.registry.unclaimed = {}
         self._writer.unpin()
 
     def save_servers(self, path: Path) -> Checkpoint:
@@ -189,7 +197,8 @@ class DistCheckpoints(Checkpoints):
         return Loader(self._worker(), path, values).load()
 
     def _worker(self) -> WorkerState:
-        member, count = self._member, self._config.num_workers
+        member = self._member
+        count = self._config.num_workers
         slots = {rank: member.roster.worker(rank) for rank in range(count)}
         live = tuple(rank for rank, slot in slots.items() if slot.in_rounds and slot.incarnation == 0)
         return WorkerState(self._calls, self._settings, self._keys, self.registry, member.rank or 0, count, live)
@@ -199,8 +208,9 @@ class DistCheckpoints(Checkpoints):
         if self._member.incarnation > 0:
             raise NotSupportedError(
                 f"rank {self._member.rank} is a replacement worker, and cannot take part in save or load: launch the "
-                "job with --checkpoint-dir instead", rank=self._member.rank,
-            )  # fmt: skip
+                "job with --checkpoint-dir instead",
+                rank=self._member.rank,
+            )
         for process in self._member.roster.gone():
             if process.lost and process.role != Role.WORKER:
                 name = f"server {process.rank}" if process.role == Role.SERVER else "the scheduler"
@@ -208,8 +218,10 @@ class DistCheckpoints(Checkpoints):
                     f"cannot save: {name} was lost, and with it the values and optimizer state on the servers. This "
                     "worker's own arrays still hold the values that it last pulled: save those, for example with "
                     "numpy.savez or torch.save",
-                    role=process.role.value, rank=process.rank, age=process.age,
-                )  # fmt: skip
+                    role=process.role.value,
+                    rank=process.rank,
+                    age=process.age,
+                )
         self._calls.flush()
         try:
             with contextlib.suppress(PeerLostError, PeerLeftError):

@@ -31,7 +31,9 @@ class Loader:
     """One rank's part in one load. Without `values`, only the optimizer's state is loaded."""
 
     def __init__(self, worker: WorkerState, path: str | os.PathLike[str], values: bool) -> None:
-        self._worker, self._path, self._values = worker, path, values
+        self._worker = worker
+        self._path = path
+        self._values = values
         self._header = Checkpoint()
         self._encoders: dict[Key, KeyEncoder] = {}
         self._servers = Checkpoint()
@@ -52,7 +54,8 @@ class Loader:
                 writing to the servers failed on another rank; the message says which.
             ConfigError: the file holds no optimizer, only its state, and none is set.
         """
-        worker, name = self._worker, os.fspath(self._path)
+        worker = self._worker
+        name = os.fspath(self._path)
         unchanged = f"{name} was not loaded, and nothing was changed"
         partial = f"{name}: the servers may now hold a partially loaded state; call load or broadcast again"
         group = worker.settings.group
@@ -92,7 +95,8 @@ class Loader:
         return f"round {self._restorer.source.round}"
 
     def _read_servers(self) -> None:
-        keys, source = self._worker.keys.values(), self._restorer.source
+        keys = self._worker.keys.values()
+        source = self._restorer.source
         spec = self._worker.settings.optimizer()
         installed = None if spec is None else create_optimizer(spec)
         specs = {key.key: own_optimizer(self._worker.calls, key) for key in keys if isinstance(key, RowKey)}
@@ -104,13 +108,17 @@ class Loader:
         if optimizer.whole and sharded:
             raise CheckpointError(
                 f"{source}: its optimizer {optimizer.spec.name!r} requires whole arrays, but key {sharded[0]!r} is "
-                "sharded across servers: call set_optimizer before init", path=str(source), key=sharded[0],
-            )  # fmt: skip
+                "sharded across servers: call set_optimizer before init",
+                path=str(source),
+                key=sharded[0],
+            )
         self._optimizer = optimizer.spec
 
     def _read_own(self) -> None:
         """Read this rank's file, and put its codec state into new encoders."""
-        worker, restorer, source = self._worker, self._restorer, self._restorer.source
+        worker = self._worker
+        restorer = self._restorer
+        source = self._restorer.source
         restorer.read_own(required=isinstance(source, SavedFile))
         if source.ranks():  # otherwise no worker had state of its own
             restorer.warn_of_own_file()
@@ -129,22 +137,28 @@ class Loader:
 
     def _check_increments(self, key: Key) -> None:
         """A sum of increments needs the codec's state of every rank that it came from."""
-        path, workers = str(self._restorer.source), self._header.extra.get(WORKERS)
+        path = str(self._restorer.source)
+        workers = self._header.extra.get(WORKERS)
         if workers != self._worker.num_workers:
             raise CheckpointError(
                 f"{path} contains sums of increments from {workers} workers, but this job has "
-                f"{self._worker.num_workers}: load it with the same number of workers", path=path, key=key,
-            )  # fmt: skip
+                f"{self._worker.num_workers}: load it with the same number of workers",
+                path=path,
+                key=key,
+            )
         if not any(is_increment_state(name.removeprefix(CODEC)) for name in self._restorer.own.arrays.get(key, ())):
             raise CheckpointError(
                 f"{path} contains the servers' sum of increments for key {key!r}, but there is no codec state in "
-                f"{path}.rank{self._worker.rank}: keep the PATH.rankN files together", path=path, key=key,
-            )  # fmt: skip
+                f"{path}.rank{self._worker.rank}: keep the PATH.rankN files together",
+                path=path,
+                key=key,
+            )
 
     def _write_servers(self) -> None:
         if not self._worker.leads:
             return
-        saved, keys = self._servers, self._worker.keys.values()
+        saved = self._servers
+        keys = self._worker.keys.values()
         if self._optimizer is not None:
             self._worker.settings.restore_optimizer(self._optimizer)
         for table, own in own_optimizers(os.fspath(self._path), saved).items():

@@ -34,7 +34,9 @@ from kvstore.values.streamed import Streamed
 
 class LocalCopy:
     def __init__(self, settings: JobSettings, job: str, resume: str, disk: LocalDisk) -> None:
-        self._settings, self._job, self._disk = settings, short_name(job), disk
+        self._settings = settings
+        self._job = short_name(job)
+        self._disk = disk
         # A job that resumes from the copy is a new run; see `kvstore.checkpoint.continuations`.
         self._earlier_jobs = [short_name(secrets.token_hex()), *jobs_resumed(resume)]
         self._optimizer: dict[str, Any] | None = None

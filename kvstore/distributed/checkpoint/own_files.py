@@ -38,8 +38,10 @@ class OwnFiles:
     """Writes this worker's files, and finds those that it resumes from."""
 
     def __init__(self, config: Config, member: Member) -> None:
-        self._config, self._member = config, member
-        self._rank, self._job = member.rank or 0, short_name(member.job)
+        self._config = config
+        self._member = member
+        self._rank = member.rank or 0
+        self._job = short_name(member.job)
         self._folder = Path(config.snapshot_dir)
         self._resumed = resumed(config.resume)[0] if config.resume else None
         self.local_disk = disk_of(config.snapshot_dir, member.job, config.resume)
@@ -66,7 +68,8 @@ class OwnFiles:
         if content is None:
             return
         if self._is_confirmed_as_shared():
-            self._unconfirmed, self._is_local = [], False
+            self._unconfirmed = []
+            self._is_local = False
             write_checkpoint(checkpoint.worker_file(self._rank), content, pauses)
             return
         if self._config.gateway and not self._is_local and len(self._unconfirmed) < KEPT:
@@ -75,7 +78,9 @@ class OwnFiles:
                 write_checkpoint(checkpoint.worker_file(self._rank), content, pauses)
                 self._unconfirmed.append(checkpoint.worker_file(self._rank))
                 return
-        strays, self._unconfirmed, self._is_local = self._unconfirmed, [], True
+        strays = self._unconfirmed
+        self._unconfirmed = []
+        self._is_local = True
         if copy is None:
             self.local_disk.write(checkpoint.round, self._rank, content, strays, pauses=pauses)
         else:

@@ -60,7 +60,9 @@ from kvstore.values.state import VALUE
 log = logging.getLogger("kvstore")
 T = TypeVar("T")
 
-SHORTEST_INTERVAL, USUAL_INTERVAL, LONGEST_INTERVAL = 2.0, 30.0, 900.0
+SHORTEST_INTERVAL = 2.0
+USUAL_INTERVAL = 30.0
+LONGEST_INTERVAL = 900.0
 SECONDS_PER_GB = 60.0
 WRITE_TIMEOUT = 600.0
 """Seconds beyond the usual timeout that servers have to write their files."""
@@ -98,7 +100,9 @@ class PeriodicWriter:
         self.enabled = enabled
         self.follows_pushes = True
         """Whether `before_push` finds the moment of a checkpoint."""
-        self._worker, self._calls, self._rank = worker, worker.calls, worker.rank
+        self._worker = worker
+        self._calls = worker.calls
+        self._rank = worker.rank
         self._state_machine = state_machine
         self.own_files = own_files
         self.local_copy = None
@@ -217,13 +221,16 @@ class PeriodicWriter:
 
     def announce_if_due(self, number: int, moment: int, has_just_led: bool = False) -> None:
         """If round `number` should have a checkpoint, the lowest live rank tells all workers to copy at `moment`."""
-        busy, now = self._is_busy(), time.monotonic()
+        busy = self._is_busy()
+        now = time.monotonic()
         if not self._is_time(number, now, busy or has_just_led):
             return
         is_late = now - self._last_time >= self._interval(busy=True) + PAUSE_BUDGET
         if busy and not (has_just_led or self._every or is_late):
             return  # the writer pauses on purpose, so it is not late yet
-        self._last_round, self._last_time, self._has_been_due = number, now, True
+        self._last_round = number
+        self._last_time = now
+        self._has_been_due = True
         member = self._state_machine.member
         if not member.roster.is_leader(member.rank or 0):
             return
@@ -245,8 +252,9 @@ class PeriodicWriter:
             log.warning(
                 "no checkpoints are written while kv.round does not advance: key %r has completed fewer rounds than "
                 "keys that are no longer pushed. Push one key in every step from the first to the last, such as a "
-                "loss that is created with kv.init('loss', 0.0, trainable=False)", key,
-            )  # fmt: skip
+                "loss that is created with kv.init('loss', 0.0, trainable=False)",
+                key,
+            )
         self._pushed_in_step.add(key)
 
     def _is_busy(self) -> bool:
@@ -314,7 +322,10 @@ class PeriodicWriter:
         _logging_failure(copy.number, partial(self._write, copy, in_reserve), quietly=in_reserve)
 
     def _write(self, copy: Copy, in_reserve: bool) -> None:
-        keys, number, model, user_state = self._worker.keys, copy.number, copy.model, copy.user_state
+        keys = self._worker.keys
+        number = copy.number
+        model = copy.model
+        user_state = copy.user_state
         if copy.leads:
             self._tell_servers(copy, [key for key in keys.values() if key.round], in_reserve)
         for key in keys.values():
@@ -350,7 +361,8 @@ class PeriodicWriter:
 
         watched = self.failures.watching("own files", number, write)
         self.latest = taken = Taken(number, watched if has_own_file or model or copy.servers_part else None)
-        self._latest_copy, copy.previous = weakref.ref(copy), None
+        self._latest_copy = weakref.ref(copy)
+        copy.previous = None
         if not in_reserve or number in self._wanted_rounds:
             taken.start()
         self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]
@@ -368,10 +380,15 @@ class PeriodicWriter:
         for server in range(self._num_servers):
             there = [key for key in pushed if server in key.servers]
             message = TakeSnapshot(
-                sequence=0, rank=self._rank, round=number, keys=[key.key for key in there],
-                rounds=[key.round for key in there], user_state=copy.user_state, with_model=bool(copy.model),
+                sequence=0,
+                rank=self._rank,
+                round=number,
+                keys=[key.key for key in there],
+                rounds=[key.round for key in there],
+                user_state=copy.user_state,
+                with_model=bool(copy.model),
                 in_reserve=in_reserve,
-            )  # fmt: skip
+            )
             requests.append(Request(server_address(server), message))
         handle = self._calls.start(f"checkpoint of round {number}", requests, failed=failed, longer=WRITE_TIMEOUT)
         if not in_reserve:

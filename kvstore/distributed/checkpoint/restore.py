@@ -55,8 +55,10 @@ class Restorer:
         for rank in sorted(self.source.ranks() - set(range(self._worker.num_workers))):
             log.warning(
                 "%s is not loaded, because this job has no worker %s: its local state and residuals are lost. "
-                "To keep them, use the same number of workers that saved", self.source.worker_file(rank), rank,
-            )  # fmt: skip
+                "To keep them, use the same number of workers that saved",
+                self.source.worker_file(rank),
+                rank,
+            )
 
     def restore_encoder(self, encoder: KeyEncoder, increments: bool) -> KeyEncoder:
         """Give an encoder this rank's residual and codec state; for `increments` see `codec_state`."""

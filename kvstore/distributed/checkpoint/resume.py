@@ -51,7 +51,9 @@ class Resumption:
     def __init__(self, worker: WorkerState, source: Source, own_file: WorkerFile | None = None) -> None:
         """Read the checkpoint, in which `own_file` replaces this rank's file. Raises CheckpointError."""
         self.restorer = Restorer(worker, source)
-        self._name, self._settings, self._registry = str(source), worker.settings, worker.registry
+        self._name = str(source)
+        self._settings = worker.settings
+        self._registry = worker.registry
         self._saved = read_for_resume(source) if worker.rank == 0 else Checkpoint()
         self.restorer.read_own(required=False, file=own_file)
         self._registry.unclaimed = self._saved.registered | self.restorer.own.registered
@@ -171,10 +173,11 @@ class Resumption:
         rate = None if spec.schedule is not None else float(saved.params["learning_rate"])
         if with_learning_rate(spec, rate, saved.lr_mult) != spec:
             log.warning(
-                "resuming with the learning rate from %s: %s, with multipliers %s. Call set_learning_rate to change "
-                "it",
-                self._name, rate, saved.lr_mult,
-            )  # fmt: skip
+                "resuming with the learning rate from %s: %s, with multipliers %s. Call set_learning_rate to change it",
+                self._name,
+                rate,
+                saved.lr_mult,
+            )
             self._settings.set_learning_rate(rate, saved.lr_mult, key)
 
     def restore_optimizer_settings(self) -> None:
@@ -198,7 +201,9 @@ class Resumption:
                 log.warning("key %r keeps the optimizer %r that it has in %s", name, table.optimizer.name, self._name)
                 self._settings.restore_optimizer(table.optimizer, name)
                 self._write_table(table, table.optimizer)
-        self._has_pushed, self._restored, self._tables = True, [], {}
+        self._has_pushed = True
+        self._restored = []
+        self._tables = {}
         if self._optimizer is None and self._saved.optimizer is not None:
             text = "%s contains the state of the optimizer %r, but no optimizer is set"
             log.warning(text, self._name, self._saved.optimizer_name)

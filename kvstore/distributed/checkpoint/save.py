@@ -43,7 +43,9 @@ class Saver:
         """Set once a rank is found to be gone. No agreement is possible then, and only the leader continues."""
 
     def save(self, path: Path, user_state: UserState) -> None:
-        worker, saved, context = self._worker, SavedFile(path), f"{path} was not saved"
+        worker = self._worker
+        saved = SavedFile(path)
+        context = f"{path} was not saved"
         try:
             self._step("save", context, lambda: self._stage_shared(saved, user_state))
             self._step("residuals saved", context, lambda: self._stage_own(saved))
@@ -114,7 +116,8 @@ class Saver:
 
     def _stage_own(self, saved: SavedFile) -> None:
         worker = self._worker
-        arrays, registered = worker.codec_states(worker.all_live), worker.registry.states(replicated=False)
+        arrays = worker.codec_states(worker.all_live)
+        registered = worker.registry.states(replicated=False)
         file = staged(saved.worker_file(worker.rank))
         if arrays or registered:
             save = read_header(staged(saved.path)).save
@@ -142,11 +145,14 @@ class Saver:
         if missing and (present or self._worker.codec_states(increments=True)):
             log.warning(
                 "%s is incomplete: it has the weights, but not the residuals and local state of ranks %s, because a "
-                "worker had left or was lost. For an exact resume, call save on every rank", saved, missing,
-            )  # fmt: skip
+                "worker had left or was lost. For an exact resume, call save on every rank",
+                saved,
+                missing,
+            )
 
     def _read_states(self, values: bool) -> tuple[Checkpoint, dict[Key, set[int]]]:
-        calls, keys = self._worker.calls, self._worker.keys.values()
+        calls = self._worker.calls
+        keys = self._worker.keys.values()
         with calls.showing("saving keys", sum(key.nbytes for key in keys)):
             return read_states(calls, keys, values, self._worker.all_live)
 

@@ -42,10 +42,12 @@ def read_states(
         values: also read the values, and all other arrays that the servers hold.
         all_live: no worker is out, so all have stopped pushing, and there is no round to wait for.
     """
-    checkpoint, rounds = Checkpoint(), {}
+    checkpoint = Checkpoint()
+    rounds = {}
     for key, states in _read_keys(calls, list(keys), values, 0.0 if all_live else PUSH_TIMEOUT):
         if isinstance(key, RowKey):
-            arrays, own = streamed_arrays(calls, key, [state for state, _ in states]), states[0][0].optimizer
+            arrays = streamed_arrays(calls, key, [state for state, _ in states])
+            own = states[0][0].optimizer
             checkpoint.tables[key.key] = saved_table(None if own is None else spec_from_json(own))
         else:
             chunks = [
@@ -67,12 +69,18 @@ def _read_keys(
 
     def request(key: DistKey, chunk: int) -> Request:
         message = ReadState(
-            sequence=0, rank=key.rank, key=key.key, chunk=chunk, values=values,
-            round=key.round if timeout else 0, timeout=timeout,
-        )  # fmt: skip
+            sequence=0,
+            rank=key.rank,
+            key=key.key,
+            chunk=chunk,
+            values=values,
+            round=key.round if timeout else 0,
+            timeout=timeout,
+        )
         return Request(server_address(key.server(chunk)), message, size=key.chunk_bytes(chunk))
 
-    requests, done = (request(key, chunk) for key in keys for chunk in key.chunks), 0
+    requests = (request(key, chunk) for key in keys for chunk in key.chunks)
+    done = 0
     try:
         with closing(calls.in_waves(f"reading the state of {listed(keys)}", requests)) as answers:
             for key in keys:
@@ -109,9 +117,15 @@ def write_states(calls: Calls, keys: Sequence[DistKey], states: Iterable[KeyStat
             flats = {name: array.reshape(-1) for name, array in arrays.items() if name.startswith(ON_SERVERS)}
             for chunk in key.chunks:
                 message = WriteState(
-                    sequence=0, rank=key.rank, key=key.key, chunk=chunk, names=list(flats),
-                    dtypes=[flat.dtype.name for flat in flats.values()], step=step, earlier=round_offset,
-                )  # fmt: skip
+                    sequence=0,
+                    rank=key.rank,
+                    key=key.key,
+                    chunk=chunk,
+                    names=list(flats),
+                    dtypes=[flat.dtype.name for flat in flats.values()],
+                    step=step,
+                    earlier=round_offset,
+                )
                 frames = [as_bytes_view(flat[key.part(chunk)].copy()) for flat in flats.values()]
                 yield Request(server_address(key.server(chunk)), message, frames, size=key.chunk_bytes(chunk))
 
@@ -120,7 +134,8 @@ def write_states(calls: Calls, keys: Sequence[DistKey], states: Iterable[KeyStat
 
 def set_values(calls: Calls, values: Sequence[tuple[DistKey, Any]], reset_optimizer: bool) -> None:
     """Replace the values of keys on the servers."""
-    keys, step = [key for key, _ in values], 0 if reset_optimizer else None
+    keys = [key for key, _ in values]
+    step = 0 if reset_optimizer else None
     states = (
         KeyState(key, {VALUE: host_view(array, key.key, key.dtype)}, step, key.encoder.earlier) for key, array in values
     )

@@ -35,7 +35,10 @@ class DistStepCheckpoints(StepCheckpoints):
         locked: Callable[[], contextlib.AbstractContextManager[None]],
         num_servers: int,
     ) -> None:
-        self._worker, self._writer, self._user_state, self._locked = worker, writer, user_state, locked
+        self._worker = worker
+        self._writer = writer
+        self._user_state = user_state
+        self._locked = locked
         self._copy: Copy | None = None
         self._pending = writer.pending
         self._last_round = -1
@@ -49,13 +52,15 @@ class DistStepCheckpoints(StepCheckpoints):
         self._global_weights = global_weights
         if self._writer.local_copy is not None:
             self._writer.local_copy.begin_run()
-        self._writer.follows_pushes, self._writer.latest = False, None
+        self._writer.follows_pushes = False
+        self._writer.latest = None
         self.discard()
         self.note_finished(False)
 
     def release(self) -> None:
         self._global_weights = dict
-        self._writer.follows_pushes, self._writer.latest = True, None
+        self._writer.follows_pushes = True
+        self._writer.latest = None
         self.discard()
 
     def announce(self, keys: Collection[Key], step: int, rounds_ahead: int) -> None:
@@ -76,7 +81,9 @@ class DistStepCheckpoints(StepCheckpoints):
 
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
         # This reads no codec state and sends nothing. The store's lock would wait until the round is encoded.
-        writer, number, user_state = self._writer, self._round(), dict(self._user_state())
+        writer = self._writer
+        number = self._round()
+        user_state = dict(self._user_state())
         self._copy = writer.copy_if_announced([step], number, user_state)
         # A round names a checkpoint's files, so it must not have a second one.
         if self._copy is None and (writer.latest is None or writer.latest.number != number):

@@ -33,7 +33,9 @@ class StopCheckpoint:
     """`save` runs beside the training thread, and takes no lock of the store: that thread may hold it for good."""
 
     def __init__(self, writer: PeriodicWriter, calls: Calls, member: Member) -> None:
-        self._writer, self._calls, self._member = writer, calls, member
+        self._writer = writer
+        self._calls = calls
+        self._member = member
 
     def save(self, stop: Stop) -> None:
         writer = self._writer
@@ -74,7 +76,8 @@ class StopCheckpoint:
 
     def _report(self, taken: Taken, request: Handle) -> None:
         """Wait for the servers' files and this worker's."""
-        name, timeout = self._member.name, self._member.config.timeout
+        name = self._member.name
+        timeout = self._member.config.timeout
         problem = ""
         try:
             request.wait(timeout)

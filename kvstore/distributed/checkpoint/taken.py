@@ -26,7 +26,8 @@ class Taken:
     def start(self) -> None:
         """Write them in a thread that the program's end waits for. Only the first call counts."""
         with self._guard:
-            write, self._write = self._write, None
+            write = self._write
+            self._write = None
             if write is None:
                 return
             self.is_being_written = True

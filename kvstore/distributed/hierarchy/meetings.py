@@ -57,7 +57,8 @@ class Meetings:
 
     def __init__(self, rank: int, ranks: Collection[int]) -> None:
         self.outbox: list[Notice] = []
-        self._rank, self._ranks = rank, set(ranks)
+        self._rank = rank
+        self._ranks = set(ranks)
         self._own: dict[Offer, None] = {}
         self._discussed: set[Offer] = set()
         """This worker's offers in the last meeting that took place. They are no reason to open another."""
@@ -121,7 +122,8 @@ class Meetings:
     def receive(self, rank: int, notice: Notice) -> None:
         if isinstance(notice, Withdrawal):
             self._withdrawn |= {key: max(round, self._withdrawn.get(key, 0)) for key, round in notice.rounds}
-            offers, self._own = self._own, {}
+            offers = self._own
+            self._own = {}
             self.offer(offers)
         elif notice.meeting < self._meeting:  # a third worker has left it
             return

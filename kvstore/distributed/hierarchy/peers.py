@@ -55,8 +55,10 @@ class Peers:
     """
 
     def __init__(self, rank: int, outgoing: dict[int, socket.socket], incoming: dict[int, socket.socket]) -> None:
-        self.ranks, self.others = sorted([rank, *outgoing]), sorted(outgoing)
-        self._outgoing, self._incoming = outgoing, incoming
+        self.ranks = sorted([rank, *outgoing])
+        self.others = sorted(outgoing)
+        self._outgoing = outgoing
+        self._incoming = incoming
         self._changed = threading.Condition()
         self.changes = 0
         """Counts arrivals, departures and calls of `notify`."""
@@ -275,7 +277,8 @@ def _received_number(connection: socket.socket) -> int:
 
 def _received(connection: socket.socket, nbytes: int) -> NDArray:
     """Read so many bytes. Raises OSError if the connection ends first."""
-    data, filled = np.empty(nbytes, np.uint8), 0
+    data = np.empty(nbytes, np.uint8)
+    filled = 0
     while filled < nbytes:
         if not (count := connection.recv_into(data[filled:].data, 0, socket.MSG_WAITALL)):
             raise ConnectionResetError("a worker has exited")

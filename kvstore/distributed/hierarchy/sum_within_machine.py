@@ -99,7 +99,8 @@ class Hierarchy:
 
     def __init__(self, store: DistStore, peers: Peers) -> None:
         self._store: DistStore = weakref.proxy(store)
-        self._rank, self._peers = store.rank, peers
+        self._rank = store.rank
+        self._peers = peers
         weakref.finalize(store, peers.close, os.getpid()).atexit = False
         self._others = peers.others
         self._owners: dict[Key, int] = {}
@@ -153,7 +154,8 @@ class Hierarchy:
 
     def run(self, reduction: Reduction, timeout: float | None) -> None:
         """Advance all reductions until this one is done, for at most `timeout` seconds. Ctrl-C ends only a wait."""
-        started, store = time.monotonic(), self._store
+        started = time.monotonic()
+        store = self._store
         end = math.inf if timeout is None else started + timeout
         with held():
             while True:
@@ -379,7 +381,8 @@ class Reduction(Handle):
         return self.done()
 
     def wait(self, timeout: float | str | timedelta | None = None) -> Any:
-        seconds, started = convert_timeout(timeout, "wait"), time.perf_counter()
+        seconds = convert_timeout(timeout, "wait")
+        started = time.perf_counter()
         try:
             self.join(seconds)
         except BaseException:

@@ -43,12 +43,14 @@ class RowKey(DistKey):
 
     def ranges(self, chunk: int, most: int = 0) -> list[tuple[int, int]]:
         """Split a chunk's rows into (start, count) of at most `most` rows, by default a frame's; at least one."""
-        rows, most = self.rows_in(chunk), most or self.frame_rows
+        rows = self.rows_in(chunk)
+        most = most or self.frame_rows
         return [(start, min(most, rows - start)) for start in range(0, max(rows, 1), most)]
 
     def split(self, ids: NDArray) -> list[list[tuple[Selection, NDArray]]]:
         """Return for each chunk at least one piece: positions in the ascending `ids`, and row numbers in the chunk."""
-        most, count = self.frame_rows, len(self.chunks)
+        most = self.frame_rows
+        count = len(self.chunks)
         if count == 1:
             spans = [slice(start, start + most) for start in range(0, max(ids.size, 1), most)]
             return [[(span, ids[span]) for span in spans]]

@@ -66,7 +66,8 @@ class _RowPull(Pull):
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
         self.counters.pulled_bytes += frame_bytes(frame)
-        values, width = from_bytes(frame, self.target.dtype), self.target.shape[1]
+        values = from_bytes(frame, self.target.dtype)
+        width = self.target.shape[1]
         if values.size != self.count * width:
             text = f"{server_address(self.server)} sent {values.size} elements for {self.count} rows of {width}"
             raise ProtocolError(f"key {value.asked.key!r}: {text}", key=value.asked.key)
@@ -104,33 +105,45 @@ class RowDestination(Destination):
         return sum(len(self.key.ranges(chunk)) for chunk in self.key.chunks)
 
     def pulls(self, priority: int) -> Sequence[Pull]:
-        key, table = self.key, self.flat.reshape(-1, self.key.width)
+        key = self.key
+        table = self.flat.reshape(-1, self.key.width)
         return [
             _RowPull(
-                **_query(key, chunk, start=start, count=count), target=table[chunk :: len(key.chunks)],
-                priority=priority, positions=slice(start, start + count), count=count,
+                **_query(key, chunk, start=start, count=count),
+                target=table[chunk :: len(key.chunks)],
+                priority=priority,
+                positions=slice(start, start + count),
+                count=count,
             )
             for chunk in key.chunks
             for start, count in key.ranges(chunk)
-        ]  # fmt: skip
+        ]
 
 
 class ChosenRows(RowDestination):
     """The rows with these ascending, unique `ids`. Never the destination of a `pushpull`."""
 
     def __init__(self, key: RowKey, outs: Sequence[Any], ids: NDArray) -> None:
-        self.key, self.outs, self.flat, self._direct = key, outs, _NOTHING, None
-        self._rows, self._pieces = Rows(ids, np.empty((ids.size, key.width), key.dtype)), key.split(ids)
+        self.key = key
+        self.outs = outs
+        self.flat = _NOTHING
+        self._direct = None
+        self._rows = Rows(ids, np.empty((ids.size, key.width), key.dtype))
+        self._pieces = key.split(ids)
 
     def pulls(self, priority: int) -> Sequence[Pull]:
         return [
             _RowPull(
-                **_query(self.key, chunk, by_ids=True), target=self._rows.values, priority=priority,
-                frames=(ids_to_frame(numbers),), positions=positions, count=numbers.size,
+                **_query(self.key, chunk, by_ids=True),
+                target=self._rows.values,
+                priority=priority,
+                frames=(ids_to_frame(numbers),),
+                positions=positions,
+                count=numbers.size,
             )
             for chunk, pieces in enumerate(self._pieces)
             for positions, numbers in pieces
-        ]  # fmt: skip
+        ]
 
     def finish(self, writes: Writes) -> Any:
         self.key.counters.pulls += 1
@@ -144,7 +157,10 @@ class TouchedRows(RowDestination):
     """
 
     def __init__(self, key: RowKey) -> None:
-        self.key, self.outs, self.flat, self._direct = key, (), _NOTHING, None
+        self.key = key
+        self.outs = ()
+        self.flat = _NOTHING
+        self._direct = None
         self.pushed: list[list[bytes]] = [[] for _ in key.chunks]
         self._pulls: list[_TouchedPull] = []
 
@@ -167,7 +183,8 @@ class TouchedRows(RowDestination):
             for chunk, pull in enumerate(self._pulls)
             for frame in (*pull.pieces.values(), *(self.pushed[chunk] if pull.omits_own else ()))
         ]
-        self._pulls, self.pushed = [], []
+        self._pulls = []
+        self.pushed = []
         ids = np.concatenate([rows.ids * len(key.chunks) + chunk for chunk, rows in pieces])
         ids, firsts = np.unique(ids, return_index=True)  # a server's row comes before the pushed one, and replaces it
         values = np.concatenate([rows.values for _, rows in pieces])

@@ -39,9 +39,15 @@ def write_table(calls: Calls, key: RowKey, arrays: Arrays, step: int | None, ear
     state = {name: array for name, array in arrays.items() if name.startswith(OPTIMIZER)}
     if step is not None:
         message = partial(
-            WriteState, sequence=0, rank=key.rank, key=key.key, step=step, earlier=earlier, names=list(state),
+            WriteState,
+            sequence=0,
+            rank=key.rank,
+            key=key.key,
+            step=step,
+            earlier=earlier,
+            names=list(state),
             dtypes=[array.dtype.name for array in state.values()],
-        )  # fmt: skip
+        )
         calls.run(what, [Request(server_address(key.server(chunk)), message(chunk=chunk)) for chunk in key.chunks])
     # A dense key has a master of its own dtype too, if its pulls were compressed.
     value = arrays.get(MASTER, arrays.get(VALUE))
@@ -68,7 +74,8 @@ def _seeded(key: RowKey, table: SeededTable) -> Iterator[Request]:
     """Let the servers generate their rows side by side, in short steps between which they answer other requests."""
     if table.distribution == "zeros":
         return
-    seed, most = Seed(table.distribution, table.scale, table.seed), max(1, PIECE // (key.width * len(key.chunks)))
+    seed = Seed(table.distribution, table.scale, table.seed)
+    most = max(1, PIECE // (key.width * len(key.chunks)))
     for spans in itertools.zip_longest(*(key.ranges(chunk, most) for chunk in key.chunks)):
         for chunk, span in enumerate(spans):
             if span is not None:
@@ -76,7 +83,8 @@ def _seeded(key: RowKey, table: SeededTable) -> Iterator[Request]:
 
 
 def _whole(key: RowKey, name: str, array: NDArray | Streamed) -> Iterator[Request]:
-    total, stride = key.template.shape[0], key.frame_rows * len(key.chunks)
+    total = key.template.shape[0]
+    stride = key.frame_rows * len(key.chunks)
     for start in range(0, total, stride):
         rows = row_range(array, key.width, start, min(start + stride, total))
         for chunk in key.chunks:
@@ -89,7 +97,8 @@ def streamed_arrays(calls: Calls, key: RowKey, states: Sequence[State]) -> dict[
     dtypes = {name: dtype for state in states for name, dtype in zip(state.names, state.dtypes, strict=True)}
     arrays = {}
     for name, text in dtypes.items():
-        dtype, chunks = named_dtype(text, key.key), [state.chunk for state in states if name in state.names]
+        dtype = named_dtype(text, key.key)
+        chunks = [state.chunk for state in states if name in state.names]
         read = partial(_read, calls, key, name, dtype, chunks)
         array = Streamed.of_rows(key.template.shape[0], key.width, dtype, read)
         arrays[name] = array.reshape(key.template.shape) if name in (VALUE, MASTER) else array
@@ -97,7 +106,9 @@ def streamed_arrays(calls: Calls, key: RowKey, states: Sequence[State]) -> dict[
 
 
 def _read(calls: Calls, key: RowKey, name: str, dtype: DType, chunks: Sequence[int], start: int, stop: int) -> NDArray:
-    rows, requests, targets = np.zeros((stop - start, key.width), dtype), [], []
+    rows = np.zeros((stop - start, key.width), dtype)
+    requests = []
+    targets = []
     for chunk in chunks:
         positions, first, end = dealt(start, stop, chunk, len(key.chunks))
         for row in range(first, end, key.frame_rows):

@@ -75,7 +75,8 @@ class _Window(Generic[P]):
             self.queue.sort()
             self._is_sorted = True
         parts: dict[P, int] = {}
-        size, least = 0, max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
+        size = 0
+        least = max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
         keys = 0
         for _, _, part in self.queue:
             more = part.size
@@ -236,11 +237,13 @@ class Lane:
         actions: list[Action] = []
         self._pulls.report_answers(now)
         if self.disconnected and now - self._reconnected_at >= PAUSE:
-            self.disconnected, self._reconnected_at = False, now
+            self.disconnected = False
+            self._reconnected_at = now
             actions += [Reconnect(self.address), *self.repeat(now)]
         if not (self._pushes.queue or self._pulls.queue):
             return actions
-        pushes, pulls = [], []
+        pushes = []
+        pulls = []
         limit = self._config.message_bytes
         push_credit = self._credit(self._pushes.link)
         while self._pushes.queue and (parts := self._pushes.batch(push_credit, limit, self.is_far)):
@@ -385,11 +388,13 @@ class Lane:
 
     def end_pull(self, pull: Pull) -> None:
         """Let the pushes go on that waited only for this pull."""
-        key, chunk = pull.entry.key, pull.entry.chunk
+        key = pull.entry.key
+        chunk = pull.entry.chunk
         order = self._order[key, chunk]
         del order.pulls[pull]
         while order.blocked and not order.holds(order.blocked[0]):
-            push, order.blocked = order.blocked[0], order.blocked[1:]
+            push = order.blocked[0]
+            order.blocked = order.blocked[1:]
             self.queue_push(push, first=chunk + 1)
         if not order.pulls:
             del self._order[key, chunk]

@@ -92,7 +92,8 @@ QUIET = 20.0
 LARGE_TRANSFER = 500_000
 """In bytes. If an operation times out with less in flight, the link's bandwidth is no likely cause."""
 
-_OPERATION, _SIZE = attrgetter("operation"), attrgetter("size")
+_OPERATION = attrgetter("operation")
+_SIZE = attrgetter("size")
 _PULLING = attrgetter("pulling")
 
 
@@ -196,7 +197,8 @@ class Session:
             case AllGathered() | Piece() | Declared() | State() | Status():
                 self._receive_answer(lane, message.sequence, (message, frames), now)
             case Progress():
-                lane.notified_at, self._has_progress = now, True
+                lane.notified_at = now
+                self._has_progress = True
             case Again(sequence=sequence):
                 return lane.repeat_push(sequence)
             case Awaited(rank=rank, key=key):
@@ -244,7 +246,8 @@ class Session:
         return None if oldest is None else Stall(oldest.what, max(oldest.started, self.progressed_at))
 
     def _extend_deadlines(self, now: float) -> None:
-        self._has_progress, self.extended_at = False, now
+        self._has_progress = False
+        self.extended_at = now
         notified: dict[Operation, float] = {}
         for lane in self._lanes.values():
             for operation in lane.operations():
@@ -253,7 +256,8 @@ class Session:
             operation.extend(max(self.progressed_at, notified.get(operation, -math.inf)))
 
     def _progressed(self, operation: Operation, now: float) -> None:
-        self.progressed_at, self._has_progress = now, True
+        self.progressed_at = now
+        self._has_progress = True
         operation.extend(now)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
@@ -308,9 +312,11 @@ class Session:
                 self._progressed(waiting.operation, now)
                 continue
             for pull in lane.take_pulls(value.asked):
-                operation, chunk = pull.operation, (value.asked.key, value.asked.chunk)
+                operation = pull.operation
+                chunk = (value.asked.key, value.asked.chunk)
                 if self._versions.get(chunk) != value.version or now - operation.started > self._heartbeat:
-                    self.progressed_at, self._has_progress = now, True
+                    self.progressed_at = now
+                    self._has_progress = True
                 operation.extend(now)
                 operation.note_value(frame_bytes(frame), now)
                 self._versions[chunk] = value.version
@@ -404,7 +410,8 @@ class Session:
         if operation.pushed_bytes and operation.pulled_bytes and operation.error is None:
             # Operations may overlap, and each moment counts once.
             seconds = max(now - max(operation.started, self._exchanged_at), 0.0)
-            size, before = max(operation.pushed_bytes, operation.pulled_bytes), self.exchanges
+            size = max(operation.pushed_bytes, operation.pulled_bytes)
+            before = self.exchanges
             self.exchanges = Exchanges(before.count + 1, before.seconds + seconds, before.bytes + size)
             self._exchanged_at = now
 
@@ -436,8 +443,9 @@ class Session:
         return OperationTimeoutError(
             f"{error.text}. The ranks wait for each other: worker {rank} pulls key {self._awaited[rank]!r}, which "
             f"worker {self._rank} has not pushed, so a longer KVSTORE_TIMEOUT will not help. Use the same order of "
-            "keys on all ranks, or push all keys before the first pull", **error.facts,
-        )  # fmt: skip
+            "keys on all ranks, or push all keys before the first pull",
+            **error.facts,
+        )
 
     def _timed_out(self, operation: Operation, silent: Sequence[Lane], now: float) -> OperationTimeoutError:
         waited = now - operation.started

@@ -73,8 +73,10 @@ class Assigner:
         if new and self._incarnation and self.entered:
             raise ConfigError(
                 f"rank {self._rank} has joined the running job, so it cannot know whether the job has key "
-                f"{new[0].key!r}: initialize all keys before the first push", key=new[0].key, rank=self._rank,
-            )  # fmt: skip
+                f"{new[0].key!r}: initialize all keys before the first push",
+                key=new[0].key,
+                rank=self._rank,
+            )
 
     def assign(self, values: Mapping[DistKey, Any], supplied: Supplied | None = None) -> None:
         """Return once the servers have rank 0's values (None: zeros) of the keys, and the keys know where they lie."""
@@ -210,8 +212,15 @@ def declarations(
     requests = []
     for start in range(0, len(keys), MAX_ENTRIES):
         message = Declare(
-            sequence=0, rank=keys[0].rank, entries=entries[start : start + MAX_ENTRIES], timeout=UNTIL_DEADLINE,
-            incarnation=incarnation, defines=defines, enters=enters, withdraws=withdraws, any_dtype=any_dtype,
-        )  # fmt: skip
+            sequence=0,
+            rank=keys[0].rank,
+            entries=entries[start : start + MAX_ENTRIES],
+            timeout=UNTIL_DEADLINE,
+            incarnation=incarnation,
+            defines=defines,
+            enters=enters,
+            withdraws=withdraws,
+            any_dtype=any_dtype,
+        )
         requests += to_all_servers(keys[0].num_servers, message)
     return requests

@@ -90,7 +90,8 @@ class Comparer:
 
     def root_dtypes(self, keys: Collection[DistKey]) -> dict[DistKey, DType]:
         """Wait for all ranks, and return the first one's dtypes. If they name different keys, `compare` raises."""
-        keys, known = sorted(keys, key=lambda key: repr(key.key)), list(DTYPES.values())
+        keys = sorted(keys, key=lambda key: repr(key.key))
+        known = list(DTYPES.values())
         codes = self._group.all_gather([known.index(key.dtype) for key in keys], "the dtypes of a broadcast", list[int])
         return {key: known[code] for key, code in zip(keys, codes[codes.root], strict=False)}
 

@@ -87,9 +87,11 @@ def steps_to_catch_up(
         key.encoder.forget_unsent()  # it belongs to weights that are out of date
     answers = yield from _ask(keys, incarnation, withdraws=True)
 
-    fastest, stalled = math.inf, 0
+    fastest = math.inf
+    stalled = 0
     while True:
-        before, began = answers.rounds, clock()
+        before = answers.rounds
+        began = clock()
         yield pull_parts(destinations, 0)
         seconds = clock() - began
         answers = yield from _ask(keys, incarnation)
@@ -130,7 +132,8 @@ def steps_to_catch_up(
         raise JoinError(text, rank=keys[0].rank)
 
     for key in keys:
-        key.entered, key.receiver.late = True, False
+        key.entered = True
+        key.receiver.late = False
     yield pull_parts(destinations, 0)
     return own
 
@@ -165,8 +168,13 @@ class DistParticipation(Participation):
         grows: bool,
     ) -> None:
         """`replaceable`: workers may join the running job. `grows`: also in addition to those that it began with."""
-        self._calls, self._assigner, self._keys, self._locked = calls, assigner, keys, locked
-        self._incarnation, self._replaceable, self._grows = incarnation, replaceable, grows
+        self._calls = calls
+        self._assigner = assigner
+        self._keys = keys
+        self._locked = locked
+        self._incarnation = incarnation
+        self._replaceable = replaceable
+        self._grows = grows
         self._skip_checkpoints = skip_checkpoints
         self._behind = incarnation > 0
         self._position: Position | None = None
@@ -213,7 +221,8 @@ class DistParticipation(Participation):
             finish_all(destinations)
             self._skip_checkpoints()
             self._assigner.enter_pushed(self._keys.values())
-            self._position, self._behind = position, False
+            self._position = position
+            self._behind = False
         return None if position is None else Entered(position.step, position.final)
 
     def _run(self, steps: Generator[Step, None, Position | None], keys: Sequence[DistKey]) -> Position | None:

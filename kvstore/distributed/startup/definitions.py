@@ -51,8 +51,14 @@ class Definitions:
         counts: UpdateCounts,
         checkpoints: DistCheckpoints,
     ) -> None:
-        self._config, self._common, self._keys, self._settings = config, common, keys, settings
-        self._assigner, self._comparer, self._counts, self._checkpoints = assigner, comparer, counts, checkpoints
+        self._config = config
+        self._common = common
+        self._keys = keys
+        self._settings = settings
+        self._assigner = assigner
+        self._comparer = comparer
+        self._counts = counts
+        self._checkpoints = checkpoints
 
     def init(self, pairs: Iterable[tuple[Key, Any]], trainable: bool) -> None:
         values = {self._new_key(name, array, trainable): array for name, array in pairs}
@@ -112,19 +118,30 @@ class Definitions:
             resumption.restore({key: values[key] for key in new})
 
     def _new_key(self, key: Key, array: Any, trainable: bool | None = None) -> DistKey:
-        config, common = self._config, self._common
+        config = self._config
+        common = self._common
         check_attached(config)
         template = describe_value(array, key, config.chunk_elements)
         trainable = is_trainable(trainable, key, template, self._keys.get(key), common.sync)
         on_one_server = self._settings.needs_one_server(key, template, config.chunk_elements, trainable)
         average = common.average and not is_piggyback_key(key)  # a mean of integers would be rounded
         new = (RowKey if template.row_sparse else DistKey)(
-            key=key, template=template, chunk_elements=config.chunk_elements, num_servers=config.num_servers,
-            rank=common.rank, on_one_server=on_one_server, sync=common.sync, average=average,
+            key=key,
+            template=template,
+            chunk_elements=config.chunk_elements,
+            num_servers=config.num_servers,
+            rank=common.rank,
+            on_one_server=on_one_server,
+            sync=common.sync,
+            average=average,
             staleness=-1 if config.staleness is None else config.staleness,
-            on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=common.is_extrapolated(key),
-            lossless=common.lossless, trainable=trainable,
-        )  # fmt: skip
+            on_stale=config.on_stale,
+            epoch=1,
+            entered=self._assigner.entered,
+            extrapolated=common.is_extrapolated(key),
+            lossless=common.lossless,
+            trainable=trainable,
+        )
         new.encoder.earlier = self._checkpoints.round_offset
         new.follow(self._settings.compression)
         if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on

@@ -106,7 +106,8 @@ def _fixed_slices(sizes: Mapping[Key, int]) -> Iterator[tuple[Key, slice]]:
     total = max(sum(min(size, most) for size in sizes.values()), COORDINATES)
     end = 0
     for key, size in sizes.items():
-        start, end = end, end + min(size, most)
+        start = end
+        end = end + min(size, most)
         if count := end * COORDINATES // total - start * COORDINATES // total:
             distance = (size // count - 1) | 1  # an odd one does not keep to a few columns of a matrix
             yield key, slice(distance // 2, count * distance, distance)

@@ -41,7 +41,8 @@ def next_division(
 ) -> Division:
     """`accumulation`: the smallest of any machine. `diversity`: that of a round with the current parts, if any."""
     fewest_batches = math.ceil(accumulation / round(machines))
-    most, wanted = accumulation / fewest_batches, current.parts
+    most = accumulation / fewest_batches
+    wanted = current.parts
     if not math.isclose(most, current.most, rel_tol=0.01):  # machines have come or gone: keep the job's batch
         wanted *= most / current.most
     elif diversity is not None and most > 1:

@@ -90,7 +90,8 @@ class AutoScale(Piggyback):
         elif current == self._reported:
             return None
         begins_alone = self._reported is None and isinstance(current, Scaling) and current.machines == 1
-        self._reported, self._changed_rounds = current, 0
+        self._reported = current
+        self._changed_rounds = 0
         self.has_reported_division = divides
         return None if begins_alone else _describe(current, accumulation)
 

@@ -34,7 +34,8 @@ def find_rise(losses: Sequence[float]) -> Rise | None:
         return None
     means = {end: fmean(losses[end - size : end]) for end in range(len(losses), size - 1, -size)}
     end = min(means, key=means.__getitem__)
-    best, last = means[end], means[len(losses)]
+    best = means[end]
+    last = means[len(losses)]
     deviation = median(abs(after - before) for before, after in pairwise(losses)) / _MEDIAN_DIFFERENCE
     noise = STANDARD_ERRORS * deviation * math.sqrt(2 / size)
     if last - best <= max(noise, LEAST_RATIO * abs(best), LEAST_SHARE * (losses[0] - best)):

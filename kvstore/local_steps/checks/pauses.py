@@ -37,7 +37,8 @@ class Pauses:
 
     def take_own(self) -> float:
         """Return this worker's pauses since the last call."""
-        own, self._own = self._own, 0.0
+        own = self._own
+        self._own = 0.0
         return own
 
     def after_round(self, pauses: Mapping[int, float], job_seconds: float) -> Holdup | None:

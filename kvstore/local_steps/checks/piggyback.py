@@ -64,8 +64,10 @@ class JobChecks(Piggyback):
 
     def __init__(self, rank: int, workers: int) -> None:
         super().__init__("checks", (workers, _COUNTS + _NUMBERS + WIDTH))
-        self._rank, self._speaker = rank, 0
-        self._settings, self._pauses = SettingsComparison(), Pauses()
+        self._rank = rank
+        self._speaker = 0
+        self._settings = SettingsComparison()
+        self._pauses = Pauses()
         self._sizes = UpdateSizes()
         self._update = Magnitude(0.0, 0, FACTOR)
         self._last_step: tuple[int, Sequence[float]] = 0, ()
@@ -100,7 +102,8 @@ class JobChecks(Piggyback):
 
     def before_round(self) -> NDArray:
         step, settings = self._last_step
-        loss_sum, pause_seconds = float(self._loss_sum), self._pauses.take_own()
+        loss_sum = float(self._loss_sum)
+        pause_seconds = self._pauses.take_own()
         update = self._update.steps, self._update.norm
         facts = _Facts(True, step, self._own_steps, self._steps_with_loss, *update, loss_sum, pause_seconds, settings)
         self.own[self._rank] = facts.row()
@@ -155,7 +158,8 @@ class JobChecks(Piggyback):
             )
 
     def take_warnings(self) -> list[str]:
-        warnings, self._warnings = self._warnings, []
+        warnings = self._warnings
+        self._warnings = []
         return warnings
 
     def _start_counting(self) -> None:

@@ -69,7 +69,9 @@ def take_roots(matrix: Array, degree: float) -> None:
     if matrix.shape[0] > matrix.shape[1]:
         matrix = matrix.T
     blocks = np.array_split(matrix, math.ceil(len(matrix) / BLOCK))
-    transforms, before, after = [], 0.0, 0.0
+    transforms = []
+    before = 0.0
+    after = 0.0
     for block in blocks:
         gram = block @ block.T
         squares, vectors = np.linalg.eigh(gram)

@@ -88,8 +88,10 @@ def flatten_spectrum(matrix: Array) -> None:
     if len(rows) < 2:
         return
     live = rows if len(rows) < len(matrix) else slice(None)  # a slice needs no copy
-    count, columns = math.ceil(len(rows) / BLOCK), matrix.shape[1]
-    height, width = 8 * math.ceil(len(rows) / count / 8), BLOCK * math.ceil(columns / BLOCK)
+    count = math.ceil(len(rows) / BLOCK)
+    columns = matrix.shape[1]
+    height = 8 * math.ceil(len(rows) / count / 8)
+    width = BLOCK * math.ceil(columns / BLOCK)
     padded = np.zeros((count * height, width), np.float32)
     padded[: len(rows), :columns] = matrix[live]
     _flatten_blocks(padded.reshape(count, height, width))
@@ -102,7 +104,8 @@ def _flatten_blocks(blocks: Array) -> None:
     grams = kernels.gram_matrices(blocks)
     # One scale for all blocks, so that a block of noise or weight decay is not raised to the level of the others.
     grams /= np.sqrt(np.square(grams).sum(axis=(1, 2)).max())
-    factors, before = kernels.inverse_fourth_roots(grams), grams.trace(axis1=1, axis2=2).sum()
+    factors = kernels.inverse_fourth_roots(grams)
+    before = grams.trace(axis1=1, axis2=2).sum()
     kernels.multiply(factors, grams)
     factors *= np.sqrt(before / (grams * factors).sum())  # the squared norm of F X is the trace of F X X^T F^T
     kernels.multiply(factors, blocks)

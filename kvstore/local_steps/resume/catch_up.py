@@ -56,7 +56,8 @@ class CatchUp:
 
     def announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
         """Announce that this worker is at `step`, and is about to push the fragments in `starting`."""
-        keys, pushed = pull_targets(self._fragments), pull_targets(starting)
+        keys = pull_targets(self._fragments)
+        pushed = pull_targets(starting)
         self._kv.participation.announce(keys, pushed, step, final, self.round_deadline)
         self.has_announced = True
 
@@ -68,11 +69,13 @@ class CatchUp:
         """Fall behind again if the others have finished, at a step that this joiner has passed."""
         finished_at = self._kv.participation.missed_finish(next(iter(pull_targets(self._fragments))))
         if finished_at is not None and finished_at <= steps:
-            self.is_behind, self.has_announced = True, False
+            self.is_behind = True
+            self.has_announced = False
 
     def enter(self, steps: int, rounds_adapt: bool) -> Entry:
         """Pull the current global weights, and drop the pending rounds. `steps` is this worker's own count."""
-        kv, fragments = self._kv, self._fragments
+        kv = self._kv
+        fragments = self._fragments
         is_joiner = not self.has_announced
         # A joiner's first step may lie beyond the target, unless the job is at its start or at a periodic checkpoint.
         # There the step must count, or a restored schedule would be one step ahead.

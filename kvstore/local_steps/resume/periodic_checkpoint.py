@@ -28,7 +28,9 @@ class PeriodicSteps:
     """Turns the events of one worker's rounds into the calls of `store.checkpoints.steps`."""
 
     def __init__(self, kv: KVStore, fragments: Partition, schedule: Schedule) -> None:
-        self._kv, self._fragments, self._schedule = kv, fragments, schedule
+        self._kv = kv
+        self._fragments = fragments
+        self._schedule = schedule
         self._checkpoints = kv.checkpoints.steps
         # The store must not keep the model alive.
         self._checkpoints.take_over(partial(_arrived_weights, weakref.ref(fragments)))

@@ -69,7 +69,8 @@ class DeviceWeights:
         try:
             return work()
         except _WrongCopyError as error:
-            fault, advice = str(error), "Please report this, with the output of `gradkv doctor`"
+            fault = str(error)
+            advice = "Please report this, with the output of `gradkv doctor`"
         except Exception as error:
             if not is_out_of_memory(error):
                 raise
@@ -209,9 +210,13 @@ def _has_room(device: torch.device, needed: int) -> bool:
         return True
     log.warning(
         "rounds on %s would take %.2f GB, more than half of its free %.2f GB, so they copy the weights to the host "
-        "instead. %s does so without this warning", device, needed / 1e9, free / 1e9, setting("cpu_offload", True),
+        "instead. %s does so without this warning",
+        device,
+        needed / 1e9,
+        free / 1e9,
+        setting("cpu_offload", True),
         extra={"device_problem": "no_room"},
-    )  # fmt: skip
+    )
     return False
 
 

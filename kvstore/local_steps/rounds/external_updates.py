@@ -51,8 +51,10 @@ class UpdateDetector:
             )
             log.warning(
                 "the weights changed abruptly before step %d, and the change is compressed and averaged like a "
-                "pseudo-gradient. %s", steps, advice,
-            )  # fmt: skip
+                "pseudo-gradient. %s",
+                steps,
+                advice,
+            )
         self._rounds += 1
         if steps >= length and np.isfinite(norm):
             self._largest_norm = max(self._largest_norm, norm)
@@ -79,8 +81,9 @@ def warn_if_overridden(
         log.warning(
             "this worker replaced the values of %d arrays, such as %r, but worker 0 has different values, which take "
             "precedence: load the same weights on every worker, and reinitialize with the same seed",
-            len(keys), keys[0],
-        )  # fmt: skip
+            len(keys),
+            keys[0],
+        )
 
 
 def distance(first: NDArray, second: NDArray) -> float:

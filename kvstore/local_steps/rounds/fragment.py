@@ -152,7 +152,9 @@ class Fragment:
 
         def push() -> Handle:
             for gradient in gradients.values():
-                gradient.contribution, gradient.work, gradient.bits = round.contribution, work, bits
+                gradient.contribution = round.contribution
+                gradient.work = work
+                gradient.bits = bits
             return self._kv.pushpull_async([*gradients, *tables], [*gradients.values(), *tables.values()], out=outs)
 
         try:
@@ -171,7 +173,8 @@ class Fragment:
         """Wait for the global weights that result from the pending round."""
         round = self.pending
         assert round is not None
-        handle, round.handle = round.handle, None
+        handle = round.handle
+        round.handle = None
         if handle is None:  # an earlier wait failed, or the round is from a checkpoint
             targets = pull_targets([self])
             handle = self._kv.pull_async(list(targets), out=list(targets.values()))
@@ -187,7 +190,8 @@ class Fragment:
                 self._pull_applied_chunks()
             raise
         warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
-        round.external_updates, round.tolerances = {}, {}
+        round.external_updates = {}
+        round.tolerances = {}
         round.discard_if_left_out()
         self._read_tables(round)
 
@@ -276,7 +280,8 @@ class Fragment:
 
     def state(self, aborted: bool) -> tuple[dict[Key, NDArray], dict[Key, NDArray]]:
         """Return the sent weights and the external updates as `wait` will leave them."""
-        round, updates = self.pending, self.external_updates
+        round = self.pending
+        updates = self.external_updates
         if round is not None and aborted:
             updates = round.external_updates | updates
             round = round.fallback
@@ -339,7 +344,8 @@ class Fragment:
 
     def _take_external_updates(self, norms: Mapping[Key, float], frozen: Container[Key]) -> dict[Key, NDArray]:
         """Return the values that replace the global weights in the round that begins."""
-        updates, self.external_updates = self.external_updates, {}
+        updates = self.external_updates
+        self.external_updates = {}
         if self.pending is not None:  # the global weights are out of date, so they must not be written back
             return updates
         # Setting a frozen key to its global weights clears its outer momentum, which would keep moving it.

@@ -46,7 +46,9 @@ class Partition:
         """All ranks call it, and get rank 0's values as their global weights."""
         self._kv = kv
         items = list(broadcast(kv, arrays).items())
-        self._schedule, self._outlier_factor, self._device = schedule, outlier_factor, device
+        self._schedule = schedule
+        self._outlier_factor = outlier_factor
+        self._device = device
         count = schedule.fragments
         self._fragments = [self._new_fragment(dict(items[index::count]), index) for index in range(count)]
         self._seed: int | None = None
@@ -102,7 +104,8 @@ class Partition:
 
     def due(self) -> tuple[list[Fragment], list[Fragment]]:
         """Return the fragments whose round begins in the next step, and those whose round ends in it."""
-        starting, ending = [], []
+        starting = []
+        ending = []
         for fragment in self:
             if not fragment.global_weights and not fragment.piggybacks:
                 continue  # it has no arrays
@@ -149,7 +152,8 @@ class Partition:
 
     def attach_schedule(self) -> None:
         """Send the schedule's tables. They come first and in its order, or one would read another's previous result."""
-        tables, attached = self._schedule.piggybacks, self.first.piggybacks
+        tables = self._schedule.piggybacks
+        attached = self.first.piggybacks
         self.attach(*(piggyback for piggyback in tables if piggyback not in attached), is_resumed=False)
         attached[:] = [*tables, *(piggyback for piggyback in attached if piggyback not in tables)]
 
@@ -172,7 +176,8 @@ class Partition:
     def rebind(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
         """Hold these arrays from now on. Return rank 0's values of those that are new, in name, shape or dtype."""
         known = self.templates
-        unchanged, new = set(), {}
+        unchanged = set()
+        new = {}
         for key, array in arrays.items():
             template = describe(array, key)
             if key in known and (template.shape, template.dtype) == (known[key].shape, known[key].dtype):
@@ -195,20 +200,23 @@ class Partition:
     def accept_casts(self, arrays: Mapping[Key, Any]) -> None:
         """Follow arrays that have only changed their dtype, and keep the job's. No round may be pending."""
         for key in arrays.keys() & self.templates.keys():
-            old, new = self.templates[key], describe(arrays[key], key)
+            old = self.templates[key]
+            new = describe(arrays[key], key)
             if new.shape == old.shape and new.dtype != old.dtype:
                 self.templates[key] = new
                 self.add_external_updates({key: arrays[key]})
 
     def in_job_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, NDArray]:
         """Return converted copies of the arrays whose dtype is not the job's. No round may be in flight."""
-        global_weights, own = self.global_weights(), self.templates
+        global_weights = self.global_weights()
+        own = self.templates
         differing = {key: array for key, array in arrays.items() if own[key].dtype != global_weights[key].dtype}
         return {key: in_job_dtype(array, global_weights[key]) for key, array in read(differing)}
 
     def with_saved_progress(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
         """Convert the `saved` weights that had another dtype than this worker's, and keep their pseudo-gradients."""
-        own, converted = self.templates, {}
+        own = self.templates
+        converted = {}
         for fragment in self:
             for key, start in fragment.global_weights.items():
                 if fragment.origin(key) is start and describe(saved[key], key).dtype != own[key].dtype:

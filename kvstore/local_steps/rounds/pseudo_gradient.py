@@ -33,7 +33,8 @@ def pseudo_gradients(
         gradients |= device.pseudo_gradients(origins, {key: round.sent[key] for key in on_device}, chunk_elements)
     for key, sent in round.sent.items():
         if key not in on_device:
-            origin, job_dtype = host_view(origins[key], key), global_weights[key].dtype
+            origin = host_view(origins[key], key)
+            job_dtype = global_weights[key].dtype
             gradients[key] = _on_host(origin, sent, job_dtype, not round.borrowed, chunk_elements)
     return {key: gradients[key] for key in round.sent}  # all workers push in the same order
 

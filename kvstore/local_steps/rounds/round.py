@@ -74,7 +74,8 @@ class Round:
                 snapshot = np.empty_like(array)
             copy_past_caches(array, snapshot)
             self.sent[key] = snapshot
-        self.borrowed, self.is_reusable = False, True
+        self.borrowed = False
+        self.is_reusable = True
 
     def move_to_host(self) -> None:
         self.sent.update(dict(read(self.sent)))

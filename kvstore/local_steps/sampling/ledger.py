@@ -51,7 +51,8 @@ class BatchCount(int):
 
     def __new__(cls, batches: int, samples: int, parts: int = 1) -> BatchCount:
         count = super().__new__(cls, batches)
-        count.samples, count.parts = samples, parts
+        count.samples = samples
+        count.parts = parts
         return count
 
 
@@ -282,7 +283,9 @@ class _Dealer:
 
     def _fill(self, ranks: Sequence[int], rounds: float) -> None:
         """Give each shard to the rank that would complete it first, until all have enough for so many rounds."""
-        length, supply, speeds = self._typical_supply, self._supply, self._speeds
+        length = self._typical_supply
+        supply = self._supply
+        speeds = self._speeds
         heap = sorted(((supply[rank] + length) / speeds[rank], rank) for rank in ranks)
         while self._free and heap:
             _, rank = heap[0]

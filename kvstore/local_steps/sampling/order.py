@@ -17,7 +17,8 @@ def shuffled(position: int, size: int, seed: int, epoch: int) -> int:
     half = ((size - 1).bit_length() + 1) // 2
     low = (1 << half) - 1
     while True:
-        left, right = position >> half, position & low
+        left = position >> half
+        right = position & low
         for key in _round_keys(seed, epoch):
             mixed = (right ^ key) * 0x9E3779B97F4A7C15 & _MASK
             mixed = (mixed ^ mixed >> 32) * 0xBF58476D1CE4E5B9 & _MASK

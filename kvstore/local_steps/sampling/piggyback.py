@@ -112,7 +112,9 @@ class LedgerPiggyback(Piggyback):
         self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
-        self._kv, self._size, self.schedule = kv, size, schedule
+        self._kv = kv
+        self._size = size
+        self.schedule = schedule
         self._arrived: Ledger | None = None
         self.step = 0
         self._planner: Planner | None = None
@@ -143,7 +145,8 @@ class LedgerPiggyback(Piggyback):
     ) -> None:
         """`start_planning` from the current step, for a worker that trains on so many samples in each."""
         parts = self._size.parts if isinstance(self._size, BatchCount) else 1  # throughputs are whole numbers
-        planner, self.step = Planner(epochs, steps, self.schedule.period * parts), self.schedule.steps
+        planner = Planner(epochs, steps, self.schedule.period * parts)
+        self.step = self.schedule.steps
         self.start_planning(planner, int(per_step * planner.period), accumulation, by_data)
 
     def start_planning(self, planner: Planner, throughput: int, accumulation: int = 1, by_data: bool = False) -> None:
@@ -210,7 +213,8 @@ class LedgerPiggyback(Piggyback):
         self._own_steps, self._first_step = 0, self.step
         self._meter, self._is_alone = ThroughputMeter(), len(self._initial_throughputs) == 1
         self.start_division()
-        planner, reports = self._planner, {}
+        planner = self._planner
+        reports = {}
         if self.divides:
             planner = planner.counting_as(self.reader.ledger.size, self._first_throughput)
         for rank, throughput in self._initial_throughputs.items():
@@ -236,7 +240,8 @@ class LedgerPiggyback(Piggyback):
 
     def count_samples(self, count: int) -> None:
         """Add a step's samples to this worker's reports. Call it before the step is counted."""
-        participation, step = self._kv.participation, self.schedule.next_step(self.schedule.steps)
+        participation = self._kv.participation
+        step = self.schedule.next_step(self.schedule.steps)
         participation.samples += count
         self._unsent += count
         self._own_steps += 1
@@ -248,7 +253,8 @@ class LedgerPiggyback(Piggyback):
     def time_step(self, now: float) -> None:
         """Call it once the script has trained a step, before the step is counted."""
         if self._planner is not None:
-            samples, seconds = self._divided_throughput / self._planner.period, self.schedule.time.seconds_in_step(now)
+            samples = self._divided_throughput / self._planner.period
+            seconds = self.schedule.time.seconds_in_step(now)
             self._meter.note_step(self.schedule.steps, samples, seconds, self._is_alone, now)
 
     def time_finish(self, now: float) -> None:
@@ -268,12 +274,14 @@ class LedgerPiggyback(Piggyback):
         ledger = self.reader.ledger
         if self._planner is None or ledger.plan is None:
             return None
-        step, end = self.schedule.steps, ledger.plan.end
+        step = self.schedule.steps
+        end = ledger.plan.end
         if self._planner.epochs is None:
             trained = step - self._idle_steps
             return Tally("steps", end, trained, max(end - trained, 0), is_stopped=step < end)
         unit: Literal["samples", "batches"] = "batches" if isinstance(self._size, BatchCount) else "samples"
-        asked, trained = ledger.plan.end_samples, self._trained_so_far()
+        asked = ledger.plan.end_samples
+        trained = self._trained_so_far()
         # A partial epoch asks for an amount, not for certain samples. The last plan cannot foresee a joiner's repeats.
         missed = max(sum(map(ledger.missing, ledger.shards, ledger.cursors)), asked - trained)
         repeated = max(plan.remaining(ledger, self._planner.epochs) - missed, 0)
@@ -286,7 +294,9 @@ class LedgerPiggyback(Piggyback):
 
     def before_round(self) -> NDArray:
         self._arrived = None
-        reader, ledger, row = self.reader, self.reader.ledger, self.own[self._kv.rank]
+        reader = self.reader
+        ledger = self.reader.ledger
+        row = self.own[self._kv.rank]
         if self._planner is None or ledger.plan is None:
             row[: self._ledger_columns] = reader.row(self.schedule.max_delay / self._last_length())
             return self.own
@@ -302,8 +312,10 @@ class LedgerPiggyback(Piggyback):
             cells = reader.row_for_goal(in_flight, fair_share)
             report = report._replace(until_complete=reader.until_complete())
             if self._planner.delays_the_end(ledger, report):
-                cells, report = reader.releasing_row(), report._replace(until_complete=0)
-        self._in_flight, self._unsent = self._in_flight + self._unsent, 0
+                cells = reader.releasing_row()
+                report = report._replace(until_complete=0)
+        self._in_flight = self._in_flight + self._unsent
+        self._unsent = 0
         self._reported = report = report._replace(
             trained_before=self._trained_so_far(), trained=self._in_flight, keeps_order=ledger.keeps_order
         )
@@ -326,15 +338,18 @@ class LedgerPiggyback(Piggyback):
         self._in_flight = 0
         self._adopt(self._next_ledger())
         self._arrived = None
-        balancer, new_plan = self.schedule.balancer, self.plan
-        reported, self._reported = self._reported, None
+        balancer = self.schedule.balancer
+        new_plan = self.plan
+        reported = self._reported
+        self._reported = None
         if balancer and new_plan and reported and new_plan.end <= reported.next_plan_at:
             balancer.keep_previous_steps()
         self._keep_parts_near_the_end()
 
     def _keep_parts_near_the_end(self) -> None:
         """Only the round after a change of the parts gives a plan that knows of it. The job must not end before."""
-        auto, plan = self.schedule.adaptive, self.plan
+        auto = self.schedule.adaptive
+        plan = self.plan
         if auto is not None and plan is not None:
             agreement = auto.agreement
             steps_left = (plan.end - agreement.pivot) * min(agreement.parts_after / agreement.parts_before, 1)
@@ -356,7 +371,8 @@ class LedgerPiggyback(Piggyback):
         return _encode(saved)
 
     def load_state(self, state: str | None) -> None:
-        kv, own = self._kv, self.reader.ledger
+        kv = self._kv
+        own = self.reader.ledger
         self._trained = self._unsent = self._in_flight = self._idle_steps = 0
         self._last_round, self._meter = None, ThroughputMeter()
         saved = _decode(state or kv.checkpoints.library_state.ledger)
@@ -374,9 +390,11 @@ class LedgerPiggyback(Piggyback):
         if saved.ledger.workers != kv.num_workers:
             saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
         if saved.reader is not None and saved.reader.rank == kv.rank:
-            self.reader, self._arrived = saved.reader, saved.arrived
+            self.reader = saved.reader
+            self._arrived = saved.arrived
         else:
-            self.reader, self._arrived = self.reader.new(saved.arrived or saved.ledger, kv.rank), saved.arrived
+            self.reader = self.reader.new(saved.arrived or saved.ledger, kv.rank)
+            self._arrived = saved.arrived
         self._set_ledger(self.reader.ledger)
 
     def _counted_samples(self, saved: Ledger) -> bool:
@@ -398,10 +416,13 @@ class LedgerPiggyback(Piggyback):
         return int(self._throughput * self.share_of_accumulation())
 
     def _report(self) -> Report:
-        schedule, prefetched, throughput = self.schedule, len(self.reader.drawn), self._divided_throughput
+        schedule = self.schedule
+        prefetched = len(self.reader.drawn)
+        throughput = self._divided_throughput
         if schedule.balancer is None:
             return self._report_at(self.step, throughput, prefetched)
-        own, length = schedule.own_steps, schedule.length
+        own = schedule.own_steps
+        length = schedule.length
         report = self._report_at(schedule.steps, math.ceil(throughput * own / length), prefetched)
         result_at = max(self._steps_in_flight(report), default=report.step)
         return report._replace(
@@ -412,7 +433,8 @@ class LedgerPiggyback(Piggyback):
 
     def _steps_in_flight(self, report: Report) -> list[int]:
         """Return the step counts that this worker may reach before it has the result of this report's round."""
-        steps, next_round = [report.step], self.schedule.grid.next_start(report.step)
+        steps = [report.step]
+        next_round = self.schedule.grid.next_start(report.step)
         while steps[-1] < report.step + report.delay and (step := self.schedule.next_step(steps[-1])) < next_round:
             steps.append(step)
         return steps[1:]

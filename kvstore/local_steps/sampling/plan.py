@@ -102,9 +102,13 @@ class Planner:
         if saved is None:
             return
         if self.steps is not None and self.steps < min(step, saved.end):
-            unit, trained, asked = "steps", str(step), str(self.steps)
+            unit = "steps"
+            trained = str(step)
+            asked = str(self.steps)
         elif self.epochs is not None and math.ceil(self.epochs * ledger.size) < saved.samples_at(step):
-            unit, trained, asked = "epochs", f"{ledger.epochs_at(step):.5g}", f"{self.epochs:g}"
+            unit = "epochs"
+            trained = f"{ledger.epochs_at(step):.5g}"
+            asked = f"{self.epochs:g}"
         else:
             return
         raise ConfigError(
@@ -115,10 +119,12 @@ class Planner:
     def continuing(self, ledger: Ledger, step: int, epoch: float, is_shuffled: bool) -> Ledger:
         """Return the ledger of a run that one machine has trained up to this step and epoch, for `at_start`."""
         samples = math.floor(epoch * ledger.size + 1e-6)
-        ledger, plan = ledger.read_up_to(samples, is_shuffled), None
+        ledger = ledger.read_up_to(samples, is_shuffled)
+        plan = None
         if self.epochs is not None and samples:
             # With that machine's number of steps, a warm-up and intervals in steps keep their place in the schedule.
-            end_samples, steps = math.ceil(self.epochs * ledger.size), math.ceil(self.epochs * round(step / epoch))
+            end_samples = math.ceil(self.epochs * ledger.size)
+            steps = math.ceil(self.epochs * round(step / epoch))
             end = step if samples >= end_samples else max(steps, step + 1)
             plan = Plan(step, min(samples, end_samples), end, end_samples, steps, throughput=0)
         return msgspec.structs.replace(ledger, plan=plan)
@@ -260,7 +266,8 @@ def _deal_last_samples(
     for shard in sorted(filter(missing.__getitem__, free), key=lambda shard: -missing[shard]):
         with_shard = {rank: max(loads[rank], reports[rank].until_new_shards) + missing[shard] for rank in reports}
         _, owner = min((load / throughputs[rank], rank) for rank, load in with_shard.items())
-        owners[shard], loads[owner] = owner, with_shard[owner]
+        owners[shard] = owner
+        loads[owner] = with_shard[owner]
     return msgspec.structs.replace(ledger, owners=owners), loads
 
 

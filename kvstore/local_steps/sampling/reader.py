@@ -101,7 +101,8 @@ class Reader(msgspec.Struct):
 
         It keeps more than its `fair_share` of the shards only if it would otherwise draw beyond the goal.
         """
-        ledger, busy = self.ledger, {shard for shard, _ in (*self.drawn, *self.ahead)}
+        ledger = self.ledger
+        busy = {shard for shard, _ in (*self.drawn, *self.ahead)}
         kept: set[int] = set()
         supply = until_goal = 0
         for shard in sorted(self.next, key=lambda shard: (shard not in busy, self._urgency(shard))):
@@ -125,7 +126,8 @@ class Reader(msgspec.Struct):
         return max(counts, default=0)
 
     def _row_keeping(self, kept: set[int]) -> list[int]:
-        self.next, self.current = {shard: self.next[shard] for shard in sorted(kept)}, None
+        self.next = {shard: self.next[shard] for shard in sorted(kept)}
+        self.current = None
         # Its supply has to cover the prefetched samples too, or it would run ahead into later epochs.
         demand = self.speed + len(self.drawn) // MARGIN
         self.speed = 0
@@ -133,7 +135,8 @@ class Reader(msgspec.Struct):
 
     def releasing_row(self) -> list[int]:
         """Return a row that keeps no shard. Their next owners may repeat what this worker trains on until `adopt`."""
-        speed, self.speed = self.speed, 0
+        speed = self.speed
+        self.speed = 0
         return self.ledger.row(self.cursors, (), speed)
 
     def adopt(self, ledger: Ledger) -> None:
@@ -155,11 +158,13 @@ class Reader(msgspec.Struct):
 
     def discard_progress(self) -> None:
         """Draw the samples again that no round has counted. Prefetched ones are still trained on."""
-        self.cursors, self.ahead = list(self.ledger.cursors), set()
+        self.cursors = list(self.ledger.cursors)
+        self.ahead = set()
         self.adopt(self.ledger)
 
     def _needed_in_flight(self, by_urgency: Sequence[int], share_in_flight: float) -> Sequence[int]:
-        needed, supply = [], 0
+        needed = []
+        supply = 0
         for shard in by_urgency:
             if supply >= share_in_flight * self.speed:
                 break

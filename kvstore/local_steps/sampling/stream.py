@@ -63,7 +63,8 @@ class _Dealer:
     """
 
     def __init__(self, ledger: StreamLedger, free: Sequence[int], speeds: Mapping[int, int]) -> None:
-        self._speeds, self._owners = speeds, list(ledger.owners)
+        self._speeds = speeds
+        self._owners = list(ledger.owners)
         self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
         self._epochs = [cursor // LENGTH for cursor in ledger.cursors]
         with_samples = {shard for shard in ledger.shards if ledger.cursors[shard] < EMPTY}
@@ -190,7 +191,8 @@ class StreamReader(Reader):
             if self.cursors[shard] < EMPTY and exists((shard, cursor)):
                 self.padding = shard, cursor + 1
                 return shard, cursor
-            shard, cursor = (shard + 1) % shards, -LENGTH
+            shard = (shard + 1) % shards
+            cursor = -LENGTH
         raise ConfigError("share_data: all shards of the stream are empty: check its files and filters")
 
     def _needed_in_flight(self, by_urgency: Sequence[int], share_in_flight: float) -> Sequence[int]:

@@ -57,7 +57,8 @@ class Advisor:
 
     def after_round(self, workers: int) -> str | None:
         """Return what is due after a round of fragment 0, in a job that has so many workers now."""
-        schedule, text = self._schedule, None
+        schedule = self._schedule
+        text = None
         self._note_reach()
         if not schedule.length_adapts:
             if schedule.delay_adapts and schedule.max_delay:
@@ -70,10 +71,13 @@ class Advisor:
 
     def pinning_settings(self, is_last_chance: bool = False) -> str | None:
         """Return, once, the settings that fix what "auto" has chosen. Call it after each round of fragment 0."""
-        schedule, auto, given = self._schedule, self._schedule.auto, self._given
+        schedule = self._schedule
+        auto = self._schedule.auto
+        given = self._given
         if self._has_reported_pin or not (schedule.length_adapts or (schedule.delay_adapts and schedule.max_delay)):
             return None
-        length, fragments = auto.agreement.after, max(schedule.fragments, auto.fragments_at(auto.agreement.pivot))
+        length = auto.agreement.after
+        fragments = max(schedule.fragments, auto.fragments_at(auto.agreement.pivot))
         if auto.costs:
             self._choices.append((length, fragments))
         if not is_last_chance and self._choices.count((length, fragments)) < STEADY_ROUNDS:
@@ -109,10 +113,12 @@ class Advisor:
 
     def division_obstacle(self) -> str | None:
         """Return which workers keep the job from dividing its accumulation, if that is new. Call it after a round."""
-        accumulations, auto_scale = self._schedule.auto.accumulations, self._schedule.auto_scale
+        accumulations = self._schedule.auto.accumulations
+        auto_scale = self._schedule.auto_scale
         if auto_scale is None or not accumulations:
             return None
-        fewest, most = min(accumulations.values()), max(accumulations.values())
+        fewest = min(accumulations.values())
+        most = max(accumulations.values())
         if fewest == most or fewest >= max(round(auto_scale.machines), 2):
             return self._too_slow_to_divide(auto_scale, list(accumulations)) if fewest > 1 else None
         limits = {(rank, batches) for rank, batches in accumulations.items() if batches == fewest}
@@ -164,7 +170,8 @@ class Advisor:
 
     def server_link_suffices(self) -> bool:
         """Whether a faster link at the servers would gain little."""
-        auto, time = self._schedule.auto, self._schedule.time
+        auto = self._schedule.auto
+        time = self._schedule.time
         if not self._schedule.length_adapts:
             return time.waited_seconds <= HINT_SHARE * time.training_seconds
         if not auto.costs:
@@ -238,9 +245,11 @@ class Advisor:
         )
 
     def _note_reach(self) -> None:
-        schedule, auto = self._schedule, self._schedule.adaptive
+        schedule = self._schedule
+        auto = self._schedule.adaptive
         if schedule.auto_scale is not None:
-            machines, parts = schedule.auto_scale.machines, schedule.parts_at(schedule.steps)
+            machines = schedule.auto_scale.machines
+            parts = schedule.parts_at(schedule.steps)
             diversity = machines if auto is None else auto.agreement.diversity / FIXED_POINT
             self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts, diversity))
 
@@ -263,7 +272,8 @@ class Advisor:
 
     def _long_exchange(self, auto: AutoLength) -> str | None:
         """Return, once, that the link is too slow to hide the rounds of a fixed length."""
-        durations, longest = [math.ceil(cost.flight) for cost in auto.costs.values()], self._schedule.max_delay
+        durations = [math.ceil(cost.flight) for cost in auto.costs.values()]
+        longest = self._schedule.max_delay
         will_split = auto.agreement.split_at > auto.job_step
         # A straggler makes the others' rounds long, but not its own. A slow link makes all of them long.
         if self._has_reported_long_exchange or will_split or min(durations, default=0) <= longest:
@@ -284,7 +294,8 @@ class Advisor:
         if any(reported / 3 < length < 3 * reported for reported in self._reported_lengths):
             return None
         self._reported_lengths.add(length)
-        fastest, load = min(auto.costs.values()), Load.of(list(auto.costs.values()))
+        fastest = min(auto.costs.values())
+        load = Load.of(list(auto.costs.values()))
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
         reason = f"an exchange takes {fastest.flight_seconds:.2f} s"

@@ -109,7 +109,8 @@ class Balancer(Piggyback):
 
     def fastest_pace(self, own_pace: float) -> float:
         """Return the fastest worker's steps per second, given this worker's in the last round."""
-        pace, reported = own_pace / self.relative_speed, float(self.result.max()) / SPEED_SCALE
+        pace = own_pace / self.relative_speed
+        reported = float(self.result.max()) / SPEED_SCALE
         return pace if pace <= SPEED_JUMP * reported else max(own_pace, reported)
 
     def own_steps(self, length: int) -> int:
@@ -118,7 +119,8 @@ class Balancer(Piggyback):
 
     def next_step(self, steps: int, grid: Grid) -> int:
         """Return the step count after one more step of this worker."""
-        start, length = grid.last_start(steps), grid.length(steps)
+        start = grid.last_start(steps)
+        length = grid.length(steps)
         own = self.own_steps(length) or length  # idle steps count one by one
         taken = -(-(steps - start) * own // length)  # this worker's steps in this round, rounded up
         following = start + min(taken + 1, own) * length // own
@@ -163,7 +165,8 @@ class Balancer(Piggyback):
         speeds[self._rank] = self._speed or speeds[self._rank] or max(*speeds, 1)
         self.held_speeds = None
         if not self.may_skip or self.held.result.any():
-            self.held_speeds, speeds = Speeds.of(speeds), [min(speed, 1) for speed in speeds]
+            self.held_speeds = Speeds.of(speeds)
+            speeds = [min(speed, 1) for speed in speeds]
         self._previous = self._speeds, self._fewest_steps
         fragments = self.fragments if self.allows_standby else 1  # without standby, some are late in any case
         self._speeds = Speeds.of(speeds, self.exchange, fragments)

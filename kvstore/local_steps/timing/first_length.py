@@ -23,7 +23,8 @@ def agree_on_first_length(
     clock: Callable[[], float],
 ) -> None:
     """Lengthen a large model's rounds before the first one. They would block training until they are measured."""
-    auto, parameters = schedule.auto, kv.timings.parameters or parameters
+    auto = schedule.auto
+    parameters = kv.timings.parameters or parameters
     if not (schedule.length_adapts and auto.is_at_first_round) or parameters < LARGE_MODEL:
         return
     rule = replace(auto.rule, parts=schedule.parts_at(schedule.steps))

@@ -118,7 +118,8 @@ class AutoLength(Piggyback):
         self.accumulations: dict[int, int] = {}
         self.keeps_steps = False
         self.split = Split()
-        self._rate, self._beta1 = 0, _USUAL_BETA1
+        self._rate = 0
+        self._beta1 = _USUAL_BETA1
         self._rank = rank
         self._laps = LapTimer(time)
         self._flight = Flight()
@@ -233,7 +234,8 @@ class AutoLength(Piggyback):
         return STALENESS_DIVISOR if 0 < self.agreement.split_at <= step else 1
 
     def before_round(self) -> NDArray:
-        grid, parts = self.agreement.grid, self.agreement.parts_at(self.job_step)
+        grid = self.agreement.grid
+        parts = self.agreement.parts_at(self.job_step)
         pivot = grid.next_start(self.job_step)
         agreement = self.agreement._replace(pivot=pivot, before=grid.length(self.job_step), after=grid.length(pivot))
         agreement = agreement._replace(parts_before=parts)
@@ -252,7 +254,8 @@ class AutoLength(Piggyback):
 
     def _measure(self) -> Costs:
         lap = self._laps.take()
-        flight, self._flight = self._flight, Flight()
+        flight = self._flight
+        self._flight = Flight()
         if not lap.own_steps:
             # The others' recent flights include their wait for this worker, so no decision may rest on those.
             is_settled = self.balancer is None or self.balancer.standby_rounds >= _RECENT_ROUNDS
@@ -292,7 +295,8 @@ class AutoLength(Piggyback):
             return
         if self._has_loaded and not any(row.accumulation for row in rows.values()):
             # A loaded round pulls the initial table again, which would undo `start_division`.
-            rows, self._loaded_decision = {0: _Row(self._loaded_decision or self.agreement)}, None
+            rows = {0: _Row(self._loaded_decision or self.agreement)}
+            self._loaded_decision = None
         # They differ only if a worker has missed a table. No worker has passed the latest pivot.
         self.agreement = sent = max(row.agreement for row in rows.values())
         self.accumulations = {rank: row.accumulation for rank, row in rows.items() if row.accumulation}
@@ -320,8 +324,11 @@ class AutoLength(Piggyback):
         agreement = self.agreement
         if self.auto_scale is None or self.diversity is None or agreement.rule_version < GAIN_VERSION:
             return
-        machines, parts = self.auto_scale.machines, agreement.parts_before / FIXED_POINT
-        diversity, cosine, gain = self.diversity.value(machines), self.diversity.cosine(), agreement.gain / FIXED_POINT
+        machines = self.auto_scale.machines
+        parts = agreement.parts_before / FIXED_POINT
+        diversity = self.diversity.value(machines)
+        cosine = self.diversity.cosine()
+        gain = agreement.gain / FIXED_POINT
         rate, beta1 = max((row.rate, row.beta1 / FIXED_POINT) for row in rows)
         if diversity is not None and cosine is not None:
             applied = scaling_for(machines, agreement.before, diversity, parts, has_gained=bool(agreement.has_gained))
@@ -338,7 +345,8 @@ class AutoLength(Piggyback):
         """Set the next parts, and a length that takes as much time with them."""
         if self.auto_scale is None or self.diversity is None:
             return
-        agreement, machines = self.agreement, self.auto_scale.machines
+        agreement = self.agreement
+        machines = self.auto_scale.machines
         diversity = self.diversity.value(machines)
         if diversity is not None:
             agreement = agreement._replace(diversity=round(diversity * FIXED_POINT))

@@ -26,7 +26,9 @@ class Reports:
         self.tell(self._advisor.scaling(), is_routine=auto_scale is not None and not auto_scale.obstacle)
 
     def after_round(self, last_step: int | None) -> None:
-        kv, schedule, advisor = self._kv, self._schedule, self._advisor
+        kv = self._kv
+        schedule = self._schedule
+        advisor = self._advisor
         advisor.last_step = last_step
         self._count_overhead()
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
@@ -45,7 +47,8 @@ class Reports:
     def _count_overhead(self) -> None:
         """From the first round on, since the set-up blocks too. The scheduler compares it with real time."""
         self._laps = self._laps or LapTimer(self._schedule.time)
-        lap, timings = self._laps.take(), self._kv.timings
+        lap = self._laps.take()
+        timings = self._kv.timings
         if timings.step is None:
             self._kv.participation.overhead_seconds += (lap.blocked_seconds - lap.waited_seconds) / timings.scale
 

@@ -81,8 +81,10 @@ class Schedule:
     def scaling(self) -> Scaling:
         if self.auto_scale is None:
             return Scaling()
-        agreement, parts = self.auto.agreement, self.parts_at(self.steps)
-        gain, has_gained = agreement.gain / FIXED_POINT, bool(agreement.has_gained)
+        agreement = self.auto.agreement
+        parts = self.parts_at(self.steps)
+        gain = agreement.gain / FIXED_POINT
+        has_gained = bool(agreement.has_gained)
         return self.auto_scale.scaling(self.length, self._diversity, parts, agreement.rule_version, gain, has_gained)
 
     @property
@@ -104,7 +106,8 @@ class Schedule:
 
     @contextmanager
     def idling(self) -> Iterator[None]:
-        was_idle, self.is_idle = self.is_idle, True
+        was_idle = self.is_idle
+        self.is_idle = True
         try:
             yield
         finally:
@@ -115,7 +118,9 @@ class Schedule:
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
         if not is_scaled and self.balancer is None:
             return None
-        last, version, gain = self.steps - 1, self.auto.agreement.rule_version, self.auto.agreement.gain / FIXED_POINT
+        last = self.steps - 1
+        version = self.auto.agreement.rule_version
+        gain = self.auto.agreement.gain / FIXED_POINT
         return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last), version, gain)
 
     @property
@@ -154,7 +159,8 @@ class Schedule:
             return self._delay
         grid = self.grid
         start = grid.last_start(step)
-        preceding, length = grid.length(start - 1), grid.length(start)
+        preceding = grid.length(start - 1)
+        length = grid.length(start)
         is_first = start == preceding
         return longest_delay(length if is_first else min(preceding, length))
 
@@ -170,7 +176,8 @@ class Schedule:
         if self.length_adapts or checked == "auto":
             allowed = "a number of steps, with a fixed sync_every; pass anything else to the constructor"
             raise wrong_parameter("LocalSteps", "delay", delay, allowed)
-        self._delay, self.auto.may_split = checked, False
+        self._delay = checked
+        self.auto.may_split = False
 
     @property
     def rounds_synchronize_all(self) -> bool:

@@ -30,13 +30,16 @@ def harmful_links(rule: LengthRule, costs: Mapping[int, Costs]) -> SlowLinks | N
     relative = Speeds.of([cost.speed or 1.0 for cost in costs.values()]).relative  # they are 0 without `balance`
     speeds = dict(zip(costs, relative, strict=True))
     shortest = rule.first().after
-    best_worth, best = worth_of(sum(relative), rule.length_for(load) / shortest), None
+    best_worth = worth_of(sum(relative), rule.length_for(load) / shortest)
+    best = None
 
     for times in uploads, transfers:
         ranks = sorted(times, key=times.__getitem__)
         for count in range(1, len(ranks)):
-            kept, slow = ranks[:count], ranks[count:]
-            kept_time, slow_time = times[kept[-1]], times[slow[0]]
+            kept = ranks[:count]
+            slow = ranks[count:]
+            kept_time = times[kept[-1]]
+            slow_time = times[slow[0]]
             explains_the_flight = 2 * times[slow[-1]] >= load.flight
             if slow_time < FAR_SLOWER * kept_time or not explains_the_flight:
                 continue

@@ -20,7 +20,8 @@ class Stopwatch:
     """Measures how long an exchange takes, although its result is only read some steps later. Or a `model` says it."""
 
     def __init__(self, scale: float = 1.0, model: Callable[[], Flight] | None = None) -> None:
-        self._scale, self._model = scale, model
+        self._scale = scale
+        self._model = model
         self._started = 0.0
         self._handle: Handle | None = None
         self._flight: Flight | None = None
@@ -65,7 +66,8 @@ class ModelledTimes(MeasuredTimes, Piggyback):
 
     def __init__(self, timings: Timings, rank: int, workers: int) -> None:
         Piggyback.__init__(self, "timings", (workers, 1))
-        self._timings, self._rank = timings, rank
+        self._timings = timings
+        self._rank = rank
         self._now = self._own_upload = self._last_upload = 0.0
         self._random = random.Random(rank)
 
@@ -81,7 +83,8 @@ class ModelledTimes(MeasuredTimes, Piggyback):
 
     def stopwatch(self, step: int, share: float) -> Stopwatch:
         self._now += self._seconds("overhead", step, share)
-        began, one_way = self._now, self._seconds("exchange", step, share / 2) + self._seconds("latency", step, 1 / 2)
+        began = self._now
+        one_way = self._seconds("exchange", step, share / 2) + self._seconds("latency", step, 1 / 2)
         self._own_upload = uploaded = began + one_way
 
         def arrive() -> Flight:

@@ -21,10 +21,10 @@ _ROUNDING = 1e-6
 
 class Speeds(NamedTuple):
     """Attributes:
-        relative: by rank; 0 for one that is absent.
-        exchange: how long a round is in flight while workers train. One that takes a single step waits for that long.
-        fragments: their number. A worker needs a step for each, or it would push some of them late.
-    """  # fmt: skip
+    relative: by rank; 0 for one that is absent.
+    exchange: how long a round is in flight while workers train. One that takes a single step waits for that long.
+    fragments: their number. A worker needs a step for each, or it would push some of them late.
+    """
 
     relative: tuple[float, ...]
     exchange: float = 0.0

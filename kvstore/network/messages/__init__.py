@@ -57,26 +57,114 @@ from kvstore.network.messages.replies import Ack, Again, AskStatus, Awaited, Fai
 from kvstore.network.messages.rows import ReadRows, WriteRows
 
 __all__ = [
-    "PROTOCOL_VERSION", "WITHOUT_JOB", "Ack", "Again", "AllGather", "AllGathered", "AnnounceSnapshot", "AskStatus",
-    "Assign", "AssignEntry", "Awaited", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
-    "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "JoinAssignment", "JoinHeartbeat", "KeyEntry",
-    "LauncherHeartbeat", "Leave", "Message", "Overwritten", "Piece", "Probe",
-    "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Replacement",
+    "PROTOCOL_VERSION",
+    "WITHOUT_JOB",
+    "Ack",
+    "Again",
+    "AllGather",
+    "AllGathered",
+    "AnnounceSnapshot",
+    "AskStatus",
+    "Assign",
+    "AssignEntry",
+    "Awaited",
+    "Barrier",
+    "Beat",
+    "ChunkEntry",
+    "Declare",
+    "Declared",
+    "DeclaredEntry",
+    "DropParcel",
+    "Exited",
+    "Failed",
+    "GetPiece",
+    "Gone",
+    "JoinAssignment",
+    "JoinHeartbeat",
+    "KeyEntry",
+    "LauncherHeartbeat",
+    "Leave",
+    "Message",
+    "Overwritten",
+    "Piece",
+    "Probe",
+    "ProcessStatus",
+    "Progress",
+    "Pull",
+    "Push",
+    "PushEntry",
+    "PutPiece",
+    "ReadState",
+    "Register",
+    "Replacement",
     "Roster",
-    "SetCompression", "SetLearningRate", "SetOptimizer", "Start", "State", "Status", "TakeSnapshot", "ValueEntry",
-    "Values", "Waiting", "WriteFinal", "WriteSnapshot", "WriteState",
-]  # fmt: skip
+    "SetCompression",
+    "SetLearningRate",
+    "SetOptimizer",
+    "Start",
+    "State",
+    "Status",
+    "TakeSnapshot",
+    "ValueEntry",
+    "Values",
+    "Waiting",
+    "WriteFinal",
+    "WriteSnapshot",
+    "WriteState",
+]
 
 PROTOCOL_VERSION = 24
 
 Message: TypeAlias = (
-    Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress
-    | JoinToken | LauncherHeartbeat | Barrier | AllGather | AllGathered | PutPiece | GetPiece | Piece | DropParcel
-    | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
-    | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
-    | WriteSnapshot | WriteFinal | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
-    | Awaited | Overwritten
-)  # fmt: skip
+    Register
+    | Waiting
+    | Start
+    | Beat
+    | Roster
+    | Probe
+    | Leave
+    | Exited
+    | JoinHeartbeat
+    | JoinAssignment
+    | Progress
+    | JoinToken
+    | LauncherHeartbeat
+    | Barrier
+    | AllGather
+    | AllGathered
+    | PutPiece
+    | GetPiece
+    | Piece
+    | DropParcel
+    | Push
+    | Pull
+    | Values
+    | Assign
+    | Supply
+    | Declare
+    | Declared
+    | AnnouncePosition
+    | SetOptimizer
+    | SetLearningRate
+    | SetCompression
+    | ReadState
+    | WriteState
+    | AnnounceSnapshot
+    | TakeSnapshot
+    | State
+    | WriteSnapshot
+    | WriteFinal
+    | ReadRows
+    | WriteRows
+    | Ack
+    | Again
+    | Failed
+    | AskStatus
+    | Status
+    | GossipMessage
+    | Awaited
+    | Overwritten
+)
 
 WITHOUT_JOB: tuple[type, ...] = (Register, AskStatus, Status, Failed, Waiting, Start)
 """Messages that are read whatever job id they carry: the job's id is not known yet, or is not needed."""

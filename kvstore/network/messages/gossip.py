@@ -290,6 +290,20 @@ class GossipStatus(Entry, frozen=True):
 
 
 GossipMessage: TypeAlias = (
-    AskSource | Unreachable | Ready | Round | Exchanging | RoundEnd | Finish | Gather | Agreed
-    | Fetch | Model | Exchange | Exchanged | Load | Segment | Receipt
-)  # fmt: skip
+    AskSource
+    | Unreachable
+    | Ready
+    | Round
+    | Exchanging
+    | RoundEnd
+    | Finish
+    | Gather
+    | Agreed
+    | Fetch
+    | Model
+    | Exchange
+    | Exchanged
+    | Load
+    | Segment
+    | Receipt
+)

@@ -90,10 +90,12 @@ class Tunnel:
             try:
                 self._process = subprocess.Popen(
                     [sys.executable, "-P", "-m", "kvstore.network.tunnel.relay", str(theirs.fileno())],
-                    env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}, pass_fds=[theirs.fileno()],
-                    stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
+                    env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+                    pass_fds=[theirs.fileno()],
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.DEVNULL,
                     start_new_session=True,  # after a Ctrl-C it still has to deliver this process's last messages
-                )  # fmt: skip
+                )
             except OSError as error:
                 self._control.close()
                 raise KVStoreError(f"cannot start the process that relays data to other machines: {error}") from error

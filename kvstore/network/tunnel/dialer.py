@@ -35,8 +35,12 @@ class Dialer:
     """Gives a stream as many connections as it asks for, until it ends."""
 
     def __init__(self, pump: Pump, gateway: Address, route: str, settings: Settings) -> None:
-        self._pump, self._gateway, self._route, self._settings = pump, gateway, route, settings
-        self._id, self._numbers = secrets.token_bytes(16), itertools.count()
+        self._pump = pump
+        self._gateway = gateway
+        self._route = route
+        self._settings = settings
+        self._id = secrets.token_bytes(16)
+        self._numbers = itertools.count()
         self._was_accepted = False
         self._attempts: set[asyncio.Task[None]] = set()
         self._problem = ""
@@ -47,7 +51,8 @@ class Dialer:
         while not self._pump.closed.is_set():
             now = time.monotonic()
             for _ in range(self._attempts_due(now)):
-                attempt, self._dialed_at = spawn(self._attempt()), now
+                attempt = spawn(self._attempt())
+                self._dialed_at = now
                 self._attempts.add(attempt)
                 attempt.add_done_callback(self._attempts.discard)
             report(self._status(now))
@@ -67,7 +72,8 @@ class Dialer:
     def _status(self, now: float) -> LinkStatus:
         stream = self._pump.stream
         if stream.is_connected(now):
-            self._connected_at, self._problem = now, ""
+            self._connected_at = now
+            self._problem = ""
             return LinkStatus(True, stream.sender.link.round_trip, len(stream.connections))
         if not self._problem and now - self._connected_at > _NO_RESPONSE:
             self._problem = self._cause(TimeoutError())
@@ -83,7 +89,8 @@ class Dialer:
         return likely_cause(error)
 
     async def _attempt(self) -> None:
-        connection, resumes = None, self._was_accepted
+        connection = None
+        resumes = self._was_accepted
         try:
             async with asyncio.timeout(_ATTEMPT):
                 connection = await self._connect()
@@ -104,7 +111,8 @@ class Dialer:
         self._failed_at = time.monotonic()
 
     async def _greet(self, connection: socket.socket, resumes: bool) -> Verdict | None:
-        hello, start = Hello(self._id, next(self._numbers), resumes, self._route), time.monotonic()
+        hello = Hello(self._id, next(self._numbers), resumes, self._route)
+        start = time.monotonic()
         await asyncio.get_running_loop().sock_sendall(connection, hello.encode(self._settings.secret))
         verdict = Verdict.decode(await receive_exactly(connection, VERDICT_BYTES))
         if verdict is Verdict.ACCEPTED:

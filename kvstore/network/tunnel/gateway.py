@@ -44,7 +44,8 @@ class Gateway:
 
     def __init__(self, secret: str, new_pump: Callable[[socket.socket], Pump]) -> None:
         self.routes: dict[str, Address | socket.socket] = {}
-        self._secret, self._new_pump = secret, new_pump
+        self._secret = secret
+        self._new_pump = new_pump
         self._streams: dict[bytes, _Accepted] = {}
         self._starting = asyncio.Lock()
         self._handshakes: dict[asyncio.Task[None] | None, None] = {}  # oldest first
@@ -57,11 +58,13 @@ class Gateway:
 
     async def _share_link(self) -> None:
         """Only at a launcher's gateway do streams get shares. Other gateways see just a part of their link."""
-        incoming, outgoing = Shares[bytes](time.monotonic()), Shares[bytes](time.monotonic())
+        incoming = Shares[bytes](time.monotonic())
+        outgoing = Shares[bytes](time.monotonic())
         while True:
             await asyncio.sleep(SAMPLE)
             live = {key: known.pump.stream for key, known in self._streams.items() if known.carries_values}
-            far, now = {key: stream for key, stream in live.items() if stream.sender.link.is_far}, time.monotonic()
+            far = {key: stream for key, stream in live.items() if stream.sender.link.is_far}
+            now = time.monotonic()
             theirs = incoming.update({key: stream.receiver.received_bytes for key, stream in far.items()}, now)
             ours = outgoing.update({key: stream.sender.acknowledged_bytes for key, stream in far.items()}, now)
             for key, stream in live.items():

@@ -58,7 +58,9 @@ class Pacer:
 
     def acknowledged(self, size: int, sent_at: float, now: float) -> None:
         if now - self._period_began >= _PERIOD:
-            self._previous_shortest, self._shortest, self._period_began = self._shortest, math.inf, now
+            self._previous_shortest = self._shortest
+            self._shortest = math.inf
+            self._period_began = now
         self._shortest = min(self._shortest, now - sent_at)
         if size < _LEAST_SIZE or sent_at < self._judged_at or not (self._was_held or self._boosted):
             return
@@ -67,7 +69,9 @@ class Pacer:
         self._delays.append(now - sent_at)
         if len(self._delays) >= _LEAST_SEGMENTS and sent_at - self._judged_at >= self._round_trip + QUEUE:
             self._adjust_boost(sorted(self._delays)[3 * len(self._delays) // 4] - self._round_trip)
-            self._delays, self._was_held, self._judged_at = [], False, now
+            self._delays = []
+            self._was_held = False
+            self._judged_at = now
 
     def _adjust_boost(self, queue: float) -> None:
         if math.isinf(self._boosted):

@@ -115,7 +115,8 @@ class FrameReader:
 
     def feed(self, data: bytes) -> list[Frame]:
         """Raises ProtocolError for a frame of an unknown kind or an impossible length."""
-        buffer, start = self._buffer + data, 0
+        buffer = self._buffer + data
+        start = 0
         frames: list[Frame] = []
         while (end := start + _HEADER.size) <= len(buffer):
             kind, number, length = _HEADER.unpack_from(buffer, start)
@@ -130,5 +131,6 @@ class FrameReader:
             else:
                 frames.append(Segment(number, buffer[end - length : end]))
             start = end
-        self._buffer, self.missing = buffer[start:], end - len(buffer)
+        self._buffer = buffer[start:]
+        self.missing = end - len(buffer)
         return frames

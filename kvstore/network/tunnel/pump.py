@@ -84,7 +84,8 @@ class Pump:
     @property
     def is_flushed(self) -> bool:
         """Whether the peer has all that the local process has written, or is gone."""
-        sender, is_gone = self.stream.sender, self.stream.receiver.ended and not self.stream.connections
+        sender = self.stream.sender
+        is_gone = self.stream.receiver.ended and not self.stream.connections
         return self.closed.is_set() or is_gone or (sender.is_flushed and (sender.ended or self._local_is_empty))
 
     def add(self, tcp: socket.socket) -> None:
@@ -111,7 +112,8 @@ class Pump:
         self._close_socket(self._local)
 
     def _tick(self) -> None:
-        now, stream = time.monotonic(), self.stream
+        now = time.monotonic()
+        stream = self.stream
         self._tick_timer = self._loop.call_later(until_tick(), self._tick)
         for connection in stream.tick(now):
             self._drop(connection)
@@ -136,7 +138,8 @@ class Pump:
 
     def _send(self) -> None:
         """Give a segment to each data connection that has room, as long as there are any."""
-        now, sender = time.monotonic(), self.stream.sender
+        now = time.monotonic()
+        sender = self.stream.sender
         while self._idle:
             if resent := sender.resend(self._idle, now):
                 connection, segment = resent
@@ -228,7 +231,8 @@ class Pump:
         if not data:
             self._drop(connection)
             return
-        now, receiver = time.monotonic(), self.stream.receiver
+        now = time.monotonic()
+        receiver = self.stream.receiver
         self.stream.hear(connection, now)
         try:
             for frame in connection.reader.feed(data):

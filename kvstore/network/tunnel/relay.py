@@ -31,7 +31,8 @@ class Relay:
     """All streams of one process."""
 
     def __init__(self, control: socket.socket, settings: Settings) -> None:
-        self._control, self._settings = control, settings
+        self._control = control
+        self._settings = settings
         self._pumps: weakref.WeakSet[Pump] = weakref.WeakSet()
         self._forwarded: weakref.WeakSet[Pump] = weakref.WeakSet()
         self._gateway = Gateway(settings.secret, self._new_pump)
@@ -44,7 +45,8 @@ class Relay:
         asyncio.get_running_loop().add_reader(self._control.fileno(), self._read_command)
         while not self._flush.done() and os.getppid() == self._settings.parent:
             await asyncio.wait([self._flush], timeout=until_tick(_POLL))
-        patience, start = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH, time.monotonic()
+        patience = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH
+        start = time.monotonic()
         await asyncio.sleep(_POLL / 10)  # for what the local ends have written last
         while any(
             time.monotonic() < max(start, pump.stream.sender.progressed_at) + patience for pump in self._unflushed()

@@ -166,5 +166,6 @@ class Receiver:
 
     def take_received(self) -> tuple[int, ...]:
         """Return the numbers of the segments that have arrived since the last call."""
-        received, self._received = self._received[:MAX_RECEIVED], self._received[MAX_RECEIVED:]
+        received = self._received[:MAX_RECEIVED]
+        self._received = self._received[MAX_RECEIVED:]
         return tuple(received)

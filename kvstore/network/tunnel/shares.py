@@ -14,7 +14,8 @@ from typing import Generic, TypeVar
 
 SAMPLE = 0.25
 """Seconds between two calls of `Shares.update`."""
-_LEAST_SAMPLES, _MOST_SAMPLES = 3, 40
+_LEAST_SAMPLES = 3
+_MOST_SAMPLES = 40
 _BULK = 8e3
 """Bytes per second from which a stream carries more than heartbeats."""
 _BUSY = 0.25
@@ -53,7 +54,8 @@ class Shares(Generic[S]):
         seconds = now - self._updated_at
         rates = {stream: (total - self._delivered.get(stream, total)) / seconds for stream, total in delivered.items()}
         sample = {stream: rate for stream, rate in rates.items() if rate >= _BULK}
-        self._delivered, self._updated_at = delivered, now
+        self._delivered = delivered
+        self._updated_at = now
         self._recent.append(sample)
         if self._has_grown():
             self._busy.clear()
@@ -75,7 +77,8 @@ def fair_share(bandwidth: float, demands: Collection[float]) -> float:
     for demand in sorted(demands)[:-1]:
         if demand * count >= bandwidth:
             break
-        bandwidth, count = bandwidth - demand, count - 1
+        bandwidth = bandwidth - demand
+        count = count - 1
     return bandwidth / max(count, 1)
 
 

@@ -36,7 +36,8 @@ class Stream(Generic[C]):
     """The state of one end. The stream survives outages of up to `timeout` seconds."""
 
     def __init__(self, timeout: float, now: float) -> None:
-        self.sender, self.receiver = Sender(), Receiver()
+        self.sender = Sender()
+        self.receiver = Receiver()
         self.heartbeat = min(_HEARTBEAT, timeout / 8)
         self.connections: dict[C, float] = {}
         """When each connection last received bytes, oldest connection first."""
@@ -51,7 +52,8 @@ class Stream(Generic[C]):
     @property
     def needs(self) -> int:
         """The number of connections that this end needs to fill the link."""
-        link, most = self.sender.link, _BBR_CONNECTIONS if self.uses_bbr else MAX_CONNECTIONS
+        link = self.sender.link
+        most = _BBR_CONNECTIONS if self.uses_bbr else MAX_CONNECTIONS
         return min(1 + link.bandwidth_delay() // _CONNECTION_WINDOW, most) if link.is_far else 1
 
     @property

@@ -84,9 +84,14 @@ def _nvidia(environment: Mapping[str, str]) -> list[str]:
     program = shutil.which("nvidia-smi", path=environment.get("PATH", os.defpath)) or WSL_NVIDIA_SMI
     try:
         listed = subprocess.run(
-            [program, "-L"], env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True,
-            timeout=ANSWER, check=False,
-        ).stdout  # fmt: skip
+            [program, "-L"],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=ANSWER,
+            check=False,
+        ).stdout
     except (OSError, subprocess.TimeoutExpired):
         return []
     return re.findall(r"UUID: (MIG-[^)]+)", listed) or re.findall(r"^GPU (\d+):", listed, re.MULTILINE)

@@ -90,7 +90,9 @@ class Lines:
 
     def flush(self) -> bytes:
         """Return the output that was held back. Its last line gets a newline if it has none."""
-        rest, self._rest, self._undecided = self._rest + self._undecided, b"", b""
+        rest = self._rest + self._undecided
+        self._rest = b""
+        self._undecided = b""
         return self._prefixed([piece for line in rest.split(b"\n") if line for piece in self._line(line)])
 
     def _line(self, line: bytes) -> list[bytes]:
@@ -110,7 +112,8 @@ class Lines:
     def _redrawn(self, now: float) -> list[bytes]:
         # Carriage returns at the end stay with their text: they may be part of a line end.
         start = max(self._rest.rstrip(b"\r").rfind(b"\r"), 0)
-        state, self._rest = _last_state(self._rest[:start]), self._rest[start:]
+        state = _last_state(self._rest[:start])
+        self._rest = self._rest[start:]
         if not state.strip() or now - self._drawn < REDRAW_IN_FILE:
             return []
         self._drawn = now

@@ -67,9 +67,11 @@ class Download:
 
     def __init__(self, resume: str, files: Files, patience: float, now: float) -> None:
         self.started = self._progressed_at = now
-        self._files, self._patience = files, patience
+        self._files = files
+        self._patience = patience
         self._count = sum(math.ceil(size / PIECE) for _, size in files)
-        self._next, self._requested = 0, set[int]()
+        self._next = 0
+        self._requested = set[int]()
         self._folder = Path(tempfile.mkdtemp(prefix="kvstore-checkpoint-"))
         place = self._local(files[0][0]) if _is_saved_file(resume, files) else self._folder
         self.resume = json.dumps([str(place), *json.loads(resume)[1:]])

@@ -33,12 +33,15 @@ def fetch_token(environment: Mapping[str, str]) -> str:
             f"joining {address} without a token needs KVSTORE_SECRET, with the same value as for `gradkv launch`. "
             "`openssl rand -hex 32` generates one"
         )
-    timeout, wire, shown = config.join_timeout or float(JOIN_TIMEOUT), Wire(), set[str]()
+    timeout = config.join_timeout or float(JOIN_TIMEOUT)
+    wire = Wire()
+    shown = set[str]()
     with closing(ZmqTransport(config)) as transport:
         transport.connect(LAUNCHER, join_gateway(config.root_uri, config.root_port, LAUNCHER_ROUTE))
         began = time.monotonic()
         while True:
-            link, waited = transport.link(LAUNCHER), time.monotonic() - began
+            link = transport.link(LAUNCHER)
+            waited = time.monotonic() - began
             if link.is_rejected:
                 raise JoinError(
                     f"cannot join {link.problem}. Use the KVSTORE_SECRET and the gradkv of the first machine"

@@ -93,11 +93,15 @@ def launcher_timeout(config: Config, has_answered: bool, has_finished: bool) -> 
 
 class _Join:
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], signals: list[int], gpus: Gpus) -> None:
-        self.gpus, self.machine = gpus, this_machine()
-        self.command, self.environment, self.signals = command, environment, signals
+        self.gpus = gpus
+        self.machine = this_machine()
+        self.command = command
+        self.environment = environment
+        self.signals = signals
         self.config = read_config(environment, required=REQUIRED_FOR_GOSSIP)
         self.address = join_address(self.config.root_uri, self.config.root_port)
-        self.transport, self.wire = ZmqTransport(self.config), Wire()
+        self.transport = ZmqTransport(self.config)
+        self.wire = Wire()
         self.transport.connect(LAUNCHER, join_gateway(self.config.root_uri, self.config.root_port, LAUNCHER_ROUTE))
         self.assignment = JoinAssignment()
         self.last_rank: int | None = None  # of the latest worker
@@ -222,7 +226,8 @@ class _Join:
         return answers
 
     def _follow(self, assignment: JoinAssignment) -> None:
-        before, self.assignment = self.assignment, assignment
+        before = self.assignment
+        self.assignment = assignment
         if assignment.signal and not before.signal:
             self._signal(assignment.signal)
         if assignment.text and (assignment.text, assignment.run) != (before.text, before.run):
@@ -263,7 +268,8 @@ class _Join:
 
         A refused connection does not mean that the launcher has ended: routers and tunnels refuse during an outage.
         """
-        link, silence = self.transport.link(LAUNCHER), time.monotonic() - self.answered_at
+        link = self.transport.link(LAUNCHER)
+        silence = time.monotonic() - self.answered_at
         cause = link.problem and link.problem + self._address_hint
         has_finished = self._worker_code == 0 and self.assignment.run > 0 and not self.assignment.signal
         if link.is_rejected and not self._runs and not has_finished:
@@ -305,9 +311,15 @@ class _Join:
         if copy is None:
             return ""
         command = takeover_command(
-            self.config, self.environment, self.command, copy, self.survivors, self.gpus.per_worker, self.has_mount,
+            self.config,
+            self.environment,
+            self.command,
+            copy,
+            self.survivors,
+            self.gpus.per_worker,
+            self.has_mount,
             hides_token=self.is_by_address,
-        )  # fmt: skip
+        )
         return (
             f"If it is gone for good, end every `join` with Ctrl-C, and take over on one machine that the others can "
             f"reach. This one continues from round {copy.round} with\n  {command}\nThat prints the new `join` command. "
@@ -337,7 +349,8 @@ class _Join:
         explain_at = time.monotonic() + (UNEXPLAINED if self.outage_messages else EXPLAIN_AFTER)
         while self._runs and not self._hurries() and time.monotonic() < deadline:
             if time.monotonic() >= explain_at:
-                explain_at, seconds = math.inf, deadline - time.monotonic()
+                explain_at = math.inf
+                seconds = deadline - time.monotonic()
                 self._say(f"waiting up to {seconds:.0f} s more for the worker to exit. Ctrl-C ends it now")
             if time.monotonic() >= self.sent_at + self.config.heartbeat:
                 self._send_heartbeat()  # a launcher that is being stopped too waits only for those that respond
@@ -377,7 +390,8 @@ class _Join:
             self.disk.claim()
             self.has_mount = mount_of(Path(self.config.snapshot_dir)).is_shared  # during an outage, this could hang
         self.survivors = assignment.remote_workers
-        self.last_rank, self.last_local_rank = assignment.rank, assignment.local_rank
+        self.last_rank = assignment.rank
+        self.last_local_rank = assignment.local_rank
         variables = environment_of(worker_id=assignment.rank, local_rank=assignment.local_rank, resume=resume)
         variables |= {**self.gpus.of_worker(assignment.local_rank), guard.REMOTE_MARK: self.mark}
         if assignment.rank is None:

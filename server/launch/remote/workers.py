@@ -135,12 +135,14 @@ class RemoteWorkers:
 
     def take_news(self) -> list[str]:
         """Return the lines for the user since the last call: arrivals, outages and departures."""
-        news, self._news = self._news, []
+        news = self._news
+        self._news = []
         return news
 
     def take_exits(self) -> list[Exit]:
         """Return the exits and withdrawals since the last call."""
-        exits, self._exits = self._exits, []
+        exits = self._exits
+        self._exits = []
         return exits
 
     # --- from `join` -------------------------------------------------------------------------------------------------
@@ -290,7 +292,8 @@ class RemoteWorkers:
         """Prepare the start of the job: it needs a worker 0, which in turn may need the checkpoint's files."""
         if roster.has_started:
             self.files = []
-        plan, placed = self._plan, self.placed
+        plan = self._plan
+        placed = self.placed
         if plan is None or not plan.is_elastic or not roster.awaits_start:
             return
         if plan.local_workers or not placed or 0 in placed or 0 in self.reserved:
@@ -365,7 +368,8 @@ class RemoteWorkers:
                 worker.release(JoinAssignment(code=code))
 
     def _start(self, worker: RemoteWorker, text: str = "") -> None:
-        plan, rank = self._plan, worker.rank
+        plan = self._plan
+        rank = worker.rank
         assert plan is not None and rank is not None
         self.states[rank] = CommandState.STARTING
         files = []

@@ -74,7 +74,8 @@ class Logins:
 
     def __init__(self, timeout: float, join_timeout: float) -> None:
         self.attempts: dict[str, Attempts] = {}
-        self._timeout, self._join_timeout = timeout, join_timeout
+        self._timeout = timeout
+        self._join_timeout = join_timeout
         self._had_terminal: dict[str, bool] = {}  # in its latest successful login
         self._had_worker: set[str] = set()
         self._needed_prompt: set[str] = set()
@@ -89,7 +90,8 @@ class Logins:
             attempts = self.attempts[host]
             prompts = has_terminal and self._may_need_prompt(host)
             if now >= attempts.due and self._has_room(host, prompts, hosts):
-                attempts.prompts, attempts.is_in_progress = prompts, True
+                attempts.prompts = prompts
+                attempts.is_in_progress = True
                 attempts.deadline = min(attempts.deadline, now + attempts.patience)  # waiting in line is not counted
                 started.append(host)
         return started

@@ -31,13 +31,16 @@ class Connections:
     """
 
     def __init__(self, login: Login, timeout: float, join_timeout: float) -> None:
-        self._login, self._logins = login, Logins(timeout, join_timeout)
-        self._timeout, self._join_timeout = timeout, join_timeout
+        self._login = login
+        self._logins = Logins(timeout, join_timeout)
+        self._timeout = timeout
+        self._join_timeout = join_timeout
         self._sessions: dict[str, Session] = {}
         self._shown: defaultdict[str, set[bytes]] = defaultdict(set)
         self._terminal_modes: list[Any] | None = None  # from before a login that may still be prompting
         self._news: list[str] = []
-        self.selector, self._mark = selectors.DefaultSelector(), new_job()
+        self.selector = selectors.DefaultSelector()
+        self._mark = new_job()
         try:
             self._guard = guard.Guard(self._mark)
         except OSError as error:
@@ -60,7 +63,8 @@ class Connections:
 
     def take_news(self) -> list[str]:
         """Return the lines for the user since the last call."""
-        news, self._news = self._news, []
+        news = self._news
+        self._news = []
         return news
 
     def poll(self, now: float) -> dict[str, str]:
@@ -86,7 +90,8 @@ class Connections:
         waiting = [host for host in hosts if host not in self._sessions]
         if not waiting:
             return {}
-        failures, modes = {}, _terminal_modes()
+        failures = {}
+        modes = _terminal_modes()
         for host in self._logins.start(waiting, now, has_terminal=modes is not None):
             prompts = self._logins.attempts[host].prompts
             environment = {**os.environ, guard.REMOTE_MARK: self._mark}
@@ -148,7 +153,8 @@ class Connections:
         if session.problem or 0 <= code < SSH_FAILED:
             cause = Cause.OTHER
         elif session.is_logged_in:  # an earlier line may tell of a mistyped password
-            cause, line = Cause.DROPPED, cause_of(list(session.errors)[-1:])[1]
+            cause = Cause.DROPPED
+            line = cause_of(list(session.errors)[-1:])[1]
         if self._logins.failed(host, cause, now, has_terminal=_terminal_modes() is not None):
             if cause.is_drop and attempts.failures == 1:
                 self._news.append(f"{host} dropped the ssh connection; retrying for up to {attempts.patience:g} s")

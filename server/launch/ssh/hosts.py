@@ -184,7 +184,8 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
         raise ValueError(f"is not a host. Write {_FORMS}; {_PORTS.format('PORT')}")
     slots = _slots(words)
     if found["number"]:
-        number, name = int(found["number"]), address.rpartition(":")[0]
+        number = int(found["number"])
+        name = address.rpartition(":")[0]
         if slots is not None:
             raise ValueError(f"gives the slots twice. If {number} is a port, {_PORTS.format(number)}")
         if in_file and (number in _SMALL_PORTS or number > _MOST_SLOTS_AFTER_COLON):

@@ -71,12 +71,14 @@ class Login:
         """Return the ssh command. `port`: that of the launcher's gateway."""
         interval = math.ceil(self.silence_limit / 8)
         options = [
-            "RemoteCommand=none", "ControlMaster=no",  # a master connection would outlive the job
-            f"ServerAliveInterval={interval}", f"ServerAliveCountMax={math.ceil(self.silence_limit / interval)}",
+            "RemoteCommand=none",
+            "ControlMaster=no",  # a master connection would outlive the job
+            f"ServerAliveInterval={interval}",
+            f"ServerAliveCountMax={math.ceil(self.silence_limit / interval)}",
             "ExitOnForwardFailure=no",  # the user's own forwardings fail if another connection has them
             "LogLevel=INFO",  # at which ssh says why it failed, and which port sshd chose
             *([] if may_prompt else ["BatchMode=yes"]),
-        ]  # fmt: skip
+        ]
         forwarding = []
         if self.forwards:
             options += ["ControlPath=none", "ClearAllForwardings=no"]  # an existing master would keep the forwarding

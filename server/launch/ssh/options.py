@@ -27,7 +27,8 @@ _FORWARDED = ("KVSTORE_KERNELS", "KVSTORE_THREADS", ENVIRONMENT["transport"], "P
 
 def placement_of(options: Mapping[str, Any]) -> Placement | None:
     """Return where the workers run; None if no hosts are given. Raises ConfigError: the options do not fit."""
-    hosts, hostfile = options["hosts"], options["hostfile"]
+    hosts = options["hosts"]
+    hostfile = options["hostfile"]
     if not hosts and hostfile is None:
         for name in ("ssh_command", "remote_python", "remote_dir"):
             if options[name] is not None:
@@ -62,10 +63,13 @@ def ssh_workers(options: Mapping[str, Any], slots: Sequence[Slot], config: Confi
     forwarded |= environment_of(transport=options["transport"]) | variables(options["env"], os.environ)
     forwarded |= plan.worker_env
     login = Login(
-        ssh=_ssh_command(options["ssh_command"] or "ssh"), python=options["remote_python"] or sys.executable,
-        directory=options["remote_dir"] or _working_directory(), python_path=forwarded.get("PYTHONPATH", ""),
-        forwards=tunnels(options), silence_limit=silence_limit(config),
-    )  # fmt: skip
+        ssh=_ssh_command(options["ssh_command"] or "ssh"),
+        python=options["remote_python"] or sys.executable,
+        directory=options["remote_dir"] or _working_directory(),
+        python_path=forwarded.get("PYTHONPATH", ""),
+        forwards=tunnels(options),
+        silence_limit=silence_limit(config),
+    )
     return SshWorkers(slots, login, forwarded, config.timeout, config.join_timeout or float(JOIN_TIMEOUT))
 
 

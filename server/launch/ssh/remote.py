@@ -31,7 +31,8 @@ def main() -> None:
     with caught_signals() as caught:
         _send(f"{READY}{__version__}\n".encode())
         joins: list[threading.Thread] = []
-        task, unread = None, b""
+        task = None
+        unread = b""
         while data := _receive(task.silence_limit if task else None):
             *lines, unread = (unread + data).split(b"\n")
             for line in filter(None, lines):
@@ -61,8 +62,10 @@ def _run_join(task: Task) -> None:
     try:
         process = subprocess.Popen(
             [sys.executable, "-m", "kvstore.server.launch.ssh.remote_join"],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-        )  # fmt: skip
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
     except OSError as error:
         _send(Frame(task.rank, ERR, f"gradkv: cannot start a process: {error}\n".encode()).encode())
         _send(Frame(task.rank, EXIT, b"1").encode())

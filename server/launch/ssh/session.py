@@ -87,17 +87,24 @@ class Session:
 
     def __init__(self, argv: Sequence[str], environment: Mapping[str, str], script: str, prompts: bool) -> None:
         """Raises OSError."""
-        self.prompts, self.started = prompts, time.monotonic()
+        self.prompts = prompts
+        self.started = time.monotonic()
         self.is_logged_in = self.is_ready = self.has_task = False
-        self.port, self.problem = 0, ""
+        self.port = 0
+        self.problem = ""
         self.errors: deque[str] = deque(maxlen=20)
         # Blocked as well as ignored, because ssh installs handlers when it prompts or uses a ControlMaster.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
         try:
             self.process = subprocess.Popen(
-                [*_IGNORING_STOP_SIGNALS, *argv], env=environment, start_new_session=not prompts,
-                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0,
-            )  # fmt: skip
+                [*_IGNORING_STOP_SIGNALS, *argv],
+                env=environment,
+                start_new_session=not prompts,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                bufsize=0,
+            )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         self._input: queue.SimpleQueue[bytes] = queue.SimpleQueue()

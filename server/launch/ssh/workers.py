@@ -67,7 +67,8 @@ class SshWorkers:
         self, slots: Sequence[Slot], login: Login, variables: Mapping[str, str], timeout: float, join_timeout: float
     ) -> None:
         self._workers = {slot.rank: _Worker(slot) for slot in slots}
-        self._login, self._variables = login, dict(variables)
+        self._login = login
+        self._variables = dict(variables)
         self._join_timeout = join_timeout
         self._sinks: Sequence[Sink] = ()
         self._roster = RosterView()  # for `close`, which is called after the job
@@ -83,7 +84,8 @@ class SshWorkers:
 
     def open(self, supervision: Supervision, out: Sink, err: Sink) -> None:
         """The job starts, perhaps again. Unless it is elastic, it needs all its workers."""
-        self._sinks, self._is_elastic = (out, err), supervision.plan.is_elastic
+        self._sinks = (out, err)
+        self._is_elastic = supervision.plan.is_elastic
         supervision.remote.over_ssh = True
         for worker in self._workers.values():
             if not self._is_elastic:
@@ -107,7 +109,8 @@ class SshWorkers:
             if self._is_elastic:  # also while it restarts, since it will not ask for this worker then
                 is_missed = not worker.is_done and (not supervision.is_stopped or supervision.restarts_job)
                 if channel.code == 0 and supervision.roster.has_finished:  # it was dismissed, since it came too late
-                    worker.is_done, is_missed = True, False
+                    worker.is_done = True
+                    is_missed = False
             else:
                 is_missed = _is_needed(worker, supervision) and rank not in supervision.finished_ranks
             if is_missed:
@@ -125,8 +128,10 @@ class SshWorkers:
         if exit.ssh_rank not in self._workers:
             return []
         worker = self._workers[exit.ssh_rank]
-        worker.rank, worker.is_done = exit.process.rank, True
-        text, state = f"{worker} {exit.cause}", supervision.roster.state_of(exit.process.rank)
+        worker.rank = exit.process.rank
+        worker.is_done = True
+        text = f"{worker} {exit.cause}"
+        state = supervision.roster.state_of(exit.process.rank)
         if exit.code != 0:
             return self._fail(worker, supervision, text, exit.code, now, state)
         if self._is_elastic and state == SlotState.JOINING:
@@ -168,7 +173,8 @@ class SshWorkers:
         join = remote.started_by_ssh(worker.slot.rank)
         if join is None:
             return
-        worker.has_joined, worker.rank = True, join.rank
+        worker.has_joined = True
+        worker.rank = join.rank
         self._connections.joined(worker.slot.destination)
         if join.rank is not None:
             worker.had_rank = True
@@ -204,11 +210,18 @@ class SshWorkers:
         settings = plan.environment(Process(Role.WORKER, 0), plan.public.dialed_port, os.environ)
         progress = environment_of(progress="bar") if self._sinks[1].colour else {}
         return Task(
-            token=write_token(settings | {ENVIRONMENT["root_uri"]: plan.public.host}), command=list(plan.command),
-            rank=slot.rank, local_rank=slot.local_rank, local_workers=slot.local_workers, forwarded_port=port,
-            gpus_per_worker=plan.gpus.per_worker, variables=self._variables,
-            defaults={"PYTHONUNBUFFERED": "1", **progress}, silence_limit=self._login.silence_limit, grace=plan.grace,
-        )  # fmt: skip
+            token=write_token(settings | {ENVIRONMENT["root_uri"]: plan.public.host}),
+            command=list(plan.command),
+            rank=slot.rank,
+            local_rank=slot.local_rank,
+            local_workers=slot.local_workers,
+            forwarded_port=port,
+            gpus_per_worker=plan.gpus.per_worker,
+            variables=self._variables,
+            defaults={"PYTHONUNBUFFERED": "1", **progress},
+            silence_limit=self._login.silence_limit,
+            grace=plan.grace,
+        )
 
     def _ended(
         self, worker: _Worker, channel: Channel, code: int, supervision: Supervision, now: float
@@ -233,15 +246,18 @@ class SshWorkers:
         if not worker.has_joined:  # nothing is lost yet, and `Logins` limits the attempts
             worker.is_due = True
             return []
-        text, remedy = f"lost the ssh connection to {worker}", f"reconnecting for up to {self._join_timeout:g} s"
+        text = f"lost the ssh connection to {worker}"
+        remedy = f"reconnecting for up to {self._join_timeout:g} s"
         if code < 0:
-            text, remedy = f"lost {worker}: {_killed(code)}", "starting it again"
+            text = f"lost {worker}: {_killed(code)}"
+            remedy = "starting it again"
         if self._is_elastic:
             if rank in supervision.roster.workers(SlotState.LEFT):  # its script may not have saved the model
                 return self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LEFT)
         elif worker.reconnects >= supervision.plan.restarts:
             return [*gone, *self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LOST)]
-        worker.reconnects, worker.is_due = worker.reconnects + 1, True
+        worker.reconnects = worker.reconnects + 1
+        worker.is_due = True
         return [*gone, Say(f"{text}; {remedy}")]
 
     def _fail(
@@ -249,7 +265,8 @@ class SshWorkers:
     ) -> list[Action]:
         """Stop the job, unless it can continue without this worker. `state`: the worker's `SlotState`."""
         worker.is_done = True
-        plan, code = supervision.plan, shell_code(code)
+        plan = supervision.plan
+        code = shell_code(code)
         if state == SlotState.LEFT:
             supervision.fail_at_end(text, code)
             return []

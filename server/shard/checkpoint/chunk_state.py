@@ -37,9 +37,14 @@ def read_state(sender: str, message: ReadState, chunk: StoredChunk) -> Send:
     if not message.values:
         arrays = {name: array for name, array in arrays.items() if name.startswith(OPTIMIZER)}
     state = State(
-        sequence=message.sequence, key=message.key, chunk=message.chunk, step=chunk.step, names=list(arrays),
-        dtypes=[array.dtype.name for array in arrays.values()], round=chunk.round,
-    )  # fmt: skip
+        sequence=message.sequence,
+        key=message.key,
+        chunk=message.chunk,
+        step=chunk.step,
+        names=list(arrays),
+        dtypes=[array.dtype.name for array in arrays.values()],
+        round=chunk.round,
+    )
     return Send(sender, state, [as_bytes_view(array) for array in arrays.values()])
 
 
@@ -95,8 +100,9 @@ def _check(message: WriteState, arrays: Arrays, chunk: StoredChunk, fresh: Array
         if array.dtype != like.dtype or array.size != like.size:
             raise CheckpointError(
                 f"key {message.key!r}, chunk {message.chunk}: {name} has {array.size} elements of {array.dtype}, "
-                f"expected {like.size} of {like.dtype}", key=message.key,
-            )  # fmt: skip
+                f"expected {like.size} of {like.dtype}",
+                key=message.key,
+            )
 
 
 def _fresh_state(

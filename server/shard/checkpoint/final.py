@@ -59,5 +59,6 @@ class FinalWriter:
     def _take_blocks(self, message: WriteFinal) -> list[bytes]:
         if message.name != self._pack or len(self._blocks) != message.number:
             raise CheckpointError("another worker has begun to send the model meanwhile")
-        blocks, self._blocks = self._blocks, {}
+        blocks = self._blocks
+        self._blocks = {}
         return [blocks[number] for number in sorted(blocks)]

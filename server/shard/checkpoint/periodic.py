@@ -61,7 +61,8 @@ class PartWriter:
         self.user_state: UserState = {}
         """The user's state that came with the last checkpoint, which the server reports in its status."""
         self._submit = submit
-        self._earlier_jobs, self._upload_rate = earlier_jobs, upload_rate
+        self._earlier_jobs = earlier_jobs
+        self._upload_rate = upload_rate
         self._part: _Part | None = None
         self._wanted_rounds: deque[int] = deque(maxlen=4)
         """One worker may ask for a checkpoint before the leader has had it taken."""

@@ -38,13 +38,15 @@ class RowRound(Aggregate):
         super().__init__(table.template.dtype)
         self.ids: Array = np.empty(0, np.int64)
         """The union of the pushed row numbers, set by `finish`."""
-        self._template, self._rows = table.template, table.rows
+        self._template = table.template
+        self._rows = table.rows
         self.pushes: dict[int, Rows] = {}
         self._pieces: dict[int, dict[int, Rows]] = {}
 
     def add_piece(self, rank: int, entry: PushEntry, frame: Frame) -> Rows:
         """Check and keep one piece of a push, and return it. Raises PayloadError."""
-        piece, count = entry.meta.get("piece", 0), entry.meta.get("pieces", 1)
+        piece = entry.meta.get("piece", 0)
+        count = entry.meta.get("pieces", 1)
         if entry.codec != ROWS or entry.whole:
             raise PayloadError(f"key {entry.key!r} is row-sparse, but was pushed as {entry.codec!r}", key=entry.key)
         if not (isinstance(piece, int) and isinstance(count, int) and 0 <= piece < count):
@@ -82,7 +84,8 @@ class RowChunk(StoredChunk):
 
     def __init__(self, entry: AssignEntry, sequence: int, num_servers: int, chunk_elements: int) -> None:
         """Make a part of zeros. Raises ProtocolError, or ServerError if there is not enough memory."""
-        key, parts = entry.key, 1 if entry.on_one_server else num_servers
+        key = entry.key
+        parts = 1 if entry.on_one_server else num_servers
         fits = entry.shape and entry.shape[0] <= MOST_ROWS and 0 < width_of(entry.shape) <= chunk_elements
         if not fits or entry.chunk >= parts:
             raise ProtocolError(f"row-sparse key {key!r} of shape {entry.shape} has no part {entry.chunk}", key=key)

@@ -33,18 +33,24 @@ def with_ids(entries: Sequence[ChunkEntry], frames: Sequence[Frame]) -> list[tup
 
 
 def read_rows(sender: str, message: ReadRows, chunk: StoredChunk) -> Send:
-    part, name = _row_chunk(chunk), message.name
+    part = _row_chunk(chunk)
+    name = message.name
     state = State(
-        sequence=message.sequence, key=message.key, chunk=message.chunk, step=chunk.step, names=[name],
+        sequence=message.sequence,
+        key=message.key,
+        chunk=message.chunk,
+        step=chunk.step,
+        names=[name],
         dtypes=[part.dtype_of(name).name],
-    )  # fmt: skip
+    )
     return Send(sender, state, [as_bytes_view(part.table.read(part.row_range(message.start, message.count), name))])
 
 
 def write_rows(message: WriteRows, frames: Sequence[Frame], chunk: StoredChunk) -> None:
     """Overwrite rows. Raises ProtocolError, PayloadError or ParameterError before anything changes."""
     part = _row_chunk(chunk)
-    table, seed = part.table, message.seed
+    table = part.table
+    seed = message.seed
     if len(frames) != (seed is None):
         raise ProtocolError(f"rows of key {chunk.key!r} arrived with {len(frames)} frames", key=chunk.key)
     if seed is not None:
@@ -55,7 +61,8 @@ def write_rows(message: WriteRows, frames: Sequence[Frame], chunk: StoredChunk) 
     elif message.by_ids:
         table.write(*rows_from_frame(frames[0], table.template, table.rows))
     else:
-        span, values = part.row_range(message.start, message.count), from_bytes(frames[0], part.dtype_of(message.name))
+        span = part.row_range(message.start, message.count)
+        values = from_bytes(frames[0], part.dtype_of(message.name))
         if values.size != message.count * table.width:
             text = f"{message.count} rows of key {chunk.key!r} arrived with {values.size} elements"
             raise ProtocolError(text, key=chunk.key)

@@ -58,7 +58,8 @@ class JobAverage:
         """
         ignored: set[str] = set()
         if isinstance(model, nn.parallel.DistributedDataParallel):
-            ignored, model = set(model.parameters_to_ignore), model.module
+            ignored = set(model.parameters_to_ignore)
+            model = model.module
         job.join()
         job.local.run_on_all_ranks(partial(_check_store, job))
         self._job = job
@@ -115,7 +116,8 @@ class JobAverage:
         flags = self._everyone.all_gather_tensor(torch.from_numpy(has_gradient))
         next(flags)  # they are in flight together with the gradients
 
-        dense, missing = {}, set()
+        dense = {}
+        missing = set()
         for name, parameter in parameters.items():
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
@@ -166,8 +168,9 @@ class JobAverage:
                 "after %d steps the weights of rank %d differ from those of rank 0, although their gradients are "
                 "equal, so the machines train different models. Give all the same optimizer, learning rate, schedule "
                 "and checkpoint; none of these may depend on the number of processes of one machine",
-                self._steps - 1, apart[0],
-            )  # fmt: skip
+                self._steps - 1,
+                apart[0],
+            )
 
     def _sample(self) -> list[float]:
         """Return some weights, the same in every call. They are finite, as JSON requires."""
@@ -233,7 +236,8 @@ def _batches(gradients: Mapping[str, Tensor]) -> Iterator[Sequence[str]]:
                 continue
             if batch and elements + gradient.numel() > BATCH_ELEMENTS:
                 yield batch
-                batch, elements = [], 0
+                batch = []
+                elements = 0
             batch.append(name)
             elements += gradient.numel()
         yield batch

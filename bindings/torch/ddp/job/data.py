@@ -37,7 +37,8 @@ def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any
     job.join()
     if not isinstance(loader, DataLoader):
         raise ConfigError(f"share_data needs a DataLoader, but got a {type(loader).__name__}: use one, {_OWN_SHARDS}")
-    dataset, is_stream = loader.dataset, isinstance(loader.dataset, IterableDataset)
+    dataset = loader.dataset
+    is_stream = isinstance(loader.dataset, IterableDataset)
     if not is_stream:
         shuffle = _shuffles(loader) or shuffle
     settings = {
@@ -60,7 +61,8 @@ def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any
 
 def _shuffles(loader: Any) -> bool:
     """Raises ConfigError unless the loader draws every sample once, in batches of one size."""
-    sampler, batch_sampler = loader.sampler, loader.batch_sampler
+    sampler = loader.sampler
+    batch_sampler = loader.batch_sampler
     if batch_sampler is not None and (type(batch_sampler) is not BatchSampler or loader.batch_size is None):
         sampler = batch_sampler
     elif isinstance(sampler, SequentialSampler):

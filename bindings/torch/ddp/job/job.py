@@ -200,7 +200,9 @@ class JobChannel(BaseChannel):
 
     def all_gather_tensor(self, message: Tensor) -> Steps[list[Tensor]]:
         """Return each process's message. The first step sends this machine's, and waits for no other machine."""
-        local, length, nothing = self._local, len(message), message[:0]
+        local = self._local
+        length = len(message)
+        nothing = message[:0]
         own = torch.cat(finish(local.exchange(0, [message] * local.size, [length] * local.size, length)))
         total = length * self.size
         gathered = nothing

@@ -114,7 +114,8 @@ class StoreChannel(BaseChannel):
 
         received = [own] * self.size
         for sender in self._peers:
-            is_common, length = headers[sender][0], headers[sender][1 + self.rank]
+            is_common = headers[sender][0]
+            length = headers[sender][1 + self.rank]
             table, start = (common, header_bytes) if is_common else (personal[self.rank], 0)
             data = np.concatenate([table.bytes_of(sender, tables[table]) for tables in pulled])
             received[sender] = torch.from_numpy(data[start : start + length]).to(own.device)

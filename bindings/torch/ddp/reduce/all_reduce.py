@@ -27,7 +27,8 @@ from torch import Tensor
 
 Pieces: TypeAlias = Sequence[Piece]
 
-_MOST_BYTES_PER_ELEMENT, _MOST_HEADER_BYTES = 8, 4096
+_MOST_BYTES_PER_ELEMENT = 8
+_MOST_HEADER_BYTES = 4096
 
 
 class Received(NamedTuple):
@@ -130,8 +131,11 @@ def _write(rails: Sequence[Received], coder: Coder) -> None:
 
 
 def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
-    rank, ranks = channel.rank, channel.size
-    first, second, most = channel.tag(), channel.tag(), _most_bytes(pieces)
+    rank = channel.rank
+    ranks = channel.size
+    first = channel.tag()
+    second = channel.tag()
+    most = _most_bytes(pieces)
     groups = by_owner(pieces, ranks)
     messages = coder.encode(groups)
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None

@@ -100,7 +100,8 @@ class BaseChannel(Group):
 
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
         """A text's beginning is sent together with its length, so short texts take only one round trip."""
-        beginning, rest = text[:_SHORT_TEXT_BYTES], text[_SHORT_TEXT_BYTES:]
+        beginning = text[:_SHORT_TEXT_BYTES]
+        rest = text[_SHORT_TEXT_BYTES:]
         messages = self._all_gather_padded(_LENGTH.pack(len(text)) + beginning, _LENGTH.size + _SHORT_TEXT_BYTES)
         lengths = [_LENGTH.unpack_from(message)[0] for message in messages]
         texts = [message[_LENGTH.size :] for message in messages]
@@ -209,7 +210,8 @@ class Channel(BaseChannel):
         return max(_SEGMENT_PER_SECOND * (self._round_trip or self.round_trip()), _LEAST_SEGMENT)
 
     def close(self) -> None:
-        backend, self.backend = self.backend, None
+        backend = self.backend
+        self.backend = None
         if self.device.type != "cpu" and not isinstance(backend, dist.ProcessGroup | None):
             backend.abort()
 

@@ -160,7 +160,8 @@ class DeviceCoder:
 
     def _mean(self, rails: Sequence[Received]) -> Tensor:
         """Return the mean of the rails' pieces, one rail after another."""
-        pieces, ranks = [piece for rail in rails for piece in rail.pieces], len(rails[0].messages)
+        pieces = [piece for rail in rails for piece in rail.pieces]
+        ranks = len(rails[0].messages)
         messages = [rail.messages[rank] for rank in range(ranks) for rail in rails]
         data, sizes = self._unpack([rail.pieces for rail in rails] * ranks, messages)
         batch = self._batches.get(pieces, self._flat.device)
@@ -179,7 +180,8 @@ class DeviceCoder:
         """Put the values of the pieces in their places: one operation for each run of adjacent pieces, mostly one."""
         parts = dict(zip((piece.start for piece in pieces), values.split([piece.n for piece in pieces]), strict=True))
         for start in sorted(parts):
-            run, end = [], start
+            run = []
+            end = start
             while end in parts:
                 run.append(parts.pop(end))
                 end += len(run[-1])
@@ -192,7 +194,8 @@ def least_segment(pieces: Pieces) -> int:
 
     What spills into a second slab takes as many launches as the first, however little it is.
     """
-    largest, padding = max((piece.n for piece in pieces), default=0), batching.SLAB // 32
+    largest = max((piece.n for piece in pieces), default=0)
+    padding = batching.SLAB // 32
     return max(batching.SLAB - largest - padding, batching.SLAB // 2)
 
 
@@ -204,7 +207,8 @@ def _slabs(rails: Sequence[Received]) -> Iterator[list[Received]]:
         n = sum(piece.n for piece in rail.pieces)
         if together and load + n > batching.SLAB:
             yield together
-            together, load = [], 0
+            together = []
+            load = 0
         together.append(rail)
         load += n
     yield together

@@ -104,7 +104,8 @@ class HostCoder:
         if not second:
             self._watch.look([prepared])
         chunk = encoder.encode_single(prepared)
-        data, nonfinite = chunk.payload.data, self._rank if prepared.nonfinite else -1
+        data = chunk.payload.data
+        nonfinite = self._rank if prepared.nonfinite else -1
         if prepared.nonfinite:
             codec = make_codec(piece.params)
             usual = codec.max_bytes(piece.n, encoder.dtype) if codec.fixed_payload_size else 0
@@ -133,7 +134,8 @@ def _check_fixed_size(piece: Piece, payload: Payload) -> None:
     codec = make_codec(piece.params)
     if not codec.fixed_payload_size:
         return
-    expected, meta_bytes = codec.max_bytes(piece.n, piece.gradient.dtype), len(msgspec.msgpack.encode(payload.meta))
+    expected = codec.max_bytes(piece.n, piece.gradient.dtype)
+    meta_bytes = len(msgspec.msgpack.encode(payload.meta))
     if payload.nbytes != expected or meta_bytes > FIXED_META_BYTES:
         raise ConfigError(
             f"the codec {piece.params.type!r} made {payload.nbytes} bytes of data and {meta_bytes} of meta for "

@@ -57,7 +57,8 @@ class Machine:
         for slab in segments(pieces, 1, batch.SLAB):
             shares = [[flat[p.start : p.start + p.n] for p in slab if p.rail == rank] for rank in ranks]
             sizes = [sum(part.nbytes for part in share) for share in shares]
-            own, sent = shares[self.local_rank], torch.cat([*itertools.chain(*shares)]).view(torch.uint8)
+            own = shares[self.local_rank]
+            sent = torch.cat([*itertools.chain(*shares)]).view(torch.uint8)
             received = self._sums.all_to_all(sent, sizes, [sizes[self.local_rank]] * len(ranks))()
             if own:
                 first, *others = received.to(flat.device).view(flat.dtype).view(len(ranks), -1).unbind()
@@ -77,7 +78,8 @@ class Machine:
 
     def mean_of_rows(self, name: str, total: Tensor) -> Steps[Tensor]:
         """Return the mean over all ranks, given the result of `sum_rows`. The first rail carries it."""
-        tag, parts = self.tag(), []
+        tag = self.tag()
+        parts = []
         if self.rail is not None and self.local_rank == 0:
             mean = yield from mean_of_rows(name, total, self.rail)
             parts = [part.cpu().reshape(-1).view(torch.uint8) for part in (mean.indices(), mean.values())]
@@ -119,7 +121,8 @@ class Machine:
             arrival.set_exception(error)
 
     def _gather(self, messages: Sequence[Tensor]) -> _Gathered:
-        channel, count = self._messages, len(self.layout.machines)
+        channel = self._messages
+        count = len(self.layout.machines)
         headers = channel.all_gather_numbers([len(messages), *map(len, messages), *[0] * (count - len(messages))])
         sizes = [header[1 : 1 + header[0]] for header in headers]
         own = torch.cat([*messages, torch.empty(0, dtype=torch.uint8)])

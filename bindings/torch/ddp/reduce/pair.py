@@ -30,7 +30,8 @@ class PairChannel(Channel):
 
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
         peer = 1 - self.rank
-        own, sent = messages[self.rank], messages[peer].cpu().contiguous()
+        own = messages[self.rank]
+        sent = messages[peer].cpu().contiguous()
         received = torch.empty(sizes[peer], dtype=torch.uint8, device="cpu")
         self.bytes_sent += sent.numel()
 

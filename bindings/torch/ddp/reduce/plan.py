@@ -113,9 +113,12 @@ class Plan:
             if name in self.entries and self.entries[name].shape != shape:
                 raise CheckpointError(
                     f"parameter {name!r} has shape {shape}, but {self.entries[name].shape} in the hook's state: "
-                    f"load a state that was saved with the same model and the same arguments of DDP", key=name,
-                )  # fmt: skip
-        pieces, start, total = [], 0, 0.0
+                    f"load a state that was saved with the same model and the same arguments of DDP",
+                    key=name,
+                )
+        pieces = []
+        start = 0
+        total = 0.0
         for gradient in gradients:
             entry = self.entries.setdefault(gradient.name, Entry(gradient.shape))
             if gradient.n and not entry.cuts:
@@ -139,7 +142,9 @@ class Plan:
 
     def _cut(self, gradient: Gradient, total: float) -> list[Cut]:
         """Cut a gradient that came with `total` bytes of others, and give each piece to the least loaded rank."""
-        codec, n, ranks = make_codec(self._params_for(gradient)), gradient.n, self.machines
+        codec = make_codec(self._params_for(gradient))
+        n = gradient.n
+        ranks = self.machines
         size = self._bytes(gradient)
         if codec.unit == "key":
             return [Cut(n, EVERY_RANK, _assign(self._gathered, size))]

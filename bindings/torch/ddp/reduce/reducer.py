@@ -250,7 +250,8 @@ class Reducer:
             self._machine.close(abort=True)
 
     def _compare(self, flat: Tensor, gradients: Sequence[Gradient], settings: Settings | None) -> Steps[None]:
-        channel, rail = self._open(), self._rail_channel()
+        channel = self._open()
+        rail = self._rail_channel()
         if settings:
             channel.check_settings("the gradient hook", settings)
             segment = 0
@@ -258,7 +259,8 @@ class Reducer:
                 segment = int(min(rail.segment_elements(), 2**30))
             on_devices, sizes = zip(*channel.all_gather_numbers([encodes_on_device(flat), segment]), strict=True)
             # The two coders frame their messages differently, so all ranks use the host's if one has to.
-            self._all_on_devices, self._segment = all(on_devices), max(sizes)
+            self._all_on_devices = all(on_devices)
+            self._segment = max(sizes)
         if self._fingerprints.wants(gradients):
             self._fingerprints.compare(channel, flat, gradients)
         yield None
@@ -272,10 +274,12 @@ class Reducer:
         coder: Coder
         machines = self._plan.machines
         if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
-            values, least = flat, least_segment(pieces)
+            values = flat
+            least = least_segment(pieces)
             coder = DeviceCoder(flat, self._memory, self._batches, self._sender, machines)
         else:
-            values, least = flat.cpu(), self._segment
+            values = flat.cpu()
+            least = self._segment
             self._warm_up()
             coder = HostCoder(values, self._memory, self._policy.watch, self._sender, machines)
         cut = segments(pieces, machines, least * self._layout.rails)

@@ -34,7 +34,8 @@ from torch import Tensor
 VERSION = 2
 UNSENT = ("residual", "momentum")
 """The parts of the memory that another layout takes over. They are linear in the gradients."""
-_MEAN, _WHOLE = "/mean", "/whole"
+_MEAN = "/mean"
+_WHOLE = "/whole"
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -151,8 +152,9 @@ class Saved(msgspec.Struct):
             raise CheckpointError(
                 f"the hook's state holds the residuals of rank {self.rank} of {self.world_size}, but this is rank "
                 f"{rank} of {world_size}: with the codec {self.codec!r} each rank has to save and load its own state. "
-                f"To drop the residuals, set state['memory'] = {{}}", rank=rank,
-            )  # fmt: skip
+                f"To drop the residuals, set state['memory'] = {{}}",
+                rank=rank,
+            )
 
     def restore(self, rank: int, layout: Layout) -> tuple[dict[str, Entry], Memory]:
         """Return the plan's entries and the memory for this rank. Raises as `check_owner`."""
@@ -171,7 +173,8 @@ class Saved(msgspec.Struct):
         whole = {key: parts for key, parts in arrays.items() if key.endswith(_WHOLE)}
         factors = {"": 1 / self.layout.weight, _MEAN: self.world_size}
         for name, found in self.parameters.items():
-            n, start = math.prod(found.shape), 0
+            n = math.prod(found.shape)
+            start = 0
             for place, cut in enumerate(found.cuts):
                 for (suffix, factor), part in itertools.product(factors.items(), UNSENT):
                     if (values := arrays.get(f"{name}/{place}{suffix}", {}).get(part)) is not None:

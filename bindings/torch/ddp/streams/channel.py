@@ -71,7 +71,8 @@ class StreamChannel(BaseChannel):
     def exchange(
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
     ) -> Steps[list[Tensor]]:
-        own, arrival = messages[self.rank], self._send(tag, messages, most)
+        own = messages[self.rank]
+        arrival = self._send(tag, messages, most)
         del messages
         yield arrival
         received = {peer: torch.from_numpy(np.frombuffer(data, np.uint8)) for peer, data in arrival.result().items()}

@@ -80,7 +80,8 @@ class Mailbox:
 
     def sent(self, peer: int, count: int, now: float) -> None:
         """Note that the first `count` bytes of `unsent` were written."""
-        unsent, self._progress = self._streams[peer].unsent, now
+        unsent = self._streams[peer].unsent
+        self._progress = now
         tag, part = unsent.popleft()
         if count < len(part):
             unsent.appendleft((tag, part[count:]))
@@ -89,7 +90,8 @@ class Mailbox:
             self._settle(tag)
 
     def received(self, peer: int, data: bytes | memoryview, now: float) -> None:
-        stream, self._progress = self._streams[peer], now
+        stream = self._streams[peer]
+        self._progress = now
         stream.incomplete += data
         while len(stream.incomplete) >= HEADER.size:
             tag, length = HEADER.unpack_from(stream.incomplete)
@@ -121,7 +123,8 @@ class Mailbox:
 
     def take_outcomes(self) -> dict[int, Outcome]:
         """Return the exchanges that have ended since the last call, by tag."""
-        outcomes, self._outcomes = self._outcomes, {}
+        outcomes = self._outcomes
+        self._outcomes = {}
         return outcomes
 
     def _settle(self, tag: int) -> None:

@@ -163,7 +163,8 @@ class FinalModel:
         """
         sent: dict[str, set[str]] | None = None
         for is_first_pass in (True, False):
-            earlier, sent = sent, None
+            earlier = sent
+            sent = None
             with _logging_failure():
                 contents = self._floor_contents(is_first_pass)
                 names = {path: set(tensors) for path, tensors in contents.items() if not isinstance(tensors, str)}
@@ -224,7 +225,8 @@ class FinalModel:
         """Save the model under TMPDIR, unless the script has saved it. Return whether `sender` has uploaded it."""
         replica = self._layout.replica
         with ExitStack() as stack, _logging_failure(sender):
-            files, source = self.script_saves.files_of_present_model(), _OF_SCRIPT
+            files = self.script_saves.files_of_present_model()
+            source = _OF_SCRIPT
             if not replica.leader_value(bool(files) and self.registered is None):
                 try:
                     make = partial(tempfile.TemporaryDirectory, prefix="gradkv-model-", ignore_cleanup_errors=True)

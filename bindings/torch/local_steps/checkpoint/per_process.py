@@ -75,7 +75,8 @@ class PerProcess:
         self._replica = replica
         self._requests = requests
         self._sharded = sharded
-        self._collect, self._distribute = f"collect {name}", f"distribute {name}"
+        self._collect = f"collect {name}"
+        self._distribute = f"distribute {name}"
         self._states: list[NDArray] = []
         """The serialized state of each process by position, in the leader and during a request."""
         requests.add(self._collect, self._send_own)
@@ -87,7 +88,8 @@ class PerProcess:
             self._requests.run(self._collect)
         except CheckpointError as error:
             log.warning("the checkpoint will lack the state of %s: %s", type(self.own).__name__, error)
-        states, self._states = self._states, []
+        states = self._states
+        self._states = []
         processes = [torch.from_numpy(state) for state in states]
         return {"processes": processes, "sharded": self._sharded, PER_PROCESS_OF: self.stands_for}
 

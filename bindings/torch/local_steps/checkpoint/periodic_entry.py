@@ -37,5 +37,6 @@ class PeriodicEntry:
         if self._link.is_closed or not self._link.requests.are_served:
             return None
         self._link.requests.run(self._name)
-        collected, self._collected = self._collected, None
+        collected = self._collected
+        self._collected = None
         return collected

@@ -79,7 +79,8 @@ class ReplicaCheckpoints:
         return selected
 
     def _register_with_worker(self, objects: Sequence[Any], is_excluded_state: bool) -> None:
-        replica, worker = self._layout.replica, self._link.worker
+        replica = self._layout.replica
+        worker = self._link.worker
         if self._layout.has_followers:
             objects = [self._for_leader(stateful) for stateful in objects]
         self._link.run(lambda worker: worker.checkpoints.register(objects, is_excluded_state))
@@ -94,7 +95,8 @@ class ReplicaCheckpoints:
         if not per_process.needs_all_processes(stateful, self._parameters):
             return stateful
         self._per_process += 1
-        name, layout = f"registered {self._per_process}", self._layout
+        name = f"registered {self._per_process}"
+        layout = self._layout
         return per_process.PerProcess(stateful, name, layout.replica, self._link.requests, layout.gathers_shards)
 
 

@@ -83,8 +83,13 @@ class _Participant:
         device: torch.device,
     ) -> None:
         """`retentions` is by directory, and lasts from one checkpoint to the next. Only workers use it."""
-        self._layout, self._replica, self._worker, self._parameters = layout, layout.replica, link.worker, parameters
-        self._link, self._retentions, self._device = link, retentions, device
+        self._layout = layout
+        self._replica = layout.replica
+        self._worker = link.worker
+        self._parameters = parameters
+        self._link = link
+        self._retentions = retentions
+        self._device = device
         # Files that were written without `exclude` have the excluded buffers in this entry.
         self._objects = {BUFFERS: NamedTensors(partial(shared_buffers, parameters), parameters.excluded)}
         self._objects |= {f"holder {number}": stateful for number, stateful in enumerate(objects)}
@@ -108,7 +113,8 @@ class CheckpointWriter(_Participant):
     def save(self, directory: Path, strict: bool) -> None:
         """Wait for no other replica. Raises CheckpointError in all processes of this one if one cannot write."""
         self._replica.barrier("save_checkpoint")
-        worker, directory = self._worker, directory.absolute()
+        worker = self._worker
+        directory = directory.absolute()
         try:
             retention = self._remove_unneeded(directory)
             self._write(directory)
@@ -162,7 +168,8 @@ class CheckpointWriter(_Participant):
         """No file gets its name before all processes of the replica have written theirs."""
         self._replica.run_on_all_ranks(partial(_make_directory, directory))
         own = self._file(directory)
-        new_own, new_outer = staged(own), staged(own.with_suffix(f".{OUTER}"))
+        new_own = staged(own)
+        new_outer = staged(own.with_suffix(f".{OUTER}"))
 
         def commit() -> None:
             if self._worker is not None and self._layout.index == 0:
@@ -195,7 +202,8 @@ class CheckpointWriter(_Participant):
         return worker.checkpoints.checkpoint_id(progress)
 
     def _write_own_file(self, own: Path, outer: Path, checkpoint_id: str) -> None:
-        layout, worker = self._layout, self._worker
+        layout = self._layout
+        worker = self._worker
         for name, stateful in self._objects.items():
             if self._is_in_leader(stateful):
                 continue
@@ -248,7 +256,8 @@ class CheckpointReader(_Participant):
         self._run_on_all_replicas(self._read_metadata)
         metadata = self._replica.run_on_all_ranks(self._broadcast_metadata)[self._layout.worker_position]
         self._metadata = msgspec.convert(metadata, Metadata)
-        saved, now = self._metadata.replicas, self._layout.count
+        saved = self._metadata.replicas
+        now = self._layout.count
         if saved != now:
             self._fallback_reason = f"the checkpoint has {saved} replicas, and this job has {now}"
         if not self._metadata.outer_summary:
@@ -283,7 +292,9 @@ class CheckpointReader(_Participant):
         A process that has no file of it takes today's name, so that reading the file says what is wrong. Unless
         `strict`, replica 0 may take the files that its machine has saved as another replica.
         """
-        directory, index, worker = self._directory, self._layout.index, self._worker
+        directory = self._directory
+        index = self._layout.index
+        worker = self._worker
         if index == 0 and not strict:
             index = self._replica.leader_value(min(replicas_in(directory, self._replica.position), default=0))
         found = saved_by(directory, index, self._replica.position)
@@ -328,7 +339,8 @@ class CheckpointReader(_Participant):
             return
         self._metadata = metadata_of(read_header(self._own_file), self._own_file)
         self._metadata.trained_names = self._metadata.trained_names or self._worker.trained_names  # gradkv 0.6 lacks it
-        saved, now = self._metadata.replica_size if self._metadata.sharded else 1, self._layout.shards
+        saved = self._metadata.replica_size if self._metadata.sharded else 1
+        now = self._layout.shards
         if saved != now:
             reason = (
                 f"{self._directory} has the model in {saved} shards, and this job has {now}: shard and launch it as "
@@ -400,8 +412,9 @@ class CheckpointReader(_Participant):
         if saved != given:
             raise CheckpointError(
                 f"{file} has the state of {saved} objects, such as an optimizer, but {given} were given: pass the same "
-                "objects as when saving", path=str(file),
-            )  # fmt: skip
+                "objects as when saving",
+                path=str(file),
+            )
 
     def _adopt_first_replica(self) -> None:
         """Put replica 0's state into `_own`. A worker that can read that replica's file downloads nothing."""
@@ -443,8 +456,10 @@ class CheckpointReader(_Participant):
         elif self._parameters.excluded:
             log.warning(
                 "rank %d keeps the current values of its excluded parameters, such as %r: they were not loaded from %s",
-                self._layout.rank, next(iter(self._parameters.excluded)), file,
-            )  # fmt: skip
+                self._layout.rank,
+                next(iter(self._parameters.excluded)),
+                file,
+            )
 
     def _restore_worker(self, worker: Worker) -> None:
         """Load the servers' state, and then the worker's weights and step count."""
@@ -452,7 +467,8 @@ class CheckpointReader(_Participant):
         if not self._metadata.outer_summary:
             worker.checkpoints.restart_from(progress, self._metadata.user_state, worker.restart)
             return
-        store, retired = worker.kvstore, worker.engine.release_keys()
+        store = worker.kvstore
+        retired = worker.engine.release_keys()
         needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
         store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
         worker.checkpoints.restore_user_state(self._metadata.user_state)

@@ -49,7 +49,8 @@ class WatchedWeights:
 
     def have_changed(self) -> bool:
         for name, current in fingerprints_on_host(self._tensors).items():
-            initial, dtypes = self._initial.get(name, current), {self._dtypes[name], self._tensors[name].dtype}
+            initial = self._initial.get(name, current)
+            dtypes = {self._dtypes[name], self._tensors[name].dtype}
             tolerance = max(map(rounding_of, dtypes)) if len(dtypes) > 1 else ROUNDING
             if current.shape != initial.shape or (current - initial).norm() > 2 * tolerance * initial.norm():
                 return True
@@ -57,4 +58,5 @@ class WatchedWeights:
 
     def close(self) -> None:
         """Compare for the last time, so that the model can be freed."""
-        self._have_changed, self._tensors = self.have_changed(), {}
+        self._have_changed = self.have_changed()
+        self._tensors = {}

@@ -155,7 +155,8 @@ class WorkerCheckpoints:
         self.has_loaded_state = True
 
     def _progress_at_last_round(self, checkpoint: Checkpoint) -> dict[str, Any]:
-        store, names = self._store, list(self._parameters.tensors)
+        store = self._store
+        names = list(self._parameters.tensors)
         pulled = zip(names, store.pull(names), strict=True)
         weights = with_unsent_progress({name: host_view(one, name) for name, one in pulled}, checkpoint.registered)
         return {

@@ -31,9 +31,9 @@ _EPOCHS_KEPT = 3
 
 class Batches:
     """Attributes:
-        size: the number of batches in the first epoch. Later epochs are cut, or filled from their start, to match it.
-        checksum: of the first epoch's batches.
-    """  # fmt: skip
+    size: the number of batches in the first epoch. Later epochs are cut, or filled from their start, to match it.
+    checksum: of the first epoch's batches.
+    """
 
     def __init__(self, loader: DataLoader[Any], seed: int) -> None:
         """Raises ParameterError if the loader's batches cannot be shared."""
@@ -112,7 +112,8 @@ class DivisibleBatches(Batches):
         self._own_size = own.batch_size
 
     def read(self, positions: Iterator[tuple[int, int]], begun: Fraction) -> Iterator[Any]:
-        batches, job_size = super().read(positions, begun), self.size.parts
+        batches = super().read(positions, begun)
+        job_size = self.size.parts
         if self._own_size == job_size:
             return batches
         filled = (islice(cycle(batch), job_size) for batch in batches)  # an epoch's last batch may be short

@@ -39,7 +39,10 @@ class Passes:
     """
 
     def __init__(self, loader: SharedLoader, settings: DataSettings, samples: Samples, link: WorkerLink) -> None:
-        self._loader, self._settings, self._samples, self._link = loader, settings, samples, link
+        self._loader = loader
+        self._settings = settings
+        self._samples = samples
+        self._link = link
         self.limits = samples.limits
         self.drives_schedule = self.may_skip = False
         self._announced: int | None = None
@@ -55,7 +58,8 @@ class Passes:
 
     def length(self) -> int:
         """See `SharedLoader.__len__`."""
-        loader, epochs = self._loader, self._settings.epochs
+        loader = self._loader
+        epochs = self._settings.epochs
         steps = math.ceil(loader.total_steps / (epochs or 1))
         if not loader.steps_taken:
             if epochs is not None and self.drives_schedule and self._may_vary:
@@ -88,7 +92,9 @@ class Passes:
         if loader.is_done:
             self._count_empty_pass()
             return END_OF_PASS
-        self._until_epoch, self._in_pass, self._in_step = self._end_of_pass(), 0, 0
+        self._until_epoch = self._end_of_pass()
+        self._in_pass = 0
+        self._in_step = 0
         # With fixed shares, a resumed pass is shorter only as it would be without gradkv.
         self._is_rest_of_pass = self._link.steps > 0 and not (loader.steps_taken or self._may_vary)
         batches = loader.batches(self._until_epoch)
@@ -104,7 +110,8 @@ class Passes:
         return END_OF_PASS
 
     def _end_of_pass(self) -> float:
-        epoch, epochs = math.floor(self._loader.epoch), self._settings.epochs
+        epoch = math.floor(self._loader.epoch)
+        epochs = self._settings.epochs
         if self._follows_checkpoint and epochs is not None:
             # Scripts derive their first epoch in this way. If it is ahead of the job's, they make too few passes.
             epoch = max(epoch, self._link.steps // self._samples.steps_per_epoch_alone)
@@ -122,7 +129,9 @@ class Passes:
         Wherever it stops skipping, the next batches of the cycle are those of the first step. A loop that computes a
         loss from them, or skips more than any checkpoint explains, is dropping a bad batch instead, and needs new ones.
         """
-        loader, size, used = self._loader, self._loader.accumulation_steps, 0
+        loader = self._loader
+        size = self._loader.accumulation_steps
+        used = 0
         # The script's own count may be ahead of the job's, so allow a whole pass.
         longest_pass = loader.total_steps if self._settings.epochs is None else self._samples.steps_per_epoch_alone
         most = (max(self._link.steps, longest_pass) + 1) * self._settings.accumulation_steps
@@ -165,7 +174,8 @@ class Passes:
     def _count_step(self) -> None:
         if self._loader.steps_taken < _CHECKED_STEPS:
             self._check_size(self._in_step)
-        self._in_pass, self._in_step = self._in_pass + self._loader.accumulation_steps, 0
+        self._in_pass = self._in_pass + self._loader.accumulation_steps
+        self._in_step = 0
         if self._until_epoch == self._last_epoch_of_script:
             self.limits.add(self._link.status.next_step)
         self._warn_of_longer_job()
@@ -189,7 +199,8 @@ class Passes:
 
     def _warn_of_other_length(self) -> None:
         """Warn once if a pass has run to its end, and differs from a length that the script has read."""
-        loader, wrong = self._loader, self._estimates - {self._in_pass}
+        loader = self._loader
+        wrong = self._estimates - {self._in_pass}
         if self._has_warned_of_length or not (wrong and self._in_pass) or self._is_rest_of_pass:
             return
         if self._link.steps >= loader.total_steps or loader.epoch >= self._until_epoch:
@@ -198,8 +209,9 @@ class Passes:
                 "this pass over the shared data had %d batches, but the script has read len(loader)=%d. If it uses "
                 "that for a mean, change `total / length` to `total / (index + 1)`. If it acts on the last batch, "
                 "move the body of `if index == length - 1:` after the loop. A progress bar needs no change",
-                self._in_pass, max(wrong),
-            )  # fmt: skip
+                self._in_pass,
+                max(wrong),
+            )
 
     def _warn_of_longer_job(self) -> None:
         if self._has_warned or self._announced is None:
@@ -209,5 +221,6 @@ class Passes:
             log.warning(
                 "len(loader) implied %d steps, but the job now needs %d. If the loop derives its last step or its "
                 "first epoch from that length, count the epochs from 0, and end with `if loader.is_done: break`",
-                limit, self._loader.total_steps,
-            )  # fmt: skip
+                limit,
+                self._loader.total_steps,
+            )

@@ -41,7 +41,7 @@ class ElasticSampler(Sampler[int]):  # type: ignore[misc]  # torch is not read b
             ParameterError: an argument is invalid, or the dataset has fewer than two samples for each replica.
             MismatchError: the length or the seed differs between processes.
             ConfigError: `local` has a sampler already, or has taken a step.
-        """  # fmt: skip
+        """
         if not isinstance(local, LocalSteps):
             raise wrong_parameter(_OWNER, "local", type(local).__name__, "a kvstore.bindings.torch.LocalSteps")
         if not isinstance(dataset, Sized):

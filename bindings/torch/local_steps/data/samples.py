@@ -45,7 +45,10 @@ class Samples:
     def __init__(
         self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int | Fraction
     ) -> None:
-        self._replica, self._link, self._ledger, self.per_step = replica, link, ledger, per_step
+        self._replica = replica
+        self._link = link
+        self._ledger = ledger
+        self.per_step = per_step
         self.begun = Fraction()
         """The share of its next item that this process has trained on."""
         self.framework_order: Order | None = None
@@ -54,7 +57,9 @@ class Samples:
         """How many indices this process has yielded beyond its steps."""
         self._last_lead = self._growing_steps = 0
         self._iterator: object = None
-        self.share, self.divides, self.steps_taken = Fraction(1), False, 0
+        self.share = Fraction(1)
+        self.divides = False
+        self.steps_taken = 0
         self.has_loaded = False
         self.before_count: Callable[[], None] = lambda: None
         self.limits: set[int] = set() if ledger is None else ledger.limits
@@ -102,7 +107,8 @@ class Samples:
 
     def epoch_alone(self, steps: int) -> float:
         """Return the epochs that this replica trains in so many steps without gradkv."""
-        size, per_step = self._reader.ledger.size, self.per_step * self._replica.size
+        size = self._reader.ledger.size
+        per_step = self.per_step * self._replica.size
         epochs, rest = divmod(steps, self.steps_per_epoch_alone)
         return epochs + float(rest * per_step / size)
 

@@ -223,7 +223,8 @@ class SharedLoader:
             self.before_step()
             if batches is None:  # an empty pass starts no worker processes
                 batches = iter(self._loader)
-            step, count = self.steps_taken, self.accumulation_steps
+            step = self.steps_taken
+            count = self.accumulation_steps
             for _ in range(count):
                 yield next(batches)
             if count < self._settings.accumulation_steps and self.steps_taken == step:
@@ -236,8 +237,10 @@ class SharedLoader:
         log.warning(
             "the training loop takes no optimizer step after the job's %d of its %d batches, so the machines do not "
             "divide the accumulation, and gain less. Step after loader.accumulation_steps batches, or use "
-            "accelerator.accumulate", count, self._settings.accumulation_steps,
-        )  # fmt: skip
+            "accelerator.accumulate",
+            count,
+            self._settings.accumulation_steps,
+        )
 
     def __iter__(self) -> Iterator[Any]:
         return self._passes.new_pass()

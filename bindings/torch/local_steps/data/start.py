@@ -76,7 +76,8 @@ def start_sharing(
     stream = None
     if isinstance(size, Stream):
         stream = size
-        size, seed = stream.size, stream.seed
+        size = stream.size
+        seed = stream.seed
     replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": str(per_step)})
     ledger = None
     with link.call() as worker:

@@ -56,7 +56,8 @@ class Stream:
         files_per_shard = max(self.size // SHARDS, 1)  # the dataset mixes these itself
         self.width = math.ceil(files_mixed(dataset) / files_per_shard)
         self.keeps_uncounted = keeps_uncounted
-        self._dataset, self._shard_seed = dataset, seed
+        self._dataset = dataset
+        self._shard_seed = seed
         self._open: dict[tuple[int, int], _OpenShard] = {}
         """By shard and epoch, the least recently read first."""
         self._items: dict[Sample, Any] = {}

@@ -158,7 +158,8 @@ class _FrozenObserver:
             return
         edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
         edited -= self._worker.untrained.take_settled()
-        was_restored, self._was_restored = self._was_restored, False
+        was_restored = self._was_restored
+        self._was_restored = False
         if not self._abstains and (is_stale or was_restored):  # it cannot tell a new edit from a teacher's changes
             self.abstain()
             return

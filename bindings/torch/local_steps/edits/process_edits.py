@@ -35,10 +35,10 @@ class ProcessEdits:
         watches_frozen: bool,
     ) -> None:
         """Args:
-            report: gets the names of trained parameters that were loaded, before an optimizer changes them.
-            enabled: `detect_edits`. If it is False, no weight is read.
-            resumed: as for `Edits`.
-        """  # fmt: skip
+        report: gets the names of trained parameters that were loaded, before an optimizer changes them.
+        enabled: `detect_edits`. If it is False, no weight is read.
+        resumed: as for `Edits`.
+        """
         self._parameters = parameters
         self._optimizers = optimizers
         self._report = report

@@ -102,7 +102,8 @@ class _BiasCorrection:
 
     def change_power(self, power: int, beta1: float, step: int) -> None:
         self.excess += beta1 ** (power * step) - beta1 ** (self.power * step)
-        self.power, self.step = power, step
+        self.power = power
+        self.step = step
 
     def factor(self, beta1: float) -> float:
         """Return the factor for the learning rate of the next step."""

@@ -62,7 +62,9 @@ class OptimizerSettings:
     """
 
     def __init__(self, replica: Replica, link: WorkerLink, schedules: Schedules) -> None:
-        self._replica, self._link, self._schedules = replica, link, schedules
+        self._replica = replica
+        self._link = link
+        self._schedules = schedules
         self._optimizers: WeakKeyDictionary[Optimizer, _Watched] = WeakKeyDictionary()
         self.lack_checkpoint = False
         store = None if link.worker is None else link.worker.kvstore
@@ -117,7 +119,8 @@ class OptimizerSettings:
         was_scaled = False
         for group, betas in zip(optimizer.param_groups, script_betas, strict=False):
             if betas and "max_momentum" not in group and _is_power(_number(group["betas"][0]), _number(betas[0])):
-                group["betas"], was_scaled = (betas[0], *group["betas"][1:]), True
+                group["betas"] = (betas[0], *group["betas"][1:])
+                was_scaled = True
         if was_scaled:
             self._schedules.recompute(optimizer)
 

@@ -71,10 +71,14 @@ class RoundCheck:
         self._previous = self._sample() if is_due else None
 
     def reset(self) -> None:
-        self._steps, self._early, self._previous, self._around_round = 0, [], None, []
+        self._steps = 0
+        self._early = []
+        self._previous = None
+        self._around_round = []
 
     def _decide(self) -> None:
-        samples, self._around_round = self._around_round, []
+        samples = self._around_round
+        self._around_round = []
         if len(samples) < 3:  # the round has failed
             return
         own = weigh(self._early[0], self._early[1], samples[0], samples[1], samples[2], self._sample())

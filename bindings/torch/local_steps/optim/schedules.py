@@ -126,7 +126,8 @@ class Schedules(StepObserver):
     def describe(self, scheduler: Any, stride: int, steps_later: bool) -> None:
         """Say how a framework steps a scheduler, before that is registered. See `_Entry`."""
         entry = self._entry(scheduler)
-        entry.stride, entry.steps_later = stride, steps_later
+        entry.stride = stride
+        entry.steps_later = steps_later
 
     def drive(self, scheduler: Any, position: Callable[[], int]) -> None:
         """Set a scheduler to `position()` now and before each step of its optimizer, whatever the script does.
@@ -202,7 +203,8 @@ class Schedules(StepObserver):
     def before_step(self, optimizer: Optimizer) -> None:
         """The optimizers' pre-hook."""
         self.before_update()
-        positions, chain = {}, None
+        positions = {}
+        chain = None
         for entry in self._entries.values():
             if entry.position is not None and unwrap(entry.chain.optimizer) is optimizer:
                 positions[entry.scheduler], chain = entry.position(), entry.chain
@@ -243,7 +245,8 @@ class Schedules(StepObserver):
 
     def _follow_reports(self, last_jump: int) -> None:
         """Correct the stale schedulers by the last round's reports. A collective of the replica."""
-        worker, indices = self._link.worker, range(len(self._entries))
+        worker = self._link.worker
+        indices = range(len(self._entries))
         received = self._layout.replica.leader_value(worker and list(map(worker.schedule_reports.received, indices)))
         pairs = msgspec.convert(received, list[tuple[Report | None, Report | None]])
         for entry, (of_job, own) in zip(self._entries.values(), pairs, strict=False):
@@ -261,5 +264,8 @@ class Schedules(StepObserver):
         log.warning(
             "worker %d continues at the job's step %d, but its %s is at step %d of its own and may be behind: it does "
             "not step with each local.step(), and no worker that has taken all steps has reported its position",
-            self._layout.rank, self._link.steps, type(entry.scheduler).__name__, entry.scheduler.last_epoch,
-        )  # fmt: skip
+            self._layout.rank,
+            self._link.steps,
+            type(entry.scheduler).__name__,
+            entry.scheduler.last_epoch,
+        )

@@ -27,9 +27,10 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
     outside = _outside_of(ddps, parameters.source) if items or exclude is None else []
     if names := _shared_names(parameters, outside):
         _warn(
-            names, "so each rank keeps its own, as under DDP. Name them in `exclude` to silence this warning, or pass "
+            names,
+            "so each rank keeps its own, as under DDP. Name them in `exclude` to silence this warning, or pass "
             f"{setting('exclude', ())} to share them between the ranks",
-        )  # fmt: skip
+        )
     ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
     if names or ignored:
         parameters = Parameters(parameters.source, [*items, *outside, *ignored])

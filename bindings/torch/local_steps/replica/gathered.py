@@ -194,7 +194,8 @@ class _ModifiedShards(ModifiedFrozen):
 
 class _Frozen(Mapping[str, Tensor]):
     def __init__(self, gathered: GatheredParameters, names: Collection[str]) -> None:
-        self._gathered, self._names = gathered, names
+        self._gathered = gathered
+        self._names = names
 
     def __getitem__(self, name: str) -> Tensor:
         return self._gathered.frozen_tensor(name)

@@ -93,7 +93,8 @@ class Replica(Group):
             return [data]
         own_size = np.array([len(data)], np.int64).view(np.uint8)
         heads = self._all_gather_padded(np.concatenate([own_size, data[:_HEAD_BYTES]]), _SIZE_BYTES + _HEAD_BYTES)
-        sizes, parts = heads.view(np.int64)[:, 0], heads[:, _SIZE_BYTES:]
+        sizes = heads.view(np.int64)[:, 0]
+        parts = heads[:, _SIZE_BYTES:]
         if sizes.max() > _HEAD_BYTES:
             parts = self._all_gather_padded(data, sizes.max())
         return [part[:size] for part, size in zip(parts, sizes, strict=True)]

@@ -126,7 +126,8 @@ class Layout:
                 "None, since no DDP wraps the model: wrap it first, and pass the wrapper as `ddp`",
             )
         self.rank, self.processes = rank_and_size() or (0, 1)
-        self.index, self.count = 0, 1
+        self.index = 0
+        self.count = 1
         if self.processes == 1:
             self._join_as_worker(kvstore)
         elif _job_exists(kvstore, self.processes):
@@ -203,7 +204,8 @@ class Layout:
         self.processes = self.count = self.store.num_workers
 
     def _join_existing(self, kvstore: Store, ddps: list[Any], shards: list[int]) -> None:
-        rank, size = self.rank, self.processes
+        rank = self.rank
+        size = self.processes
         if len(shards) > 1:
             raise ConfigError(
                 f"each of these {size} processes would be a worker of the job, but they hold shards of one model. "
@@ -231,7 +233,8 @@ class Layout:
 
     def _join_nested(self, kvstore: Store, device_group: Any) -> None:
         """Make the process group one replica, with its first process as the worker."""
-        rank, size = self.rank, self.processes
+        rank = self.rank
+        size = self.processes
         if self._replica_size not in (None, size):
             raise refused("replica_size", self._replica_size, f"None: these {size} processes are one worker of the job")
         self.nested, self.replica = True, Replica([range(size)], device_group)
@@ -245,7 +248,9 @@ class Layout:
             self.store = open_store(kvstore)
 
     def _start(self, name: str, ddps: list[Any], shards: list[int]) -> None:
-        rank, size, config = self.rank, self.processes, read_config(os.environ, ())
+        rank = self.rank
+        size = self.processes
+        config = read_config(os.environ, ())
         wrappers.check_has_replicas(shards)
         widest = max(ddps, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
         own = shards or ([rank] if widest is None else wrappers.ranks_of(widest))
@@ -270,13 +275,15 @@ class Layout:
         self._replicas = replicas
         self._narrow(ddps)
         self.replica = Replica(replicas, None if widest is None else widest.process_group)
-        self.index, self.count = next(i for i, ranks in enumerate(replicas) if rank in ranks), len(replicas)
+        self.index = next(i for i, ranks in enumerate(replicas) if rank in ranks)
+        self.count = len(replicas)
         self.replica.run_on_all_ranks(partial(self._start_separate_job, name, config))
         next_port = config.root_port and config.root_port + self.shards
         BESIDE_SEPARATE_JOBS.update(snapshot_dir="", resume="", dashboard="off", root_port=next_port)
 
     def _start_separate_job(self, name: str, config: Config) -> None:
-        position, introduction = self.replica.position, introduce()
+        position = self.replica.position
+        introduction = introduce()
         if position and not self.job_per_shard:
             return
         self._checkpoint_paths = {config.snapshot_dir, config.resume} - {""}

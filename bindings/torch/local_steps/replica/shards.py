@@ -70,7 +70,8 @@ def _gather_rows(tensors: Sequence[Any], parts: Sequence[Tensor]) -> list[Tensor
     """Each part is padded to the size of the first process's. Only the last parts of a tensor are smaller."""
     from torch.distributed.tensor import DTensor
 
-    mesh, placements = tensors[0].device_mesh, tensors[0].placements
+    mesh = tensors[0].device_mesh
+    placements = tensors[0].placements
     count = next(mesh.size(dim) for dim, placement in enumerate(placements) if placement.is_shard())
     sizes = [math.ceil(tensor.shape[0] / count) * math.prod(tensor.shape[1:]) for tensor in tensors]
     own = torch.zeros(sum(sizes), dtype=tensors[0].dtype, device=mesh.device_type)

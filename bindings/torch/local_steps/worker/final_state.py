@@ -41,7 +41,8 @@ class FinalState:
         `is_stale`: this worker's untrained state is not the job's; see `Handover`.
         `in_job_dtypes`: they stand in for trained parameters of other dtypes, so that rounding is no difference.
         """
-        frozen, buffers = self._parameters.frozen, shared_buffers(self._parameters)
+        frozen = self._parameters.frozen
+        buffers = shared_buffers(self._parameters)
         changed: list[str] = []
         if self._store.num_workers > 1:
             changed = self._changed_on_any_worker()

@@ -54,9 +54,11 @@ class Handover:
 
     def after_round(self) -> bool:
         """Serve the requests of the last completed round, once. Return whether this worker has received state."""
-        store, received = self._store, self._facts.received(Fact.STATE_REQUEST)
+        store = self._store
+        received = self._facts.received(Fact.STATE_REQUEST)
         requests = {rank: value for rank, value in received.items() if value}
-        is_new, self._last_requests = requests != self._last_requests, requests
+        is_new = requests != self._last_requests
+        self._last_requests = requests
         if not (requests and is_new):
             return False
         is_requester = self.is_stale and requests.get(store.rank) in self._own_requests

@@ -111,12 +111,14 @@ class UntrainedState:
 
     def take_restored(self) -> list[str]:
         """Return the frozen tensors that a checkpoint or another worker has set since the last call."""
-        names, self._restored = self._restored, []
+        names = self._restored
+        self._restored = []
         return names
 
     def take_settled(self) -> set[str]:
         """Once after a load: return the frozen parameters whose changes the workers had acted on when they saved."""
-        names, self._settled = self._settled, set()
+        names = self._settled
+        self._settled = set()
         return names
 
     def load(self, frozen_state: Mapping[str, Any]) -> None:
