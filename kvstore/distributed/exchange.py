@@ -45,13 +45,18 @@ _ROUND = attrgetter("round")
 
 
 class _Call(msgspec.Struct, frozen=True, gc=False):
-    """The `keys` of a push or a pull, and the round of each. Calling it records an error that has aborted them."""
+    """The keys of one push or pull, with the round number of each key.
+
+    An instance is also the operation's error callback: when called with the error of an aborted round, it records that
+    the caller has been told.
+    """
 
     owner: Rounds
     keys: Sequence[DistKey]
     rounds: tuple[int, ...]
 
     def __call__(self, error: KVStoreError) -> None:
+        """Record that `error` reports these rounds as aborted, so that a later pull does not raise it again."""
         if error.round is not None:
             for key, number in zip(self.keys, self.rounds, strict=True):
                 key.aborts_raised_until = max(key.aborts_raised_until, number)
@@ -59,29 +64,36 @@ class _Call(msgspec.Struct, frozen=True, gc=False):
             self.owner.aborts += 1
 
     def count_wait(self, seconds: float) -> None:
-        """Count the time in which the caller waits for the keys, not all that the call takes."""
+        """Add the time that the caller spent blocked on this call to the keys' statistics, in equal shares."""
         for key in self.keys:
             key.counters.wait_seconds += seconds / len(self.keys)
 
 
 class Rounds:
-    """Starts pushes and pulls. Only one thread pushes at a time.
+    """Numbers the rounds of a worker's pushes, submits pushes and pulls, and aborts rounds that cannot be pushed.
 
-    An exception may come anywhere in a push, and another one while the first is handled. So a push first notes its
-    rounds in `_begun`, in one assignment. `make_up` aborts their missing chunks, and may be called again.
+    Only one thread pushes at a time. An exception, such as KeyboardInterrupt, can occur anywhere in a push, and a
+    second one while the first is being handled. So a push first records its rounds in `_begun`, in one assignment.
+    `make_up` then aborts the missing chunks, and is safe to call again.
     """
 
     def __init__(self, calls: Calls, trace: Trace | None) -> None:
         self.aborts = 0
-        """Grows whenever this worker learns of an aborted round."""
+        """A counter that grows whenever this worker learns of an aborted round."""
         self._calls = calls
         self._trace = trace
         self._begun: tuple[_Call, int, KVStoreError | None] | None = None
-        """The push that is being made, its priority, and the error that keeps it from coming, if that is known."""
+        """The unfinished push: its keys and rounds, its priority, and the error that stopped it, if that is known."""
         self._encoder: threading.Thread | None = None
 
     def pull(self, keys: Sequence[DistKey], parts: Sequence[Part], finish: Callable[[], Any]) -> Handle:
-        """Start a pull of these keys."""
+        """Start pulling the latest round of `keys`, and return the handle of the pull.
+
+        Args:
+            keys: The keys to pull.
+            parts: The requests to send, each with the array that receives its answer.
+            finish: Called when all answers have arrived. It returns the handle's result.
+        """
         operation = self._begin("pull", _Call(self, keys, tuple(map(_ROUND, keys))), len(parts), finish)
         self._calls.submit(operation, parts, may_linger=_may_linger(keys))
         return operation.handle
@@ -96,14 +108,26 @@ class Rounds:
         in_background: bool = False,
         is_local_steps: bool = False,
     ) -> Handle:
-        """Submit the next round of `keys` as it is encoded; if that fails, the missing chunks abort the round.
+        """Encode and submit the next round of `keys`, and return the handle of the push.
 
-        With `in_background`, this only counts the round, and a thread encodes it. Call `join` before any other method.
-        With that or `is_local_steps`, an error of the encoding is logged, and the handle fails as on the other ranks.
+        Each batch of chunks is submitted as soon as it is encoded. If the push fails halfway, the round is aborted on
+        all ranks, so that none of them waits for the missing chunks.
+
+        Args:
+            keys: The keys whose round numbers advance.
+            pushes: The validated gradients, in the order of sending.
+            destinations: Where a `pushpull` writes its results. Empty for a plain push.
+            priority: Messages with a higher priority are sent first.
+            finish: Called when all answers have arrived. It returns the handle's result.
+            in_background: Return at once, and encode on another thread. Call `join` before any other method.
+            is_local_steps: Whether these are pseudo-gradients. With this or `in_background`, an encoding error is
+                logged instead of raised, and the handle fails as it does on the other ranks.
         """
         call = self._next_rounds(keys)
         parts = sum(map(_PARTS, [*pushes, *destinations]))
         operation = self._begin("pushpull" if destinations else "push", call, parts, finish)
+
+        # Record the push before the round numbers advance, so that an exception from here on can still abort it.
         self._begun = call, priority, None
         for key in keys:
             key.round += 1
@@ -124,15 +148,18 @@ class Rounds:
         return self._begun is not None
 
     def join(self) -> None:
-        """Wait until a push in the background is encoded and submitted, so that calls reach the servers in order."""
+        """Wait until a background push has been encoded and submitted, so that calls reach the servers in order."""
         if self._encoder is not None:
-            self._encoder.join()  # its waits for room have deadlines
+            self._encoder.join()  # No timeout is needed: each wait in that thread has a deadline.
             self._encoder = None
 
     def _feed(
         self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool, may_linger: bool = False
     ) -> None:
-        """Submit all batches, or else abort the rest. After an exception, nothing writes to the caller's arrays."""
+        """Submit all batches of a push. If that fails, abort the rest of its round and re-raise the exception.
+
+        After an exception, the operation no longer writes to the caller's arrays.
+        """
         try:
             late = self._calls.feed(operation, batches, holds_lock, may_linger)
             self._begun = None
@@ -151,69 +178,92 @@ class Rounds:
     def _feed_or_abort(
         self, operation: Operation, batches: Iterable[Sequence[Part]], keys: Sequence[DistKey], holds_lock: bool
     ) -> None:
+        """Submit all batches of a push like `_feed`, but report a failure through the handle instead of raising it."""
+
         def encoded() -> Iterator[Sequence[Part]]:
+            """Yield the batches. If encoding one fails, log the error and fail the operation as an aborted round."""
             try:
                 yield from batches
             except Exception:
                 log.exception("encoding the %s has failed", operation.what)
-                # `make_up` aborts the round on the other ranks. This one has to treat it as aborted too.
+
+                # `make_up` aborts the round on the other ranks. This rank must see it as aborted too.
                 error = _failed(keys)
                 self._calls.give_up(operation, KVStoreError(str(error), **error.facts | {"round": keys[0].round}))
                 raise
 
-        with contextlib.suppress(Exception):  # `_feed` has failed the handle
+        with contextlib.suppress(Exception):  # `_feed` has already stored the error in the handle.
             self._feed(operation, encoded(), holds_lock)
 
     def _start_encoder(self, operation: Operation, batches: Iterable[Sequence[Part]], keys: Sequence[DistKey]) -> None:
+        """Start a thread that encodes and submits the batches while the caller continues training."""
         encode = partial(self._feed_or_abort, operation, batches, keys, holds_lock=False)
         encoder = threading.Thread(target=encode, name="kvstore-encoder", daemon=True)
+
         # The last result can arrive before the thread has updated that key's codec state, which the caller may read.
-        # After a success the thread has nothing else to do, so this wait is short.
+        # After a successful push the thread has nothing else to do, so this wait is short.
         operation.handle.before_result = encoder.join
+
         encoder.start()
         self._encoder = encoder
 
     def _next_rounds(self, keys: Sequence[DistKey]) -> _Call:
+        """Return `keys` with the round numbers of their next push, without advancing them."""
         return _Call(self, keys, tuple([key.round + 1 for key in keys]))
 
     def _begin(self, what: str, call: _Call, parts: int, finish: Callable[[], Any]) -> Operation:
+        """Create the operation that tracks a call of `parts` requests. `what` names the call in error messages."""
         operation = self._calls.begin(f"{what} of {listed(call.keys)}", parts, 0.0, finish, call)
         operation.handle.on_waited = call.count_wait
         return operation
 
     def refuse(self, keys: Sequence[DistKey], priority: int, error: NonFiniteError) -> NonFiniteError:
-        """Abort the next round of `keys`, and return the error for all ranks to raise."""
+        """Abort the next round of `keys` because a gradient has NaN or Inf. Return the error for all ranks to raise."""
         number = keys[0].round + 1
         text = f"{error}. Round {number} of {listed(keys)} is aborted on all ranks: continue with the next step"
         aborted = NonFiniteError(text, **{**error.facts, "round": number})
+
         handle = self.leave_out(keys, priority, aborted)
         if handle is not None:
-            with contextlib.suppress(KVStoreError):  # this process may end now, and the others are to know why
+            # The caller may exit on this error. Wait until the servers have it, so that the other ranks learn why.
+            with contextlib.suppress(KVStoreError):
                 self._calls.wait(handle)
+
         return aborted
 
     def skip(self, keys: Sequence[DistKey], reason: str) -> KVStoreError:
-        """Abort the next round of `keys` at the caller's request, and return the error that pulls raise."""
+        """Abort the next round of `keys` at the caller's request, and return the error that pulls of that round raise.
+
+        `reason` completes a sentence that begins with this rank, as in "rank 0 failed to encode its update".
+        """
         number = keys[0].round + 1
         rank = keys[0].rank
         text = f"rank {rank} {reason}: round {number} of {listed(keys)} is aborted on all ranks"
         error = KVStoreError(f"{text}: continue with the next step", key=keys[0].key, rank=rank, round=number)
+
         self.leave_out(keys, 0, error)
         return error
 
     def leave_out(self, keys: Sequence[DistKey], priority: int, error: KVStoreError) -> Handle | None:
-        """Abort the next round of `keys` for this reason, without waiting for the servers to have it."""
+        """Abort the next round of `keys` with `error`, and return the handle of the notice without waiting for it."""
         self._begun = self._next_rounds(keys), priority, error
         return self.make_up()
 
     def make_up(self) -> Handle | None:
-        """If a push was given up, notify the servers that the rest of it does not come."""
+        """Abort the unfinished push, if there is one, by telling the servers that its remaining chunks will not come.
+
+        Returns:
+            The handle of that notice, or None if no push is unfinished.
+        """
         if self._begun is None or not self._begun[0].keys:
             return None
+
+        # The aborted round keeps its number, so that this rank's next push matches the other ranks' next push.
         call, priority, error = self._begun
         for key, number in zip(call.keys, call.rounds, strict=True):
             key.round = key.aborts_raised_until = number
         self.aborts += 1
+
         parts = refusals(call.keys, priority, error or _failed(call.keys))
         handle = self._calls.start("the rest of a push that failed", parts)
         self._begun = None
@@ -221,11 +271,15 @@ class Rounds:
 
 
 def _may_linger(keys: Sequence[DistKey]) -> bool:
-    """Return whether a call is for one small key or one table, so that the next call should share its message."""
+    """Return whether a call's message may wait briefly, so that the next call can share it.
+
+    That pays for one small key or one row-sparse table, since scripts tend to push such keys in a loop.
+    """
     return len(keys) == 1 and (keys[0].is_small or keys[0].template.row_sparse)
 
 
 def _failed(keys: Sequence[DistKey]) -> KVStoreError:
+    """Return the error that tells all ranks that this worker failed in the middle of pushing `keys`."""
     text = (
         f"rank {keys[0].rank} failed while pushing {listed(keys)}: round {keys[0].round} is aborted on all ranks for "
         "the keys that it did not push: continue with the next step"
