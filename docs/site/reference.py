@@ -9,6 +9,7 @@ from typing import Any
 from sphinx.application import Sphinx
 
 CODE = re.compile(r"(?<!`)`([^`]+)`(?!`)(?=(\w?))")
+EXAMPLE = re.compile(r"^Example:\n((?: .*\n|\n)+)", re.MULTILINE)
 
 
 class Anything(type):
@@ -31,14 +32,16 @@ def stand_in(*modules: str) -> None:
 
 
 def as_restructured_text(lines: list[str]) -> list[str]:
-    """A docstring as Sphinx reads it. Tables are left out: they are for readers of the file."""
-    text = "\n".join(line for line in lines if not line.startswith("|"))
-    lines = CODE.sub(_marked, text).split("\n")
+    """Convert a docstring for Sphinx. Tables are left out, and the program under `Example:` becomes a code block."""
+    text = "".join(f"{line}\n" for line in lines if not line.startswith("|"))
+    examples = [f"\n.. rubric:: Example\n\n.. code-block:: python\n\n{code}" for code in EXAMPLE.findall(text)]
+
+    lines = CODE.sub(_marked, EXAMPLE.sub("", text)).split("\n")
     for number, line in enumerate(lines):
         following = next((after for after in lines[number + 1 :] if after), "")
         if line.endswith("::") and depth(following) <= depth(line):  # nothing but code follows: Python took its margin
             lines[number + 1 :] = [f"    {after}" for after in lines[number + 1 :]]
-    return with_code_announced(lines)
+    return with_code_announced(lines) + "".join(examples).split("\n")
 
 
 def _marked(code: re.Match[str]) -> str:
