@@ -1,4 +1,4 @@
-"""`python -m kvstore.server` is `kvstore-server`."""
+"""Runs the `gradkv` command, also named `kvstore-server`, as `python -m kvstore.server`."""
 
 import atexit
 import gc
@@ -7,7 +7,8 @@ import signal
 from kvstore.server.cli import main
 
 if __name__ == "__main__":
-    atexit.register(gc.freeze)  # else the interpreter searches all modules for garbage: a seventh of a short run
+    # Skip the garbage collection of all modules at exit, which would take a seventh of a short run.
+    atexit.register(gc.freeze)
     try:
         main()
     finally:

@@ -1,7 +1,10 @@
-"""The command `gradkv`, also named `kvstore-server`: reads options and calls one function.
+"""The `gradkv` command, also named `kvstore-server`, and its subcommands that run a job.
 
-Exit codes: 0 well, 1 something failed, 2 wrong options or settings, 128 + n ended by signal n; `launch` passes on the
-code of the first process that failed. Imports that take time stand in the commands, so that help appears at once.
+Each subcommand reads its options and calls one function. Slow imports are inside the subcommands, so that help appears
+at once. The subcommands that inspect a job or measure something are in `cli_tools.py`.
+
+The exit code is 0 on success, 1 after a failure, 2 for invalid options or settings, and 128 + n after signal n.
+`launch` exits with the code of the first process that failed.
 """
 
 from __future__ import annotations
@@ -39,10 +42,12 @@ from kvstore.shared_types import Role
 from kvstore.units import SECONDS
 
 INTERRUPTED = 130
+"""The exit code after Ctrl-C: 128 plus the number of SIGINT."""
 SETTINGS = {"max_content_width": 80, "help_option_names": ["-h", "--help"]}
 BEFORE_COMMAND = {**SETTINGS, "allow_interspersed_args": False}
-"""Options after the first argument belong to the command that is to run."""
+"""Click's settings for `launch` and `join`: options after the first argument belong to the user's command."""
 TOKEN = "KVSTORE_TOKEN"
+"""The environment variable from which `gradkv join -` reads the token."""
 PORT = click.IntRange(0, 65535)
 LAUNCH_GROUPS = {
     "Everyday options": (
@@ -69,15 +74,21 @@ LAUNCH_GROUPS = {
     "Environment": ("--env", "--worker-env", "--server-env", "--import"),
     "Output": ("--dashboard", "--log", "--no-prefix", "--no-token"),
 }
+"""The headings of `gradkv launch --help`, each with its options."""
 
 
 class Commands(click.Group):
     """A group of commands that turns every error into one readable message and an exit code."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command, which returns its exit code; see the module's text."""
+        """Run the subcommand, print any error to stderr, and exit with the code that the subcommand returns.
+
+        A `ConfigError` exits with 2, Ctrl-C with 130, and any other exception with 1. Click's own exceptions propagate,
+        and so do unexpected ones if debug logging is on.
+        """
         try:
-            text, code = "", super().invoke(ctx) or 0
+            text = ""
+            code = super().invoke(ctx) or 0
         except ConfigError as error:
             text = str(error)
             code = 2
@@ -94,25 +105,32 @@ class Commands(click.Group):
                 raise
             text = f"{type(error).__name__}: {error} (set KVSTORE_LOG=debug for a traceback)"
             code = 1
+
         if text:
             click.echo(remark(text), err=True)
         ctx.exit(code)
 
 
 def _renamed(name: str, old: str, **attributes: Any) -> Callable[[F], F]:
-    """Return the option `name` with `old` as a hidden alias."""
+    """Return a decorator that adds the option `name`, with its former name `old` as a hidden alias.
+
+    If both are given, `name` wins. `attributes` are passed to `click.option`.
+    """
 
     def keep(context: click.Context, option: click.Parameter, value: str | None) -> None:
+        """Store the alias's value in the context. The alias is eager, so this runs before `choose`."""
         context.meta[old] = value
 
     def choose(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
+        """Return the option's value, or the alias's value if the option was not given."""
         return context.meta.get(old) if value is None else value
 
     alias = click.option(old, hidden=True, is_eager=True, expose_value=False, callback=keep)
     return together(click.option(name, callback=choose, **attributes), alias)
 
 
-# Options carry the names of Config's fields; None leaves a setting to the environment. Config checks the values.
+# These options are named after the fields of `Config`, which validates the values. An option that is not given is None,
+# and the setting is then read from the environment.
 _MEMBER = together(
     click.option("-n", "--workers", "num_workers", metavar="N", help="Number of workers [DMLC_NUM_WORKER]."),
     click.option("-s", "--servers", "num_servers", metavar="N", help="Number of servers [DMLC_NUM_SERVER]."),
@@ -171,14 +189,17 @@ def cli(ctx: click.Context) -> int:
     """
     if ctx.invoked_subcommand is not None:
         return 0
+
     role = role_in(os.environ)
     if role in ("", Role.WORKER):
         click.echo(ctx.get_help(), err=True)
         return 2
     if role not in tuple(Role):
         raise ConfigError(f"DMLC_ROLE is {role!r}; allowed: {', '.join(Role)}")
+
     if role == Role.SERVER:
         return _run_server(read_config(), ())
+
     gossip = os.environ.get(ENVIRONMENT["num_servers"], "").strip() == "0"
     return _run_scheduler(read_config(required=REQUIRED_FOR_GOSSIP if gossip else REQUIRED))
 
@@ -209,6 +230,7 @@ def scheduler(port: str | None, gossip: bool, journal: Path | None, ready_fd: in
         settings["num_servers"] = 0
     elif journal is not None:
         raise ConfigError("--journal requires --gossip")
+
     config = read_config(role=Role.SCHEDULER, required=REQUIRED_FOR_GOSSIP if gossip else REQUIRED, **settings)
     return _run_scheduler(config, ready_fd, journal)
 
@@ -413,25 +435,33 @@ def join(
         raise ConfigError(
             f"options go before the token: gradkv join {command[0].partition('=')[0]} ... TOKEN -- COMMAND"
         )
+
     if command[:1] == ("--",):
         command = command[1:]
     if not command:
         raise ConfigError("no command to run as a worker: gradkv join TOKEN -- python train.py")
-    is_address = ":" in token and not re.search(r"gradkv\d+_", token)  # an error must not repeat a token
+
+    # Text that contains a token is never parsed as an address, because the error message would repeat the secret.
+    is_address = ":" in token and not re.search(r"gradkv\d+_", token)
     job = {} if is_address else read_token(_read_token() if token == "-" else token)
+
     command = split_command(command)
     if shutil.which(command[0]) is None:
         raise ConfigError(f"cannot run {command[0]!r}: not found, or not executable{hint_for(command)}")
-    if token != "-" and not is_address and token in sys.orig_argv:  # else it would stay in the list of processes
+
+    # Restart this process with the token in the environment, to remove it from the process list.
+    if token != "-" and not is_address and token in sys.orig_argv:
         os.execve(
             sys.executable,
             [sys.executable, *("-" if word == token else word for word in sys.orig_argv[1:])],
             {**os.environ, TOKEN: token},
         )
+
     with lasting_imports():
         from kvstore.server.launch.plan import joined_environment
         from kvstore.server.launch.remote.address import split_address
 
+    # Collect the settings for reaching the job. `--address` comes last, so it overrides the other address.
     route = environment_of(proxy=proxy)
     for text, name in ((token if is_address else None, "the first machine's address"), (address, "--address")):
         host, port = split_address(text, name) if text else (None, 0)
@@ -440,11 +470,15 @@ def join(
         from kvstore.server.launch.remote.fetch_token import fetch_token
 
         job = read_token(fetch_token(joined_environment(route, os.environ)))
+
     job |= route
     job |= environment_of(local_checkpoints=False if no_local_checkpoints else None)
     environment = joined_environment(job, os.environ)
-    if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):  # a tool takes no worker's place
+
+    # `status` and `check` need only the job's environment, and must not take a worker's slot.
+    if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):
         os.execvpe(command[0], command, environment)
+
     with lasting_imports():
         from kvstore.server.launch.processes.gpus import find_gpus
         from kvstore.server.launch.remote.join import join as run
@@ -458,11 +492,19 @@ for _command in COMMANDS:
 
 
 def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | None = None) -> int:
+    """Run the scheduler and its dashboard in this process until the job ends, and return the exit code.
+
+    Args:
+        config: The job's settings.
+        ready_fd: The supervisor's pipe, which receives the scheduler's endpoint. If None, the endpoint is printed.
+        journal: The file from which a restarted gossip coordinator resumes the job.
+    """
     with lasting_imports():
         from kvstore.server.observe.web import HANDED_OVER, Address, Observer
         from kvstore.server.scheduler.run import run_scheduler
 
     def ready(endpoint: str) -> None:
+        """Report the endpoint at which the scheduler listens: to the supervisor if there is one, else on stdout."""
         if ready_fd is None:
             click.echo(f"scheduler listens at {endpoint}")
         else:
@@ -470,29 +512,43 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
 
     _outlast_log_files()
     set_up_log(config)
+
+    # The dashboard uses the address that the supervisor has handed over, or else the configured port.
     address = None
     if handed_over := os.environ.get(HANDED_OVER):
         address = Address.inherited(handed_over)
     elif config.dashboard != "" and config.dashboard_port is not None:
         address = Address.at(config.dashboard_port)
         click.echo(f"dashboard at {address.url}")
+
     name = "gradkv: " if config.local_steps else ""
     observer = Observer(address, lambda line: click.echo(name + line, err=True))
     return run_scheduler(config, ready, journal, observer, is_supervised=ready_fd is not None)
 
 
 def _tell_launcher(ready_fd: int | None, endpoint: str) -> None:
+    """Write `endpoint` as one line to the supervisor's pipe `ready_fd`, and close it. Do nothing without a pipe."""
     if ready_fd is not None:
         with os.fdopen(ready_fd, "w") as pipe:
             pipe.write(f"{endpoint}\n")
 
 
 def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None = None) -> int:
+    """Run a parameter server in this process until the job ends, and return the exit code.
+
+    Raises `ConfigError` if the checkpoint directory holds a complete checkpoint, but `config.resume` is not set.
+
+    Args:
+        config: The job's settings.
+        imports: Modules that register optimizers or codecs. If empty, `config.modules` is used.
+        ready_fd: The supervisor's pipe, which receives the server's endpoint.
+    """
     with lasting_imports():
         from kvstore.server.shard.node import run_server
 
     _outlast_log_files()
     set_up_log(config)
+
     if config.snapshot_dir and not config.resume and Path(config.snapshot_dir).is_dir():
         from kvstore.checkpoint.periodic import complete, parts_in
 
@@ -501,34 +557,47 @@ def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None =
                 f"{config.snapshot_dir} holds a checkpoint of round {found[-1].round}, and a job that is started "
                 "manually cannot resume: use `gradkv launch`, torchrun, srun or Ray, or an empty directory"
             )
+
     return run_server(config, imports=imports or config.modules, ready=partial(_tell_launcher, ready_fd))
 
 
 def _outlast_log_files() -> None:
-    """For the commands that run a job. The output of the others is their result, so they fail if it is lost."""
+    """Route stdout and stderr through pipes if they are files, so that a write error cannot end the job.
+
+    The pipes last until the command ends. Only commands that run a job call this. The output of the others is their
+    result, so they must fail if it is lost.
+    """
     from kvstore.server.launch.processes.log_file import piped_log_files
 
     click.get_current_context().find_root().with_resource(piped_log_files())
 
 
 def _read_token() -> str:
+    """Return the join token from `KVSTORE_TOKEN`, or else from stdin, with a hidden prompt on a terminal."""
     if TOKEN in os.environ:
         return os.environ[TOKEN]
     return getpass.getpass("token: ") if sys.stdin.isatty() else sys.stdin.read()
 
 
 def _report_unless_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
-    """A SIGINT may reach a process that is ending anyway within a finalizer, where Python prints a traceback."""
+    """Report an unraisable exception as Python does, unless it is a `KeyboardInterrupt`.
+
+    A SIGINT may reach an exiting process inside a finalizer, where Python would print a traceback.
+    """
     if not issubclass(unraisable.exc_type, KeyboardInterrupt):
         sys.__unraisablehook__(unraisable)
 
 
 def main() -> None:
+    """Run the `gradkv` command line and exit with its code. This is the console script's entry point."""
     sys.unraisablehook = _report_unless_interrupt
-    # Fill standard streams that are closed (descriptors 0 to 2) with the null device.
+
+    # Fill any closed standard streams (descriptors 0 to 2, closed as by `<&-`) with the null device. Otherwise the next
+    # file that is opened would take such a descriptor, and be lost to child processes.
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
-        pass  # it was closed, as by `<&-`: what is opened next would take its place, and be lost to children
+        pass
     os.close(descriptor)
+
     try:
         cli(prog_name=command_name())
     except KeyboardInterrupt:

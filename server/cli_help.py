@@ -9,20 +9,27 @@ import click
 
 
 class GroupedCommand(click.Command):
-    """`groups` has the long names of options by heading, in the order of display. The rest follow as other options."""
+    """A click command whose help lists its options under headings.
+
+    `groups` maps each heading to the long names of its options, in display order. All remaining options are listed
+    under "Other options".
+    """
 
     def __init__(self, *args: Any, groups: Mapping[str, Sequence[str]], **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.groups = groups
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the help's options in one section per heading. Hidden options are omitted."""
         records = {}
         for parameter in self.get_params(ctx):
             record = parameter.get_help_record(ctx)
             if record is not None:
                 records[max(parameter.opts, key=len)] = record
+
         sections = {heading: [records.pop(name) for name in names] for heading, names in self.groups.items()}
         sections["Other options"] = list(records.values())
+
         for heading, rows in sections.items():
             with formatter.section(heading):
                 formatter.write_dl(rows)

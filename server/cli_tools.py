@@ -1,4 +1,4 @@
-"""Commands of `kvstore-server` that look at a running job, or give figures to choose by; and options that all share."""
+"""The `gradkv` subcommands that inspect a job, export its model or measure something, and shared options."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def together(*options: Callable[[F], F]) -> Callable[[F], F]:
-    """Return a decorator that adds all options."""
+    """Combine several click option decorators into one, which adds the options in the given order."""
 
     def add(command: F) -> F:
         for option in reversed(options):
@@ -37,9 +37,14 @@ def together(*options: Callable[[F], F]) -> Callable[[F], F]:
 
 
 class Amount(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generic in newer releases of click
-    """An option that is a number in `unit`, or text with a unit of its own. `name` is shown in the help.
+    """A click parameter type for a non-negative quantity: a bare number in `unit`, or text such as "500ms".
 
-    `limits`: the least and the most, for a number that is computed with. A timeout has none, and may be `inf`.
+    Args:
+        unit: The unit of the result, and of a bare number.
+        name: The kind of quantity, as shown in help and error messages.
+        positive: Whether zero is rejected.
+        limits: The minimum and the maximum, for a value that is used in calculations. A timeout in seconds has no
+            limits, and may be `inf`.
     """
 
     def __init__(
@@ -51,12 +56,15 @@ class Amount(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # generi
         self._limits = limits
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Parse `value` into a float in this type's unit. Fail with a usage error if it is invalid or out of range."""
         if self._unit is SECONDS and self._limits is None and str(value).lower() in ("inf", "infinity"):
             return math.inf
+
         try:
             amount = float(self._unit.read(str(value)))
         except ValueError as error:
             self.fail(f"{value!r}, allowed: {error}", param, ctx)
+
         if amount < 0 or (self._positive and not amount):
             self.fail(f"{value!r}, allowed: a {self.name} {'>' if self._positive else '>='} 0", param, ctx)
         least, most = self._limits or (0, math.inf)
@@ -76,7 +84,8 @@ IMPORTS = click.option(
     multiple=True,
     help="Python module or .py file that registers optimizers or codecs; repeatable.",
 )
-_LONGEST_WAIT = 1e6  # seconds; a socket's timeout must fit into 31 bits of milliseconds
+_LONGEST_WAIT = 1e6
+"""The maximum `--timeout` in seconds. A socket's timeout must fit into 31 bits of milliseconds."""
 _WAIT = click.option(
     "--timeout",
     type=Amount(SECONDS, "duration", positive=True),
@@ -89,14 +98,23 @@ _BANDWIDTH = "Bandwidth per worker, such as 100Mbit/s, 1gbit or 10MB/s."
 
 
 def set_up_log(config: Config) -> None:
-    """Write log messages to standard error, from the level of the settings on."""
+    """Send log messages of level `config.log` and above to stderr.
+
+    With local steps, the `kvstore` logger also stops propagating, so that another library's logging configuration
+    cannot hide or reformat its messages.
+    """
     logging.basicConfig(level=checked_level(config.log), stream=sys.stderr, format=FORMAT)
     if config.local_steps:
         always_show_messages(checked_level(config.log))
 
 
 def _client_config(root: dict[str, Any]) -> Config:
-    # A tool outside the job: of the environment it needs only where the scheduler is, and how to connect.
+    """Return the `Config` with which a tool such as `gradkv status` connects to a job, and set up logging.
+
+    `root` holds the options `root_uri` and `root_port`, which override the environment. Raises `ConfigError` if neither
+    gives the scheduler's address.
+    """
+    # The tool is not a member of the job, so it reads only the scheduler's address and the connection settings.
     names = ("root_uri", "root_port", "gateway", "proxy", "transport", "insecure", "secret", "log")
     environment = {ENVIRONMENT[name]: os.environ.get(ENVIRONMENT[name], "") for name in names}
     if not all(root[name] or environment[ENVIRONMENT[name]] for name in ("root_uri", "root_port")):
@@ -107,6 +125,7 @@ def _client_config(root: dict[str, Any]) -> Config:
             "Otherwise give --root-uri and --root-port, or set DMLC_PS_ROOT_URI and DMLC_PS_ROOT_PORT: `gradkv launch` "
             'prints "scheduler at 127.0.0.1:PORT". If the job has a KVSTORE_SECRET, set that too.'
         )
+
     config = read_config(environment, required=("root_uri", "root_port"), num_workers=1, num_servers=1, **root)
     set_up_log(config)
     return config
@@ -129,6 +148,7 @@ def status(timeout: float, keys: bool, as_json: bool, watch: bool, **root: Any) 
         if keys or as_json:
             raise ConfigError("--watch cannot be combined with --keys or --json")
         return follow(_client_config(root), timeout)
+
     job = ask_job(_client_config(root), timeout, keys=keys)
     if as_json:
         click.echo(status_json(job))
@@ -248,15 +268,18 @@ def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], wor
     import_modules(options["imports"])
     if array is not None and options["model"] is not None:
         raise ConfigError("give --array or --model, not both")
+
     speed = bench.parse_bandwidth(bandwidth)
     params = [bench.parse_codec("none"), *(bench.parse_codec(text) for text in chosen)] if chosen else None
     arrays = bench.read_array(array) if array is not None else bench.resnet50()
     figures = bench.measure_all(
         arrays, params or bench.default_codecs(), options["repeats"], lambda text: click.echo(text, err=True)
     )
+
     if options["as_json"]:
         click.echo(bench_json(figures, speed, workers))
         return 0
+
     print_bench(figures, speed, bandwidth, workers)
     least, middle, most = bench.thresholds(arrays)
     click.echo(f"2bit chooses thresholds of {least:.2g} to {most:.2g} here; a good fixed one is about {middle:.2g}.")
@@ -264,28 +287,37 @@ def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], wor
 
 
 def _parameter_count(text: str) -> float:
-    """Read `--params`. A bare number below a million, without an exponent, counts millions."""
+    """Parse `--params` into a number of parameters.
+
+    A bare number below a million, without an exponent, counts millions. From 100,000 on, a note on stderr says so.
+    """
     try:
         count = float(read_count(text))
     except ValueError as error:
         raise click.BadParameter(f"{text!r}, allowed: {error}") from None
+
     if re.fullmatch(r"\d*[.,]?\d*", text.strip()) and count < 1e6:
         if count >= 1e5:
             note = f"--params {text} is read as {count:g} million; for {count:,.0f} parameters, write {count / 1e6:g}M"
             click.echo(remark(note), err=True)
         count *= 1e6
+
     if not 1 <= count < 1e13:
         raise click.BadParameter(f"{text!r} means {count:g} parameters; allowed: at least 1 and fewer than 1e13")
     return count
 
 
 def _packet_loss(text: str) -> float:
-    """Read `--loss`. A bare number between 0 and 1 could be a percentage or a fraction, so it is refused."""
+    """Parse `--loss`, a percentage such as "0.1%", and return it as a fraction.
+
+    A bare number between 0 and 1 could be a percentage or a fraction, so it is rejected.
+    """
     number = text.strip().removesuffix("%")
     try:
         percent = float(read_number(number))
     except ValueError:
         raise click.BadParameter(f"{text!r}, allowed: a percentage such as 0.1%") from None
+
     if 0 < percent < 1 and number == text.strip():
         raise click.BadParameter(f"{text!r} could mean {percent:g}% or {100 * percent:g}%; write one of these")
     if not 0 <= percent < 100:
@@ -414,7 +446,9 @@ def plan(
     )
 
     codecs = planning.measure_codecs(chosen, workers, gpu_times)
-    if job.first_bandwidth is None:  # the table's other methods assume equal links
+
+    # The other methods in the table assume equal links, so it is omitted with `--first-bandwidth`.
+    if job.first_bandwidth is None:
         planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
     for name, codings in codecs.items():
         console().print(planning.launch_verdict(job, name, *codings))
@@ -480,6 +514,8 @@ def simulate_gossip(
     gossip = read_gossip_settings({}, **settings)
     if output is not None and not output.parent.is_dir():
         raise ConfigError(f"--output is {str(output)!r}, but the directory {str(output.parent)!r} does not exist")
+
+    # If a file has the name of a random matrix, only the exact lowercase name selects the random one.
     drawn = {"uniform": uniform, "cities": cities}
     if (kind := matrix.strip().lower()) in drawn and (kind == matrix or not Path(matrix).exists()):
         speeds = drawn[kind](workers or 32, gossip.seed)
@@ -487,6 +523,7 @@ def simulate_gossip(
         speeds = read_speeds(Path(matrix))
         if workers not in (None, len(speeds)):
             raise ConfigError(f"{matrix} has bandwidths for {len(speeds)} workers, not {workers}; omit -n")
+
     schemes = list(Scheme) if compare else [Scheme.ADAPTIVE]
     traces = compared(schemes, speeds, gossip, rounds, math.ceil(elements))
     title = f"{len(speeds)} workers, matrix {Path(matrix).name}, 1 element in {gossip.c}, seed {gossip.seed}"

@@ -40,14 +40,21 @@ from kvstore.server.launch.processes.gpus import CUDA, Gpus, find_gpus
 from kvstore.values.dtypes import NDArray
 
 NEEDED = ("torch", "transformers", "accelerate", "peft")
+"""The packages without which the fine-tuning job is not run."""
 WORKER = (sys.executable, "-m", "kvstore.bindings.huggingface.doctor_worker")
 CUPY_WORKER = (sys.executable, "-m", doctor_cupy.__name__)
 CODEC_TIMER = (sys.executable, "-m", doctor_codec.__name__, "cuda")
 TOLERANCE = 0.01
-"""Of what training has changed. A GPU adds in another order, which in rare cases changes an encoded value."""
+"""The maximum distance between the adapters of the GPU's and the host's rounds, relative to what was learned.
+
+It is not zero because a GPU adds in a different order, which in rare cases changes an encoded value.
+"""
 _LISTED = (*NEEDED, "trl", "unsloth", "bitsandbytes", "numpy", "numba", "pyzmq")
+"""The packages whose versions the report lists."""
 _PARTS = ("round", "send", "wait", "apply", "checkpoint", "check_device")
+"""The timed parts of a round, which are the columns of the report's table."""
 _KEPT = (KERNELS, "KVSTORE_THREADS")
+"""The `KVSTORE_` variables that are passed on to the test jobs and shown in the report."""
 _OF_OTHER_JOBS = (
     "KVSTORE_",
     "DMLC_",
@@ -62,16 +69,19 @@ _OF_OTHER_JOBS = (
     "OMPI_",
     "PMI_",
 )
+"""Prefixes of the environment variables that belong to a surrounding job, and are hidden from the test jobs."""
 _NO_COMPILER = (
     "WARNING: there is no C compiler. Triton needs one, so `trl sft`, Unsloth and torch.compile will fail on this GPU: "
     "install gcc and libc6-dev, or point CC to a compiler"
 )
 _LAST_LINES = 40
+"""The number of lines of a failed job's output that the report shows."""
 _STOP_SECONDS = 30
+"""The time that a test job's launcher gets after SIGTERM, before it is killed."""
 
 
 class Verdict(IntEnum):
-    """The exit code. 2 is that of a wrong command line."""
+    """The outcome of `gradkv doctor`, whose value is the exit code. Code 2 is reserved for usage errors."""
 
     PASSED = 0
     FAILED = 1
@@ -79,7 +89,16 @@ class Verdict(IntEnum):
 
 
 class WorkerReport(msgspec.Struct):
-    """`fault` and `no_room` are the warnings with which rounds have left the GPU. `milliseconds` are per round."""
+    """The results that one worker of the test job writes to `worker-*.json`.
+
+    Attributes:
+        device: A description of the device on which the worker trained.
+        has_gpu: Whether PyTorch could use a GPU.
+        losses: The loss before and after training.
+        milliseconds: The time per round of each part in `_PARTS`.
+        fault: The warning with which rounds moved from the GPU to the host after a fault, or "".
+        no_room: The warning with which they moved for lack of GPU memory, or "".
+    """
 
     device: str
     has_gpu: bool
@@ -90,12 +109,20 @@ class WorkerReport(msgspec.Struct):
 
     @property
     def used_device(self) -> bool:
+        """Whether the worker's rounds ran on the GPU, as shown by a recorded time for `check_device`."""
         return "check_device" in self.milliseconds
 
 
 @dataclass
 class Job:
-    """`adapters`: that of each worker, then that of the checkpoint directory."""
+    """The outcome of one test job.
+
+    Attributes:
+        workers: The workers' reports, by rank.
+        adapters: The tensors of each worker's adapter, followed by the adapter exported from the checkpoint directory.
+        error: Why the job failed, or "".
+        output: The job's stdout and stderr.
+    """
 
     workers: list[WorkerReport] = field(default_factory=list)
     adapters: list[dict[str, NDArray]] = field(default_factory=list)
@@ -104,12 +131,18 @@ class Job:
 
 
 def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, str]:
-    """Return the verdict, and the report as Markdown."""
+    """Run all checks of `gradkv doctor` that this machine allows, and return the verdict and a Markdown report.
+
+    Args:
+        timeout: The seconds after which a test job counts as failed.
+        progress: Called with a sentence for the user before each job starts.
+    """
     began = time.monotonic()
     versions = _versions()
     gpus = find_gpus(os.environ)
     jobs: list[Job] = []
     codec_lines: list[str] = []
+
     if missing := [name for name in NEEDED if name not in versions]:
         verdict = Verdict.INCOMPLETE
         reason = f"nothing was run, because packages are missing: pip install {' '.join(missing)}"
@@ -124,12 +157,14 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
         if verdict is Verdict.PASSED and jobs[0].workers[0].used_device:
             progress("One process times the default codec on the GPU.")
             codec_lines = ["", *time_codec(environment, timeout)]
+
     cupy_lines: list[str] = []
     if find_spec("cupy") is not None:
         progress("One worker compares the stores' results for CuPy and NumPy arrays.")
         job, report = run_cupy_job(_own_variables(os.environ), timeout)
         cupy_lines = _cupy_results(job, report)
         verdict, reason = with_cupy(verdict, reason, judge_cupy(job, report, len(gpus.ids)), "torch" in versions)
+
     lines = [
         f"gradkv {__version__}, Python {platform.python_version()}, {platform.platform()}",
         ", ".join(f"{name} {version}" for name, version in versions.items()),
@@ -145,10 +180,20 @@ def diagnose(timeout: float, progress: Callable[[str], None]) -> tuple[Verdict, 
 
 
 def judge(jobs: Sequence[Job], visible_gpus: int, kernels: str) -> tuple[Verdict, str]:
-    """`jobs`: one with the default settings, and one with `cpu_offload` if the rounds of the first ran on a GPU."""
+    """Return the verdict on the fine-tuning jobs, with its reason.
+
+    The check fails if a job failed, or if the GPU's and the host's rounds gave adapters that differ by more than
+    `TOLERANCE`. It is incomplete if there is a GPU, but the rounds did not run on it.
+
+    Args:
+        jobs: A job with the default settings, and a second one with `cpu_offload` if the first ran its rounds on a GPU.
+        visible_gpus: The number of GPUs that the system lists.
+        kernels: The value of `KVSTORE_KERNELS`.
+    """
     for job in jobs:
         if failure := _failure(job):
             return Verdict.FAILED, failure
+
     workers = jobs[0].workers
     if len(jobs) == 2:
         difference = _difference(jobs[0].adapters[0], jobs[1].adapters[0])
@@ -157,6 +202,8 @@ def judge(jobs: Sequence[Job], visible_gpus: int, kernels: str) -> tuple[Verdict
         if difference <= TOLERANCE:
             return Verdict.PASSED, text
         return Verdict.FAILED, f"{text}. Please report this, and train with --local-steps-option cpu_offload=true"
+
+    # The rounds ran only on the host. That is expected without a GPU; otherwise name the cause.
     if not any(worker.has_gpu for worker in workers):
         if not visible_gpus:
             return Verdict.PASSED, "the job works with rounds on the host. There is no CUDA or ROCm GPU to compare with"
@@ -169,7 +216,11 @@ def judge(jobs: Sequence[Job], visible_gpus: int, kernels: str) -> tuple[Verdict
 
 
 def judge_cupy(job: Job, report: CupyReport, visible_gpus: int) -> tuple[Verdict, str] | None:
-    """Return None on a machine without a GPU, where there is nothing to check."""
+    """Return the verdict on the CuPy job with its reason, or None if the machine has no GPU to check.
+
+    The check fails if the job failed or a store's results differ from NumPy's. It is incomplete if CuPy cannot use the
+    GPU or compile kernels, or if `dist_sync` compressed on the host.
+    """
     if job.error:
         return Verdict.FAILED, f"with CuPy, {job.error}"
     if report.no_gpu:
@@ -177,6 +228,7 @@ def judge_cupy(job: Job, report: CupyReport, visible_gpus: int) -> tuple[Verdict
     if report.no_compiler:
         text = "CuPy cannot compile kernels, for the reason above. If NVRTC or CUDA's headers are missing"
         return Verdict.INCOMPLETE, f"{text}, run `{report.install}`"
+
     for store, keys in report.differing.items():
         if keys:
             text = f"{store!r} gives other results with CuPy than with NumPy, for {', '.join(keys)}. Please report this"
@@ -187,7 +239,11 @@ def judge_cupy(job: Job, report: CupyReport, visible_gpus: int) -> tuple[Verdict
 
 
 def with_cupy(verdict: Verdict, reason: str, cupy: tuple[Verdict, str] | None, has_torch: bool) -> tuple[Verdict, str]:
-    """Return the worse of two verdicts. Without PyTorch, only CuPy's counts: its users need no fine-tuning job."""
+    """Combine the fine-tuning verdict with the CuPy verdict, and return the worse one with both reasons.
+
+    Without PyTorch only the CuPy verdict counts, because such users need no fine-tuning job. If `cupy` is None, only
+    the fine-tuning verdict counts.
+    """
     if cupy is None:
         return verdict, reason
     if not has_torch:
@@ -197,8 +253,14 @@ def with_cupy(verdict: Verdict, reason: str, cupy: tuple[Verdict, str] | None, h
 
 
 def _failure(job: Job) -> str:
+    """Return why a fine-tuning job counts as failed, or "" if it passed.
+
+    To pass, each worker must have run rounds without a fault and lowered its loss by more than 10%. Both workers and
+    the checkpoint directory must also hold the same adapter.
+    """
     if job.error:
         return job.error
+
     for rank, worker in enumerate(job.workers):
         before, after = worker.losses
         if worker.fault:
@@ -207,6 +269,7 @@ def _failure(job: Job) -> str:
             return f"worker {rank} trained without rounds"
         if not after < 0.9 * before:
             return f"worker {rank} did not learn: its loss went from {before:.2f} to {after:.2f}"
+
     for owner, adapter in zip(("worker 1", "the checkpoint directory"), job.adapters[1:], strict=True):
         if _difference(adapter, job.adapters[0]):
             return f"{owner} has another adapter than worker 0"
@@ -214,7 +277,10 @@ def _failure(job: Job) -> str:
 
 
 def _difference(adapter: Mapping[str, NDArray], reference: Mapping[str, NDArray]) -> float:
-    """Return their distance, relative to the B matrices. Those begin at zero, so they hold only what was learned."""
+    """Return the L2 distance between two LoRA adapters, divided by the norm of `reference`'s B matrices.
+
+    The B matrices start at zero, so they hold only what was learned. The result is infinite if the tensor names differ.
+    """
     if adapter.keys() != reference.keys():
         return np.inf
     distance = np.linalg.norm([np.linalg.norm(adapter[name] - array) for name, array in reference.items()])
@@ -223,17 +289,26 @@ def _difference(adapter: Mapping[str, NDArray], reference: Mapping[str, NDArray]
 
 
 def job_environment(environment: Mapping[str, str], gpus: Gpus) -> dict[str, str]:
-    """Both workers see only the first GPU, and nothing of a job that this shell belongs to, such as its secret."""
+    """Return the environment of the fine-tuning job, in which both workers see only the first GPU.
+
+    It omits the variables of any job that this shell belongs to, such as its secret. It also turns off downloads from
+    the Hugging Face Hub, and makes cuBLAS deterministic.
+    """
     own = _own_variables(environment)
     first_gpu = replace(gpus, per_worker=1).of_worker(0) if gpus.ids else {}
     return {CUDA: "0", **own, **first_gpu, "HF_HUB_OFFLINE": "1", "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
 
 
 def _own_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return `environment` without the variables of a surrounding job or launcher, except for those in `_KEPT`."""
     return {name: value for name, value in environment.items() if name in _KEPT or not name.startswith(_OF_OTHER_JOBS)}
 
 
 def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Job, CupyReport]:
+    """Launch `doctor_cupy` as one worker with two servers in a temporary directory, and return its results.
+
+    If the worker's report cannot be read, the `CupyReport` is empty and the `Job` has an error.
+    """
     command = [
         sys.executable,
         "-m",
@@ -250,6 +325,7 @@ def run_cupy_job(environment: Mapping[str, str], timeout: float) -> tuple[Job, C
         "--",
         *CUPY_WORKER,
     ]
+
     with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         job = Job(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
@@ -272,7 +348,12 @@ def time_codec(environment: Mapping[str, str], timeout: float) -> list[str]:
 
 
 def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -> Job:
-    """The rounds are fixed, so that the job repeats bit for bit."""
+    """Launch the tiny fine-tuning job with two workers in a temporary directory, and collect its results.
+
+    The results are the workers' reports and adapters, and the adapter that `export` gives. A failure is stored in
+    `Job.error`. The round length and the delay are fixed, so that the job is reproducible bit for bit. With
+    `cpu_offload`, the rounds run on the host.
+    """
     settings = ("sync_every=4", "delay=1", f"cpu_offload={str(cpu_offload).lower()}")
     command = [
         sys.executable,
@@ -294,10 +375,12 @@ def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -
         "--",
         *WORKER,
     ]
+
     with tempfile.TemporaryDirectory(prefix="gradkv-doctor-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         job = Job(error=_run(command, {**environment, STATE_DIR: str(folder / "state")}, folder, timeout))
         job.output = (folder / "output").read_text(errors="replace")
+
         try:
             for path in sorted(folder.glob("worker-*.json")):
                 job.workers.append(msgspec.json.decode(path.read_bytes(), type=WorkerReport))
@@ -311,17 +394,21 @@ def run_job(environment: Mapping[str, str], timeout: float, cpu_offload: bool) -
 
 
 def _run(command: Sequence[str], environment: Mapping[str, str], folder: Path, timeout: float) -> str:
-    """Return why the launcher failed, or ''."""
+    """Run `command` in `folder` for up to `timeout` seconds, and return why it failed, or "" if it succeeded.
+
+    Its stdout and stderr go to the file `output` in `folder`. The process is stopped before this returns.
+    """
     with (folder / "output").open("wb") as output:
         launcher = subprocess.Popen(
             command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output
         )
+
     try:
         code = launcher.wait(timeout)
     except subprocess.TimeoutExpired:
         return f"the job did not end within {timeout:g} s. On a slow or busy machine, raise --timeout"
     finally:
-        launcher.terminate()  # it ends its processes
+        launcher.terminate()  # On SIGTERM, the launcher stops the processes that it has started.
         with suppress(subprocess.TimeoutExpired):
             launcher.wait(_STOP_SECONDS)
         launcher.kill()
@@ -329,6 +416,7 @@ def _run(command: Sequence[str], environment: Mapping[str, str], folder: Path, t
 
 
 def _versions() -> dict[str, str]:
+    """Return the version of each package in `_LISTED` that is installed, by name."""
     versions = {}
     for name in _LISTED:
         with suppress(metadata.PackageNotFoundError):
@@ -337,12 +425,18 @@ def _versions() -> dict[str, str]:
 
 
 def _has_c_compiler() -> bool:
-    """Look for a compiler in the places where Triton does."""
+    """Return whether there is a C compiler where Triton looks for one: `$CC` if it is set, else gcc or clang."""
     return any(map(shutil.which, [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]))
 
 
 def _results(jobs: Sequence[Job]) -> list[str]:
+    """Return the report's lines about the fine-tuning jobs: the devices, and each worker's times and losses.
+
+    They end with a warning if a machine with a GPU has no C compiler, and with the last job's output if that job
+    failed.
+    """
     lines = sorted({f"Device: {worker.device}" for job in jobs for worker in job.workers})
+
     timed = [(rank, worker) for job in jobs for rank, worker in enumerate(job.workers) if worker.milliseconds]
     if timed:
         lines += ["", f"{'ms per round':14}{''.join(f'    {part}' for part in _PARTS)}    loss"]
@@ -350,18 +444,26 @@ def _results(jobs: Sequence[Job]) -> list[str]:
         name = f"worker {rank}, {'GPU' if worker.used_device else 'host'}"
         times = "".join(f"{worker.milliseconds.get(part, 0):{len(part) + 4}.1f}" for part in _PARTS)
         lines.append(f"{name:14}{times}    {worker.losses[0]:.2f} to {worker.losses[1]:.2f}")
+
+    # A missing compiler is only a warning, since the plain Trainer needs none.
     if any(worker.has_gpu for job in jobs for worker in job.workers) and not _has_c_compiler():
-        lines += ["", _NO_COMPILER]  # it is no failure, since the plain Trainer needs none
+        lines += ["", _NO_COMPILER]
+
     if jobs and jobs[-1].error:
         lines += ["", "The end of the job's output:", *jobs[-1].output.splitlines()[-_LAST_LINES:]]
     return lines
 
 
 def _cupy_results(job: Job, report: CupyReport) -> list[str]:
+    """Return the report's lines about the CuPy job: its devices, each store's result and the kernel's speed.
+
+    If the job failed, return the end of its output instead. If CuPy has no GPU, return the reason.
+    """
     if job.error:
         return ["", "The end of the CuPy job's output:", *job.output.splitlines()[-_LAST_LINES:]]
     if report.no_gpu:
         return ["", f"CuPy was not checked, because it has no GPU: {report.no_gpu}"]
+
     lines = ["", f"CuPy {report.version} on {', '.join(report.devices)}"]
     lines += report.no_compiler.splitlines()[:_LAST_LINES]
     lines += [f"{store}: {'DIFFERS from' if keys else 'equals'} NumPy" for store, keys in report.differing.items()]

@@ -19,6 +19,7 @@ from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import parse_params
 
 REPORT = "codec.json"
+"""The file in the working directory to which this process writes its `CodecRates`."""
 CHUNKS = 25
 """The timed gradient has this many chunks of 1 MiB, and so fills one of DDP's buckets."""
 COLUMNS = 1024
@@ -32,7 +33,7 @@ class CodecRates(msgspec.Struct):
     decode: float
 
     def describe(self) -> list[str]:
-        """Return the lines of the doctor's report. The last one ends with the option to paste."""
+        """Return the lines about these rates for the doctor's report. The last has a `gradkv plan` command to paste."""
         encode, decode = (f"{rate / 1e9:.3g}" for rate in (self.encode, self.decode))
         return [
             f"The codec auto on the GPU: encodes {encode} GB/s of gradients, and decodes {decode} GB/s",
@@ -41,8 +42,12 @@ class CodecRates(msgspec.Struct):
 
 
 def measure_rates(device: str, chunks: int = CHUNKS) -> CodecRates:
-    """Time the batches with which the hook encodes and decodes, including the payloads' copies to and from the host."""
-    torch = importlib.import_module("torch")  # the doctor's own process imports this module, and must not load PyTorch
+    """Measure how fast `device` encodes and decodes a random gradient of `chunks` chunks with the codec `auto`.
+
+    It times the batches that the hook uses, including the payloads' copies to and from the host.
+    """
+    # The doctor's own process imports this module, and must not load PyTorch.
+    torch = importlib.import_module("torch")
     from kvstore.compression.batched.batch import Batch
     from kvstore.compression.batched.transfers import to_host
 
@@ -71,7 +76,7 @@ def measure_rates(device: str, chunks: int = CHUNKS) -> CodecRates:
 
 
 def _least_seconds(call: Callable[[], None]) -> float:
-    """Return the time of the fastest of several calls. The first one may also load kernels."""
+    """Run `call` `REPEATS` times, and return the shortest time in seconds. The first call may also load kernels."""
     seconds = []
     for _ in range(REPEATS):
         start = time.perf_counter()

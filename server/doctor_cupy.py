@@ -19,19 +19,31 @@ from kvstore.compression.kernels.choose import kernels_for, prefers_devices
 from kvstore.compression.kernels.reference.twobit import packed_size
 
 REPORT = "cupy.json"
+"""The file in the working directory to which the worker writes its `CupyReport`."""
 SETTINGS = {"fixed": {"type": "2bit", "threshold": "0.5"}, "auto": {"type": "2bit"}, "raw": {"type": "none"}}
+"""The compression settings that are checked, by the name that their keys contain."""
 SIZES = (1000, 300_001)
+"""The numbers of elements of the keys that are checked with each setting."""
 ROUNDS = 3
 MOST_ELEMENTS = 1 << 25
-"""Of the timed array. It is smaller if a launch takes `LONG_ENOUGH` seconds before that."""
+"""The maximum number of elements of the array on which the 2-bit kernel is timed."""
 LONG_ENOUGH = 0.01
+"""The kernel time in seconds at which the timed array stops growing."""
 
 
 class CupyReport(msgspec.Struct):
-    """`no_gpu` or `no_compiler`: why nothing was checked. `install`: the `pip` command that provides a compiler.
+    """The results of the CuPy check, which the worker writes for `gradkv doctor`.
 
-    `differing`: by store, the keys whose results are not NumPy's. `on_host`: why `dist_sync` did not encode on the GPU.
-    The throughputs are in GB of float32 per second.
+    Attributes:
+        version: CuPy's version.
+        no_gpu: Why CuPy has no GPU, or "". If it is set, nothing was checked.
+        devices: The names of the GPUs that were used.
+        differing: For each type of store, the keys whose results differ from NumPy's.
+        on_host: Why `dist_sync` did not encode on the GPU, or "".
+        kernel: The throughput of the 2-bit kernel, in GB of float32 per second.
+        copy: The throughput of a copy within the device, in the same unit.
+        no_compiler: Why kernels cannot be compiled, or "". If it is set, nothing was checked.
+        install: The `pip` command that provides a compiler.
     """
 
     version: str = ""
@@ -46,6 +58,8 @@ class CupyReport(msgspec.Struct):
 
 
 class _Warnings(logging.Handler):
+    """A logging handler that collects the messages of warnings and errors in `texts`."""
+
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
         self.texts: list[str] = []
@@ -55,11 +69,16 @@ class _Warnings(logging.Handler):
 
 
 def check(store: kvstore.KVStore) -> CupyReport:
+    """Compare the stores' results for CuPy arrays with those for NumPy arrays, and time the 2-bit kernel.
+
+    It checks `store` and a new `device` store, on up to two GPUs. Under ROCm it checks only `store`, and times nothing.
+    Without a GPU or a kernel compiler, the report only says why nothing was checked.
+    """
     try:
         cupy = importlib.import_module("cupy")
         numbers = range(min(cupy.cuda.runtime.getDeviceCount(), 2))
         names = [cupy.cuda.runtime.getDeviceProperties(number)["name"].decode() for number in numbers]
-    except Exception as error:  # a missing driver or library raises many kinds of errors
+    except Exception as error:  # A missing driver or library raises many kinds of errors.
         return CupyReport(no_gpu=f"{type(error).__name__}: {error}".strip().partition("\n")[0])
     if not names:
         return CupyReport(no_gpu="it finds no device")
@@ -68,18 +87,21 @@ def check(store: kvstore.KVStore) -> CupyReport:
         return CupyReport(cupy.__version__, devices=names, no_compiler=problem, install=install)
 
     def put(values: Any, position: int) -> Any:
+        """Copy `values` to a GPU as a CuPy array. Successive positions take turns on the available GPUs."""
         with cupy.cuda.Device(position % len(names)):
             return cupy.asarray(values)
 
     report = CupyReport(cupy.__version__, devices=names)
     warnings = _Warnings()
     logging.getLogger("kvstore").addHandler(warnings)
+
     # Under ROCm, only a store that compresses on the host works.
     for kv in [store] if cupy.cuda.runtime.is_hip else [kvstore.create("device"), store]:
         kv.set_gradient_compression(SETTINGS["fixed"], per_key={f"*/{name}/*": own for name, own in SETTINGS.items()})
         expected = _rounds(kv, "numpy", lambda values, _: values)
         found = _rounds(kv, "cupy", put)
         report.differing[kv.type] = [name for name in expected if found[name] != expected[name]]
+
     report.on_host = next((text for text in warnings.texts if "on the GPU" in text), "")
     if not prefers_devices():
         report.on_host = "KVSTORE_KERNELS asks for the host's kernels. Unset it"
@@ -96,7 +118,7 @@ def _why_no_compiler(cupy: Any, devices: range) -> str:
         if problem := max(map(why_no_kernels, devices)):
             return problem
         cupy.ones(1, np.float16)
-    except Exception as error:  # each release of CuPy has its own error for missing headers
+    except Exception as error:  # Each release of CuPy has its own error for missing headers.
         return f"{type(error).__name__}: {error}".strip()
     return ""
 
@@ -105,19 +127,28 @@ def _pip_command(cupy_version: str, cuda_major: int) -> str:
     """Return the command that installs NVRTC and CUDA's headers, as the extras `cuda12` and `cuda13` do."""
     suffix = f"-cu{cuda_major}" if cuda_major < 13 else f"=={cuda_major}.*"
     packages = [f"nvidia-cuda-nvrtc{suffix}", f"nvidia-cuda-runtime{suffix}"]
-    if int(cupy_version.partition(".")[0]) < 14:  # earlier releases do not look for NVRTC among pip's packages
+    if int(cupy_version.partition(".")[0]) < 14:  # Earlier releases do not look for NVRTC among pip's packages.
         packages.append(f"cupy-cuda{cuda_major}x>=14")
     return shlex.join(["pip", "install", *packages])
 
 
 def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -> dict[str, bytes]:
-    """Push two arrays for each key, and return the bytes of all that was pulled."""
+    """Run `ROUNDS` rounds of `pushpull` on `kv`, and return the bytes of all pulled values by setting and size.
+
+    There is one key for each setting and size, and each round pushes two seeded random arrays to it.
+
+    Args:
+        kv: The store, whose compression has been set.
+        library: The prefix of the keys, which separates one call's keys from another's.
+        put: Converts a NumPy array to the library under test, given its position (0 or 1) in the pushed pair.
+    """
     sizes = {f"{name}/{size}": size for name in SETTINGS for size in SIZES}
     keys = [f"{library}/{name}" for name in sizes]
     random = np.random.default_rng(0)
     seen = dict.fromkeys(sizes, b"")
     outs = [[put(np.zeros(size, np.float32), position) for position in range(2)] for size in sizes.values()]
     kv.init(keys, [own[0] for own in outs])
+
     for _ in range(ROUNDS):
         values = [random.standard_normal((2, size), np.float32) for size in sizes.values()]
         kv.pushpull(keys, [[put(pair[position], position) for position in range(2)] for pair in values], out=outs)
@@ -127,9 +158,13 @@ def _rounds(kv: kvstore.KVStore, library: str, put: Callable[[Any, int], Any]) -
 
 
 def _throughputs(cupy: Any) -> tuple[float, float]:
-    """Return those of the 2-bit kernel and of a copy within the device."""
+    """Return the throughputs of the 2-bit kernel and of a copy within the device, in GB of float32 per second.
+
+    The array grows until the kernel takes `LONG_ENOUGH` seconds, or until it has `MOST_ELEMENTS` elements.
+    """
 
     def seconds(call: Callable[..., object], *arguments: Any) -> float:
+        """Return the shortest of three timings of `call(*arguments)`, each of which waits for the device to finish."""
         times = []
         for _ in range(3):
             cupy.cuda.Device().synchronize()

@@ -1,4 +1,4 @@
-"""`gradkv export`: writes the files of the final model in a checkpoint directory."""
+"""`gradkv export`: writes out the files of the final model that a job has stored in its checkpoint directory."""
 
 from __future__ import annotations
 
@@ -21,18 +21,23 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.state import VALUE
 
 _FOLDERS = (FOLDER, final_weights.FOLDER)
+"""The subfolders of a checkpoint directory that may hold the final model: the current one, and that of 0.8.0."""
 _NOT_SENT = "the script did not get as far as sending its final files"
 
 
 def export(directory: Path, output: Path, strict: bool = False) -> str:
-    """Write the best model that the job has stored, and return a message that says which one it is.
+    """Write the final model in a checkpoint directory to `output`, and return a message that describes it.
+
+    The message ends with a warning if this is not the model that the script saves, as when the job did not finish.
 
     Args:
-        strict: raise in place of a warning. The model is written all the same.
+        directory: The job's checkpoint directory, or the subfolder that holds its final model.
+        output: A new or empty directory.
+        strict: Raise `CheckpointError` instead of returning a warning. The model is still written.
 
     Raises:
-        CheckpointError: there is no model. Or its files are damaged, and `output` has only the trained tensors.
-        ConfigError: one of the paths is wrong.
+        CheckpointError: There is no model. Or its files are damaged, and `output` has only the trained tensors.
+        ConfigError: One of the paths is wrong.
     """
     if output.exists() and any(path.name != PLACEHOLDER for path in output.iterdir()):
         raise ConfigError(f"{output} is not empty: choose a new directory for the model")
@@ -72,7 +77,10 @@ def export(directory: Path, output: Path, strict: bool = False) -> str:
 
 
 def describe_final(directory: Path, job: str) -> str:
-    """Say where this job's model is, for its closing line. Return '' if the directory has none of this job."""
+    """Return the sentence of a job's closing line that says whether and how its model can be exported.
+
+    Return "" if the checkpoint directory has no final model of the job with the id `job`.
+    """
     found = latest_model(directory / FOLDER)
     if found is None or run_of(found[0]) != short_name(job):
         return ""
@@ -91,6 +99,10 @@ def describe_final(directory: Path, job: str) -> str:
 
 
 def _describe_files(manifest: Manifest, round: int, output: Path) -> str:
+    """Return the message that says which model was written to `output`, after which round, and from what source.
+
+    It adds how to load bare trained tensors, or that the files include no tokenizer.
+    """
     if manifest.is_floor:
         text = f"wrote to {output} the weights of the last round (round {round}), without a tokenizer or a best model"
         text += f": {manifest.source}"
@@ -109,7 +121,10 @@ def _describe_files(manifest: Manifest, round: int, output: Path) -> str:
 
 
 def _write_files(folder: Path, manifest: Manifest, values: Mapping[str, NDArray], output: Path) -> Manifest:
-    """Write the manifest's files, or else the trained tensors. Return a manifest of what was written."""
+    """Assemble the manifest's files in `output`, and return a manifest that describes what was written.
+
+    If it lists no files, or one is damaged, write the trained tensors `values` to a safetensors file instead.
+    """
     try:
         for file in manifest.files:
             _assemble(file, folder, manifest.inline, values, output / file.path)
@@ -122,6 +137,10 @@ def _write_files(folder: Path, manifest: Manifest, values: Mapping[str, NDArray]
 
 
 def _assemble(file: File, folder: Path, inline: bytes, values: Mapping[str, NDArray], path: Path) -> None:
+    """Write `file` to `path` by concatenating its pieces, which `_read_piece` reads.
+
+    If the SHA-256 digest does not match, raise `CheckpointError` and leave `path` unchanged.
+    """
     digest = hashlib.sha256()
     path.parent.mkdir(parents=True, exist_ok=True)
     with replaced(path) as target:
@@ -134,6 +153,11 @@ def _assemble(file: File, folder: Path, inline: bytes, values: Mapping[str, NDAr
 
 
 def _read_piece(piece: Slice | Block | str, folder: Path, inline: bytes, values: Mapping[str, NDArray]) -> NDArray:
+    """Return the bytes of one piece of a model file, as a uint8 array.
+
+    A string names a block file in `folder`. A `Slice` is a byte range of a key's array in `values`. A `Block` is a byte
+    range of a pack file in `folder`, or of the manifest's `inline` data if it names no pack.
+    """
     if isinstance(piece, str):
         return np.fromfile(folder / f"block-{piece}", np.uint8)
 
@@ -150,12 +174,18 @@ def _read_piece(piece: Slice | Block | str, folder: Path, inline: bytes, values:
 
 
 def _write_version_1(data: bytes, values: Mapping[str, NDArray], output: Path) -> Manifest:
+    """Write a final model in the format of gradkv 0.8.0 to `output`, and return a manifest that describes it.
+
+    `data` is the encoded `final_weights.Description`. The weights file is always written, and the configuration files
+    are added unless it holds only the bare trained tensors.
+    """
     description = final_weights.Description.decode(data)
     name, tensors = description.weights_file(values)
     _write_tensors(output / name, tensors)
     if name != TRAINED:
         for config, text in description.configs.items():
             (output / config).write_text(text, encoding="utf-8")
+
     source = (
         "the trained tensors of the last round. The job ran with 0.8.0, which kept no tokenizer, no resized embeddings "
         "and no best model"
@@ -164,6 +194,7 @@ def _write_version_1(data: bytes, values: Mapping[str, NDArray], output: Path) -
 
 
 def _write_tensors(path: Path, tensors: Mapping[str, NDArray]) -> None:
+    """Write `tensors` atomically to a safetensors file that is marked as PyTorch's format."""
     header, ordered = safetensors_layout(tensors, {"format": "pt"})
     with replaced(path) as file:
         file.write(header)
@@ -172,9 +203,14 @@ def _write_tensors(path: Path, tensors: Mapping[str, NDArray]) -> None:
 
 
 def _model_in(directory: Path) -> tuple[PeriodicCheckpoint, Manifest]:
+    """Return the latest final model in a checkpoint directory, with its manifest.
+
+    If there is none, raise `CheckpointError` with advice that depends on what the directory holds.
+    """
     for name in _FOLDERS:
         if found := latest_model(directory / name):
             return found
+
     periodic = complete(parts_in(directory))
     if takeovers := sorted(directory.glob("takeover-*")):
         advice = f"Another machine has taken this job over: pass {' or '.join(map(str, takeovers))}"

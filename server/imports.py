@@ -11,13 +11,18 @@ from kvstore.errors import ConfigError
 
 
 def import_modules(names: Sequence[str]) -> None:
-    """Import modules by name or file name. Whoever starts the process names them, never a message from the network.
+    """Import each of `names`, which is a module's name or the path of a .py file.
+
+    The names must come from the user who starts the process, never from a network message. The working directory is
+    appended to `sys.path`.
 
     Raises:
-        ConfigError: a module does not import; names it and the reason.
+        ConfigError: A module cannot be imported. The message names the module and the reason.
     """
-    if names:  # the working directory is on the path for `python -m kvstore.server`, but not for `kvstore-server`
+    # The working directory is on the path for `python -m kvstore.server`, but not for the installed command.
+    if names:
         sys.path.append(str(Path.cwd()))
+
     for name in names:
         file = Path(name).expanduser()
         try:
@@ -25,7 +30,7 @@ def import_modules(names: Sequence[str]) -> None:
                 _import_file(file.absolute())
             else:
                 importlib.import_module(name)
-        except Exception as error:  # foreign code: whatever it raises, the user wants its name and reason
+        except Exception as error:  # The user's code may raise anything, so report the exception's type and text.
             reason = f"{type(error).__name__}: {error}"
             if (file.suffix == ".py" or "/" in name) and not file.is_file():
                 reason = f"there is no file {file.absolute()}. Give a module's name or a .py file"
@@ -33,12 +38,19 @@ def import_modules(names: Sequence[str]) -> None:
 
 
 def _import_file(file: Path) -> None:
-    """Import a file under its own name, so that it runs only once if another module imports it too."""
+    """Import a .py file under its regular module name, so that it runs only once if it is imported again.
+
+    Its directory, or that of its outermost package, is appended to `sys.path`. Raises `ImportError` if the name
+    resolves to a different file.
+    """
     module = file.parent if file.stem == "__init__" else file.with_suffix("")
     parts = [module.name]
-    while (module.parent / "__init__.py").is_file() and module.parent.name:  # it may use relative imports
+
+    # Include the enclosing packages in the name, because the file may use relative imports.
+    while (module.parent / "__init__.py").is_file() and module.parent.name:
         module = module.parent
         parts.insert(0, module.name)
+
     sys.path.append(str(module.parent))
     name = ".".join(parts)
     found = getattr(importlib.import_module(name), "__file__", None)

@@ -1,7 +1,8 @@
-"""What a server and a scheduler set up for their process: signals that end it in good order, and glibc's malloc.
+"""Process-wide setup for a server or a scheduler: signal handling, garbage collection and glibc's malloc.
 
-libzmq allocates every incoming message. By default glibc maps a large one afresh and gives it back when freed: the page
-faults cost more than copying the data. Keeping the memory costs some megabytes and saves them.
+libzmq allocates every incoming message. By default glibc maps new memory for a large message and unmaps it when it is
+freed, and the resulting page faults cost more than copying the data. Keeping that memory avoids them, for a few
+megabytes.
 """
 
 from __future__ import annotations
@@ -15,26 +16,29 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
 
-STOPPED = 128  # added to the number of the signal that ended a process before the job was over, as shells do
-FLUSH = 2.0  # seconds for the last messages to leave at the end
+STOPPED = 128
+"""The exit code of a process that a signal ends before the job is over is this plus the signal, as in shells."""
+FLUSH = 2.0
+"""The time in seconds that an exiting process allows for its last messages to be sent."""
 
 _MALLOC = {
-    "MALLOC_MMAP_THRESHOLD_": (-3, 32 << 20),  # the most that older releases of glibc accept
+    "MALLOC_MMAP_THRESHOLD_": (-3, 32 << 20),  # The maximum that older releases of glibc accept.
     "MALLOC_TRIM_THRESHOLD_": (-1, 512 << 20),
     "MALLOC_TOP_PAD_": (-2, 64 << 20),
     "MALLOC_ARENA_MAX": (-8, 1),
 }
-"""Each setting's variable, its number for mallopt(3), and its value."""
+"""The malloc settings by environment variable, each as its parameter number for mallopt(3) and its value."""
 MALLOC_ENVIRONMENT = {variable: str(value) for variable, (_, value) in _MALLOC.items()}
-"""The same for the environment of a child process, where it holds from the first allocation."""
+"""The malloc settings as environment variables, which apply to a child process from its first allocation."""
 
 
 @contextmanager
 def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[int]]:
-    """Put signals that ask this process to end into the list instead, and call `wake` after each.
+    """Catch SIGINT, SIGTERM and SIGHUP within the block, and yield the list to which their numbers are appended.
 
-    Outside the main thread nothing is caught. SIGHUP stays ignored where it was (nohup). SIGUSR1 and SIGUSR2 do
-    nothing: `sbatch --signal` sends them to all processes of a job, to warn the workers of its time limit.
+    `wake` is called after each signal. Outside the main thread nothing is caught. SIGHUP stays ignored if it was, as
+    under nohup. SIGUSR1 and SIGUSR2 are made harmless, because `sbatch --signal` sends them to all processes of a job
+    to warn the workers of its time limit. The previous handlers are restored at the end.
     """
     caught: list[int] = []
 
@@ -44,13 +48,13 @@ def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[i
 
     before: dict[int, Any] = {}
     try:
-        with suppress(ValueError):  # not the main thread
+        with suppress(ValueError):  # `signal.signal` raises this outside the main thread.
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                     before[number] = signal.signal(number, catch)
             for number in (signal.SIGUSR1, signal.SIGUSR2):
                 if signal.getsignal(number) == signal.SIG_DFL:
-                    before[number] = signal.signal(number, lambda *_: None)  # workers would inherit SIG_IGN
+                    before[number] = signal.signal(number, lambda *_: None)  # Not SIG_IGN, which workers would inherit.
         yield caught
     finally:
         for known, handler in before.items():
@@ -59,7 +63,10 @@ def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[i
 
 @contextmanager
 def lasting_imports() -> Iterator[None]:
-    """Hide the block's imports, and all before them, from the garbage collector: it would search them in vain."""
+    """Pause garbage collection during the block's imports, and then exempt all existing objects from it.
+
+    Imported modules live as long as the process, so scanning them for garbage is wasted time.
+    """
     gc.disable()
     try:
         yield
@@ -69,18 +76,23 @@ def lasting_imports() -> Iterator[None]:
 
 
 def release_memory() -> None:
-    """Give the system back what malloc has kept, such as the memory in which a flood of messages waited to be read."""
-    with suppress(OSError, AttributeError):  # another C library
+    """Return malloc's free memory to the system, such as the memory in which a flood of messages was queued."""
+    with suppress(OSError, AttributeError):  # Only glibc has `malloc_trim`.
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def tune_malloc() -> bool:
-    """Apply the settings to this process; call before any thread starts. Returns True if glibc took them."""
+    """Apply the `_MALLOC` settings to this process, and return whether glibc accepted all of them.
+
+    Call this before any thread starts. Without glibc it does nothing and returns False.
+    """
     if not sys.platform.startswith("linux"):
         return False
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):  # another C library
+    except (OSError, AttributeError):  # The C library is not glibc.
         return False
-    taken = [mallopt(*setting) == 1 for setting in _MALLOC.values()]  # each of them, also after a refusal
+
+    # Build a list, so that every setting is tried even after one is rejected.
+    taken = [mallopt(*setting) == 1 for setting in _MALLOC.values()]
     return all(taken)

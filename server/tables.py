@@ -1,4 +1,4 @@
-"""How the command speaks to people: remarks and tables that fit 80 columns, sizes, ratios, counts."""
+"""Formats the output of the `gradkv` command: messages and tables that fit 80 columns, sizes and ratios."""
 
 from __future__ import annotations
 
@@ -22,24 +22,26 @@ _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def command_name() -> str:
-    """Return the name of the command: the older one only if the user typed it."""
+    """Return "gradkv", or the older name "kvstore-server" if the user ran the command by that name."""
     return "kvstore-server" if Path(sys.argv[0]).name == "kvstore-server" else "gradkv"
 
 
 def remark(text: str) -> str:
-    """Return a message for standard error, prefixed with the command's name and word-wrapped on terminals. Indented
-    lines are not wrapped: they are commands to copy.
+    """Return `text` as a message for stderr: prefixed with the command's name, and word-wrapped on a terminal.
+
+    Indented lines are not wrapped, because they are commands to copy.
     """
     text = f"{command_name()}: {text}"
-    if not sys.stderr.isatty():  # programs look for whole lines
+    if not sys.stderr.isatty():  # Programs that read the output look for whole lines.
         return text
+
     width = min(shutil.get_terminal_size().columns, WIDTH)
     wrapper = textwrap.TextWrapper(width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
     return "\n".join(line if line.startswith(" ") else wrapper.fill(line) for line in text.split("\n"))
 
 
 def console(*, stderr: bool = False) -> Console:
-    """Return a console of 80 columns, or fewer where the terminal has fewer, or as many as COLUMNS says."""
+    """Return a rich `Console` without markup, as wide as the terminal up to 80 columns. `COLUMNS` lifts the limit."""
     from rich.console import Console
 
     columns = shutil.get_terminal_size().columns
@@ -49,7 +51,10 @@ def console(*, stderr: bool = False) -> Console:
 
 
 def table(title: str, texts: Sequence[str], numbers: Sequence[str] = ()) -> Table:
-    """A table without lines. Columns of numbers stand right and are never broken; long texts go on in the next line."""
+    """Return an empty, borderless rich `Table` with the text columns `texts` and the number columns `numbers`.
+
+    Numbers are right-aligned and never wrapped. Long texts continue on the next line.
+    """
     from rich.table import Table
 
     shown = Table(title=title, title_justify="left", box=None, padding=(0, 2, 0, 0), pad_edge=False)
@@ -61,7 +66,7 @@ def table(title: str, texts: Sequence[str], numbers: Sequence[str] = ()) -> Tabl
 
 
 def size(count: Number) -> str:
-    """Return bytes in decimal units: '1.50 MB'."""
+    """Format a number of bytes in decimal units, such as '1.50 MB'."""
     amount = float(count)
     unit = 0
     while amount >= 1000 and unit < len(_UNITS) - 1:
@@ -71,15 +76,15 @@ def size(count: Number) -> str:
 
 
 def ratio(raw: Number, received: Number) -> str:
-    """Return how many times less was received than raw gradients would have taken: '15.9 x'."""
+    """Format the compression ratio of uncompressed to received bytes, as in '15.9 x'. Give '-' if none arrived."""
     return f"{raw / received:.1f} x" if received else "-"
 
 
 def percentage(share: float, received: Number) -> str:
-    """Return the share of the pushed elements that were not zero as they arrived: '12.3 %'."""
+    """Format `share`, the fraction of pushed elements that arrived nonzero, as '12.3 %'. Give '-' if none arrived."""
     return f"{100 * share:.3g} %" if received else "-"
 
 
 def plain(text: str) -> str:
-    """Return text from another process without characters that could control a terminal."""
+    """Replace unprintable characters by '?', so that text from another process cannot control the terminal."""
     return "".join(character if character.isprintable() else "?" for character in text)

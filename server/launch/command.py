@@ -1,4 +1,4 @@
-"""Reads the workers' command, which MXNet's launch.py takes as one quoted argument."""
+"""Parses the workers' command, which may be one quoted argument, as for MXNet's launch.py."""
 
 from __future__ import annotations
 
@@ -10,22 +10,28 @@ from collections.abc import Sequence
 from kvstore.errors import ConfigError
 
 _LITERAL = re.compile(r"""\\.|'[^']*'|"[^"$`]*\"""")
+"""Matches the escaped and quoted parts of a command, which a shell would take literally."""
 _SHELL_SYNTAX = re.compile(r"[|&;<>$`*?(){}\[\n]|(?:^|\s)[~#]|^\s*\w+=")
+"""Matches syntax that needs a shell: operators, expansions, globs, comments and leading assignments."""
 
 
 def split_command(command: Sequence[str], path: str | None = None) -> tuple[str, ...]:
-    """Return the program and its arguments. `path`: the workers' PATH.
+    """Return `command` as a program and its arguments, splitting its first item if that is a quoted command line.
+
+    An item that names an executable is not split. `path` is the workers' PATH.
 
     Raises:
-        ConfigError: a quoted command needs a shell. None is started unasked, because it would exit on SIGTERM while
-            the worker is still saving.
+        ConfigError: The quoted command cannot be parsed, or needs a shell. No shell is started implicitly, because it
+            would exit on SIGTERM while the worker is still saving.
     """
     if not command or not re.search(r"\s", command[0]) or shutil.which(command[0], path=path):
         return tuple(command)
+
     text, *arguments = command
     first = next(iter(text.split()), "")
     if not first or (first.startswith("/") and not shutil.which(first)):
-        return tuple(command)  # a path with spaces, which may exist only on other hosts
+        return tuple(command)  # It is a path with spaces, which may exist only on other hosts.
+
     if _SHELL_SYNTAX.search(_LITERAL.sub("_", text.strip())):
         script = shlex.quote(" ".join([text, *map(shlex.quote, arguments)]))
         raise ConfigError(f"the quoted command {text!r} needs a shell. Give it as: -- sh -c {script}")
@@ -36,7 +42,10 @@ def split_command(command: Sequence[str], path: str | None = None) -> tuple[str,
 
 
 def hint_for(command: Sequence[str]) -> str:
-    """Return the end of the message that a command's program was not found; '' if there is no likely cause."""
+    """Return a hint to append to the error that `command`'s program was not found, or '' if there is none.
+
+    The hints are to omit the quotes around a command line, and to run a .py file with `python`.
+    """
     if len(command[0].split()) > 1:
         return ". If it is a program with arguments, omit the quotes"
     return f": did you mean `python {shlex.join(command)}`?" if command[0].endswith(".py") else ""
