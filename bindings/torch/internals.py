@@ -46,7 +46,7 @@ from kvstore.torch_internals import warn_of_missing
 from torch import Tensor, nn
 
 WRAPPER_PREFIX = re.compile(r"^(module\.|_orig_mod\.)+")
-"""What DDP and `torch.compile` put in front of a model's names."""
+"""Matches the prefixes that DDP and `torch.compile` add to the names of a model's parameters."""
 LAST_RATES = "_last_lr"
 """The entry of a scheduler's state that `get_last_lr` returns."""
 
@@ -59,7 +59,7 @@ def count_autograd_nodes() -> int:
 
 
 def backward_pass_id() -> int:
-    """Return a number that tells the running backward pass from all others; -1 outside of one."""
+    """Return the unique ID of the running backward pass, or -1 outside of a backward pass."""
     return int(torch._C._current_graph_task_id())
 
 
@@ -68,25 +68,30 @@ def is_in_backward() -> bool:
 
 
 def is_computing_gradients() -> bool:
-    """Whether a node of a backward pass is running. That is not so in the callbacks at its end."""
+    """Return whether a node of a backward pass is running. False in the callbacks at the end of the pass."""
     return torch._C._current_autograd_node() is not None
 
 
 def at_end_of_pass(call: Callable[[], None]) -> None:
-    """Have the running backward pass, even a nested one, end with `call`, after the calls that were queued before."""
+    """Queue `call` to run at the end of the current backward pass, even if that pass is a nested one.
+
+    It runs after the callbacks that were queued earlier.
+    """
     torch.autograd.Variable._execution_engine.queue_callback(call)
 
 
 def after_backward(call: Callable[[], None]) -> None:
-    """Have the running backward pass end with `call`: the outermost one, if reentrant checkpointing nests them."""
+    """Queue `call` to run at the end of the outermost backward pass. Reentrant checkpointing nests passes."""
 
     def ended() -> None:
+        """Run `call` if the outermost pass has ended. Otherwise, wait for the node that started the nested pass."""
         outer = torch._C._current_autograd_node()
         if outer is None:
             call()
             return
 
         def resumed(*_: object) -> None:
+            """Remove this one-time hook, and queue `call` again in the enclosing pass."""
             hook.remove()
             after_backward(call)
 
@@ -96,7 +101,10 @@ def after_backward(call: Callable[[], None]) -> None:
 
 
 def may_have_gradient_hook(parameter: Tensor) -> bool:
-    """Whether a hook may read the gradient as soon as it is accumulated."""
+    """Return whether the parameter has a post-accumulate-grad hook, which may read the gradient at once.
+
+    If this version of PyTorch does not expose those hooks, warn and return True.
+    """
     if not hasattr(parameter, "_post_accumulate_grad_hooks"):
         warn_of_missing("torch", "Tensor._post_accumulate_grad_hooks", "backward waits for each module's all-reduce")
         return True
@@ -107,24 +115,28 @@ def may_have_gradient_hook(parameter: Tensor) -> bool:
 
 
 def version_of(tensor: Tensor) -> int:
-    """Return PyTorch's count of the changes in place."""
+    """Return the tensor's version counter, which PyTorch increments on each in-place change."""
     return int(tensor._version)
 
 
 def has_changed_since(tensor: Tensor, version: int) -> bool:
-    """Whether it is known to have changed in place. Views share one count, so that says nothing about them."""
+    """Return whether the tensor is known to have changed in place since it had this `version`.
+
+    Always False for a view: all views of a tensor share one counter, so it does not show which of them changed.
+    """
     return tensor._version != version and not tensor._is_view()
 
 
 def local_part(tensor: Tensor) -> Tensor:
-    """Return this process's shard of a DTensor, or else the tensor."""
-    if hasattr(tensor, "_local_tensor") and hasattr(tensor, "device_mesh"):  # that class is slow to import
+    """Return this process's shard of a DTensor. Any other tensor is returned unchanged."""
+    # Check attributes, because the `DTensor` class is slow to import.
+    if hasattr(tensor, "_local_tensor") and hasattr(tensor, "device_mesh"):
         return tensor._local_tensor
     return tensor
 
 
 def quantized_from(integers: Tensor, scale: Any, zero_point: Any, axis: int | None = None) -> Tensor:
-    """Undo `int_repr`. With an `axis`, each channel has a scale and a zero point."""
+    """Rebuild a quantized tensor from its `int_repr`. With an `axis`, scale and zero point are per channel."""
     if axis is None:
         return torch._make_per_tensor_quantized_tensor(integers, scale, zero_point)
     return torch._make_per_channel_quantized_tensor(integers, scale, zero_point, axis)
@@ -136,30 +148,36 @@ def uncompiled(model: nn.Module) -> nn.Module:
 
 
 def takes_hooks(optimizer: object) -> bool:
-    """A wrapper or subclass that does not call `Optimizer.__init__` takes none."""
+    """Return whether step hooks can be registered on the optimizer.
+
+    That is False for a wrapper or subclass that does not call `Optimizer.__init__`.
+    """
     return hasattr(optimizer, "_optimizer_step_pre_hooks")
 
 
 def prepend_step_hook(optimizer: Any, hook: Callable[..., Any]) -> Any:
-    """`register_step_pre_hook`, for a hook that has to run before those that the optimizer has already."""
+    """Register a step pre-hook that runs before the optimizer's existing ones, and return its handle."""
     handle = optimizer.register_step_pre_hook(hook)
     optimizer._optimizer_step_pre_hooks.move_to_end(handle.id, last=False)
     return handle
 
 
 def make_innermost(optimizer: Any, pre_hook: Any, post_hook: Any) -> None:
-    """Given the handles of two step hooks, let no other hook run between them."""
+    """Reorder the optimizer's step hooks so that `pre_hook` runs last and `post_hook` runs first.
+
+    Both arguments are handles of registered hooks. Afterwards, no other hook runs between the two.
+    """
     optimizer._optimizer_step_pre_hooks.move_to_end(pre_hook.id)
     optimizer._optimizer_step_post_hooks.move_to_end(post_hook.id, last=False)
 
 
 def inner_schedulers(scheduler: object) -> list[Any]:
-    """Return the parts of a `SequentialLR` or `ChainedScheduler`. Others have none."""
+    """Return the schedulers inside a `SequentialLR` or `ChainedScheduler`, or [] for any other scheduler."""
     return list(vars(scheduler).get("_schedulers", ()))
 
 
 def with_inner_states(state_dicts: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield these states of schedulers, and those of their `inner_schedulers`."""
+    """Yield each scheduler's state dict, followed recursively by the state dicts of its inner schedulers."""
     for state_dict in state_dicts:
         yield state_dict
         yield from with_inner_states(state_dict.get("_schedulers", ()))
@@ -169,7 +187,7 @@ def with_inner_states(state_dicts: Iterable[dict[str, Any]]) -> Iterator[dict[st
 
 
 def gloo_options(host: str, timeout: timedelta) -> Any:
-    """Return the options of a gloo backend that listens at this address."""
+    """Return the options for a gloo backend that listens on `host` and has this timeout."""
     options = dist.ProcessGroupGloo._Options()
     options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
     options._timeout = timeout
@@ -183,16 +201,20 @@ def nccl_options(timeout: timedelta) -> Any:
 
 
 def count_collectives_beyond(near_ranks: set[int]) -> int:
-    """Return how many collectives this process has run in groups that have other ranks too."""
+    """Return how many collectives this process has run in groups that include a rank outside `near_ranks`.
+
+    If this version of PyTorch does not list its groups, warn and return 0.
+    """
     try:
         groups = dict(dist.distributed_c10d._world.pg_group_ranks)
     except AttributeError:
         warn_of_missing("torch", "_world.pg_group_ranks", "collectives between replicas go unnoticed")
         return 0
+
     count = 0
     for group, ranks in groups.items():
         if not near_ranks.issuperset(ranks):
-            with contextlib.suppress(RuntimeError, AttributeError):  # some backends, such as MPI, do not count
+            with contextlib.suppress(RuntimeError, AttributeError):  # Some backends, such as MPI, do not count.
                 count += group._get_sequence_number_for_group()
     return count
 
@@ -201,21 +223,25 @@ def count_collectives_beyond(near_ranks: set[int]) -> int:
 
 
 def comm_hooks(ddp: Any) -> list[Any]:
-    """Return what `register_comm_hook` was given."""
+    """Return the hooks that were registered with the DDP wrapper's `register_comm_hook`."""
     return [hook for hook, _ in ddp._comm_hooks]
 
 
 def comm_hook_name(ddp: Any) -> str:
-    """Return the name of the communication hook, or ''. It is slower than `comm_hooks`, but shows built-in ones too."""
+    """Return the name of DDP's communication hook, or '' if there is none.
+
+    This is slower than `comm_hooks`, but also finds built-in hooks.
+    """
     return str(ddp._get_ddp_logging_data().get("comm_hook", ""))
 
 
 def is_under_join(ddp: Any) -> bool:
+    """Return whether the DDP wrapper runs under `join`, PyTorch's context for uneven inputs."""
     return bool(ddp._join_config.enable)
 
 
 def names_that_ddp_ignores(module: nn.Module) -> Collection[str]:
-    """Return the names of the parameters and buffers that a wrapper of this module would leave alone."""
+    """Return the names of the parameters and buffers that a DDP wrapper of this module would not synchronize."""
     return getattr(module, "_ddp_params_and_buffers_to_ignore", ())
 
 
@@ -224,6 +250,7 @@ def is_ignored_by_ddp(tensor: Tensor) -> bool:
 
 
 def has_delayed_all_reduce(ddp: Any, tensor: Tensor) -> bool:
+    """Return whether `tensor` is one of the wrapper's `delay_all_reduce_named_params`."""
     return any(tensor is delayed for delayed in ddp._delay_all_reduce_params)
 
 
@@ -233,11 +260,12 @@ def tensors_in(output: Any) -> list[Tensor]:
 
 
 def narrow(ddp: Any, group: Any) -> None:
-    """Move all collectives of a wrapper to `group`: gradients, buffers, unused parameters and the bucket order."""
+    """Move all collectives of a DDP wrapper to `group`: gradients, buffers, unused parameters and bucket order."""
     ddp.process_group = group
     ddp.reducer._update_process_group(group)
-    # DDP refuses to be copied or pickled unless it uses the default group. `dict` is a no-op that any process can
-    # unpickle. As before, a copy uses the default group.
+
+    # DDP refuses to be copied or pickled unless it uses the default group. `dict` replaces that check with a no-op that
+    # any process can unpickle. A copy uses the default group.
     ddp._check_default_group = dict
 
 
@@ -249,8 +277,10 @@ def is_under_fsdp1(parameter: Tensor) -> bool:
 
 
 def parameter_groups(model: object) -> list[ParameterGroup]:
-    """Return FSDP2's parameter groups; none if `model` is not sharded."""
-    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())  # slow to import
+    """Return FSDP2's distinct parameter groups in module order, or [] if `model` is not sharded."""
+    # FSDP is slow to import, and a model can only be sharded if it has been imported already.
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+
     found: dict[Any, ParameterGroup] = {}
     for name, module in model.named_modules() if isinstance(model, nn.Module) else ():
         if isinstance(module, kind):
@@ -262,12 +292,12 @@ def parameter_groups(model: object) -> list[ParameterGroup]:
 
 
 class ParameterGroup:
-    """Parameters whose gradients FSDP2 reduces in one flat tensor.
+    """A view of one FSDP2 parameter group: the parameters whose gradients are reduced in one flat tensor.
 
     Attributes:
-        name, module: the sharded module. Modules that were sharded as a list have one group, and this is the first.
-        shards: the process group of this replica; None if the parameters are only replicated.
-        replicas: the process group of the ranks with the same shard; None if the mesh does not replicate.
+        name, module: The sharded module. Modules that were sharded as a list share one group, and this is the first.
+        shards: The process group of this replica, or None if the parameters are only replicated.
+        replicas: The process group of the ranks that hold the same shard, or None if the mesh does not replicate.
     """
 
     def __init__(self, group: Any, name: str, module: Any) -> None:
@@ -296,17 +326,26 @@ class ParameterGroup:
         return [parameter.padded_sharded_param_size for parameter in self._group.fsdp_params]
 
     def all_reduce_hook(self) -> Any:
+        """Return the hook that was set with FSDP2's `set_all_reduce_hook`, or None."""
         return self._group._all_reduce_hook
 
     def requires_all_reduce(self) -> bool:
+        """Return whether FSDP2's all-reduce over replicas is enabled, as set by `set_requires_all_reduce`."""
         return bool(self._group.all_reduce_grads)
 
     def has_divisor(self) -> bool:
-        """Whether the user has set one for the sum over all ranks. That of PyTorch 2.7 covers only a replica."""
+        """Return whether the user has set a custom divisor for the gradient sum over all ranks.
+
+        The divisor of PyTorch 2.7 does not count, because it covers only one replica.
+        """
         names = ("gradient_divide_factor", "reduce_scatter_divide_factor")
         return any(getattr(self._group, name, None) is not None for name in names)
 
     def divides_after_hook(self, flat: Tensor) -> bool:
+        """Return whether FSDP2 sums `flat` and divides it after the all-reduce hook, instead of averaging earlier.
+
+        It does so for dtypes other than float32 and bfloat16, on MTIA devices, and if sum reduction is forced.
+        """
         return (
             flat.dtype not in (torch.float32, torch.bfloat16)
             or flat.device.type == "mtia"
@@ -314,11 +353,11 @@ class ParameterGroup:
         )
 
     def has_independent_replicas(self) -> bool:
-        """Whether neither HSDP nor a hook averages over the replicas of the mesh."""
+        """Return whether the mesh is 2-D, but neither HSDP nor a hook averages over its replicas."""
         return self.mesh.ndim == 2 and not self._group._is_hsdp and not self.all_reduce_hook()
 
     def stop_replicating(self) -> None:
-        """Switch off HSDP's all-reduce, until `restore_mesh`."""
+        """Turn off HSDP's all-reduce over replicas, until `restore_mesh` is called."""
         from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 
         if self.replicas is not None:
@@ -327,9 +366,11 @@ class ParameterGroup:
             self._set_mesh(only_shards)
 
     def restore_mesh(self) -> None:
+        """Undo `stop_replicating`, by giving the group its original mesh info back."""
         self._set_mesh(self._mesh_info)
 
     def _set_mesh(self, mesh_info: Any) -> None:
+        """Replace the group's mesh info, and also its post-forward mesh info if the two were equal."""
         if self._group.post_forward_mesh_info == self._group.mesh_info:
             self._group.post_forward_mesh_info = mesh_info
         self._group.mesh_info = mesh_info
@@ -344,7 +385,10 @@ def around_save(patches: Patches, owner: Any, name: str, wrapper: Callable[..., 
 
 
 class _WrappedSave:
-    """A wrapped method. Pickles and deep copies of its owner get the plain method, and so do not need gradkv."""
+    """A save method that is called through a wrapper function.
+
+    Pickles and deep copies of its owner get the plain method, and so do not need gradkv.
+    """
 
     def __init__(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         self._method = getattr(owner, name)
@@ -363,5 +407,5 @@ class _WrappedSave:
 
 
 def has_added_adapter(model: nn.Module) -> bool:
-    """Return whether a model of transformers has got an adapter from its own `add_adapter` or `load_adapter`."""
+    """Return whether a transformers model got an adapter through its own `add_adapter` or `load_adapter`."""
     return bool(getattr(model, "_hf_peft_config_loaded", False))

@@ -1,4 +1,4 @@
-"""`Patches`: changes to a library's objects that can be undone, for where the library has no public hook."""
+"""`Patches`: reversible changes to a library's objects, for cases where the library has no public hook."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Any
 
 
 class Patches(contextlib.ExitStack):
-    """Changes to single objects, never to their classes. `close` undoes them."""
+    """A set of reversible changes to individual objects, never to their classes. `close` undoes them."""
 
     def set(self, owner: Any, name: str, value: Any) -> None:
-        """Set an attribute."""
+        """Set an instance attribute of `owner`. `close` restores the previous value, or removes the attribute."""
         if name in vars(owner):
             self.callback(setattr, owner, name, vars(owner)[name])
         else:
@@ -21,11 +21,15 @@ class Patches(contextlib.ExitStack):
         setattr(owner, name, value)
 
     def set_class(self, owner: Any, kind: type) -> None:
+        """Change the class of `owner` to `kind`, until `close`."""
         self.callback(setattr, owner, "__class__", type(owner))
         owner.__class__ = kind
 
     def override(self, owner: Any, **members: Any) -> None:
-        """Give `owner` a subclass with these properties or methods. Its copies and pickles have the plain class."""
+        """Change the class of `owner` to a new subclass that has these properties or methods.
+
+        Copies and pickles of `owner` have the original class.
+        """
         plain = type(owner)
         members["__module__"] = plain.__module__
         members["__qualname__"] = plain.__qualname__
@@ -38,8 +42,10 @@ class Patches(contextlib.ExitStack):
 
         @functools.wraps(original)
         def method(this: Any, *args: Any, **kwargs: Any) -> Any:
+            """Call the wrapper for `owner` itself, and the class's unpatched method for a copy of `owner`."""
             if this is not owner:
                 return getattr(type(this), name)(this, *args, **kwargs)
             return wrapper(original, *args, **kwargs)
 
-        self.set(owner, name, MethodType(method, owner))  # learning-rate schedulers need a bound `step`
+        # Learning-rate schedulers need the optimizer's `step` to be a bound method.
+        self.set(owner, name, MethodType(method, owner))

@@ -9,24 +9,33 @@ import torch
 
 
 def name_of(kind: type) -> str:
+    """Return the qualified name of a class, including its module."""
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
 def is_traceable(value: Any) -> bool:
-    """Whether it is a tensor subclass that can be taken apart into inner tensors, or an instance of one."""
+    """Return whether `value` is a tensor subclass that flattens into inner tensors, or an instance of one."""
     return hasattr(value, "__tensor_flatten__") and hasattr(value, "__tensor_unflatten__")
 
 
 def safe_classes() -> dict[str, type]:
-    """Return the classes that `torch.load(weights_only=True)` accepts by `torch.serialization.add_safe_globals`."""
+    """Return the classes that were passed to `torch.serialization.add_safe_globals`, by name and by alias.
+
+    These are the additional classes that `torch.load(weights_only=True)` accepts.
+    """
     entries = [entry if isinstance(entry, tuple) else (entry,) for entry in torch.serialization.get_safe_globals()]
     return {name: kind for kind, *aliases in entries if isinstance(kind, type) for name in (name_of(kind), *aliases)}
 
 
 def find_class(name: str, receiver: Any) -> Any:
-    """Return a safe class, or that of a tensor in the object that loads the state. Raises ValueError."""
+    """Return the class with this qualified name, without importing anything.
+
+    The class must be one of the `safe_classes`, or that of a traceable tensor in the state or the parameter groups of
+    `receiver`, the object that loads the state. Otherwise, this raises ValueError.
+    """
     if kind := safe_classes().get(name):
         return kind
+
     for tensor in _traceable_in([receiver.state_dict(), getattr(receiver, "param_groups", ())]):
         if name_of(type(tensor)) == name:
             return type(tensor)
@@ -34,6 +43,7 @@ def find_class(name: str, receiver: Any) -> Any:
 
 
 def _traceable_in(state: Any) -> Iterator[torch.Tensor]:
+    """Yield the traceable tensor subclass instances in nested mappings, lists and tuples, including inner ones."""
     if isinstance(state, Mapping):
         state = list(state.values())
     if isinstance(state, list | tuple):

@@ -15,15 +15,20 @@ from torch import Tensor, nn
 log = logging.getLogger("kvstore")
 
 VERSION = 1
-"""Of `state_dict`: {'version': 1, 'tensors': pairs of name and value}, and the `notes` of the binding."""
+"""The format version of `FrozenState.state_dict`.
+
+The format is {'version': 1, 'tensors': pairs of name and value, 'notes': the binding's `notes`}.
+"""
 
 
 class FrozenState:
-    """It also has the buffers of the submodules that are modified without being trained, such as a teacher's.
+    """Saves and loads the frozen parameters of a model that have been modified since this object was created.
+
+    It also saves the buffers of submodules that are modified without being trained, such as a teacher's.
 
     Attributes:
-        notes: plain values that the binding saves along with the tensors.
-        loaded: the names of the tensors that were set since the binding last cleared it.
+        notes: Plain values that the binding saves along with the tensors.
+        loaded: The names of the tensors that were loaded since the binding last cleared this set.
     """
 
     def __init__(
@@ -33,9 +38,13 @@ class FrozenState:
         whole: Mapping[str, Tensor] | None = None,
         prefetch: Callable[[list[str]], None] = lambda names: None,
     ) -> None:
-        """Record the initial values. `whole` has the tensors to read and write, if `modified` sees only shards.
+        """Record the initial values of the frozen tensors, to detect later changes.
 
-        `prefetch` is told which of them are about to be read.
+        Args:
+            modified: Finds the frozen parameters that have changed.
+            module: The model whose buffers are saved too, if there is one.
+            whole: The full tensors to read and write, if `modified` sees only shards.
+            prefetch: Called with the names of the parameters that are about to be read.
         """
         self.modified = modified
         self.module = module
@@ -47,19 +56,25 @@ class FrozenState:
         modified.record(list(modified.frozen))
 
     def state_dict(self, search: bool = True) -> dict[str, Any]:
-        """Return {} if no parameter is modified. Without `search`, only those count that were found earlier."""
+        """Return the modified frozen parameters, their modules' buffers and the notes, or {} if none is modified.
+
+        With `search=False`, only the parameters that an earlier search has found count as modified.
+        """
         modified = self.modified
         names = modified.find() if search else [name for name in modified.frozen if name in modified.known]
         if not names:
             return {}
+
         self._prefetch(names)
         tensors = [(name, as_stored(self._tensors[name])) for name in (*names, *self._buffers_beside(names))]
         return {"version": VERSION, "tensors": tensors, "notes": self.notes}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Copy the saved tensors into the model and restore `notes`. Warn of saved tensors that do not fit."""
         if not state:
             return
         check_version(state, VERSION, "the state of the frozen parameters")
+
         self.notes = dict(state["notes"])
         unfit = [name for name, value in state["tensors"] if not self._load(name, value)]
         if unfit:
@@ -72,7 +87,10 @@ class FrozenState:
 
     @contextmanager
     def keeping_buffers(self) -> Iterator[None]:
-        """Undo the block's changes of loaded buffers. Another entry may have them from before the teacher's update."""
+        """Undo the block's changes to the buffers that this object has loaded.
+
+        Another checkpoint entry may hold older values of them, from before the teacher's update.
+        """
         values = {
             name: as_stored(self._tensors[name]).clone() for name in self._tensors if name in self._loaded_buffers
         }
@@ -81,13 +99,19 @@ class FrozenState:
             self._load(name, value)
 
     def _load(self, name: str, value: Tensor) -> bool:
+        """Copy `value` into the named tensor, and record it as loaded. Return False if it is missing or does not fit.
+
+        A plain buffer is resized to fit. A loaded parameter is marked as modified.
+        """
         if name not in self._tensors or not has_elements(tensor := self._tensors[name]):
             return False
+
         is_parameter = isinstance(tensor, nn.Parameter)
         if as_stored(tensor).shape != value.shape:
             if is_parameter or type(tensor) is not Tensor:
                 return False
-            tensor.resize_(value.shape)  # a buffer's shape may follow the data
+            tensor.resize_(value.shape)  # A buffer's shape may depend on the data.
+
         as_stored(tensor).copy_(value)
         self.loaded.add(name)
         if is_parameter:
@@ -97,11 +121,12 @@ class FrozenState:
         return True
 
     def _buffers_beside(self, names: list[str]) -> list[str]:
-        """Return the persistent buffers of the submodules that have one of these parameters, and no trained one."""
+        """Return the names of the persistent buffers in untrained submodules that contain one of these parameters."""
         frozen = self.modified.frozen
         modified = {id(frozen[name]) for name in names}
         trained = set(map(id, self.modified.trained()))
         found: set[int] = set()
+
         waiting = [] if self.module is None else [self.module]
         while waiting:
             module = waiting.pop()

@@ -1,7 +1,7 @@
-"""Large transfers among all ranks: gathers their states for a checkpoint that is one file, and equalizes their models.
+"""Large transfers among all ranks: gathering their states for a single-file checkpoint, and equalizing their models.
 
-On a slow link they take longer than a process group's timeout. So they use a channel, which sends them in pieces that
-each have a deadline.
+On a slow link, these transfers take longer than a process group's timeout. So they use a channel, which sends the data
+in pieces that each have their own deadline.
 """
 
 from __future__ import annotations
@@ -29,19 +29,20 @@ from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
 STREAMS_ABOVE_BYTES = 2**24
-"""Opening parallel streams takes many round trips, which only a larger transfer makes up for."""
+"""Transfers above this size may use parallel streams. Opening those takes too many round trips for smaller ones."""
 _GLOO_GROUPS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
-"""The group for these transfers, by default process group. None: the pieces are sent over the default group."""
+"""The gloo group for these transfers, by default process group. None means that the default group is used."""
 
 
 def gather_states(state: Any, device: torch.device) -> list[Any]:
-    """Return the `state` of every rank on rank 0, with its tensors on the CPU, and an empty list on the others.
+    """Gather every rank's `state` on rank 0. Return the list in rank order there, and [] on the other ranks.
 
-    Every rank of the default process group calls it. Nothing is pickled, and rank 0's own state is not copied.
+    Every rank of the default process group must call this. Received tensors are on the CPU. Nothing is pickled, and
+    rank 0's own state is not copied.
 
     Args:
-        state: tensors and plain values, as for `serialize`.
-        device: where this rank trains.
+        state: Tensors and plain values that `serialize` accepts.
+        device: The device on which this rank trains.
     """
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return [state]
@@ -50,12 +51,18 @@ def gather_states(state: Any, device: torch.device) -> list[Any]:
 
 
 def gather_through_store(state: Any, store: KVStore) -> list[Any]:
-    """As `gather_states`, among the workers of a store. The servers hold one worker's state at a time."""
+    """Gather the `state` of every worker of a store. Return the list on rank 0, and [] on the other ranks.
+
+    The servers hold one worker's state at a time.
+    """
     return _gather(state, store.group)
 
 
 def equalize(model: torch.nn.Module, device: torch.device, exclude: Iterable[torch.Tensor] = ()) -> None:
-    """Give all ranks rank 0's parameters and buffers. Only those whose checksums differ are sent."""
+    """Copy rank 0's parameters and persistent buffers to all ranks, except for the tensors in `exclude`.
+
+    Every rank must call this. Only the tensors whose checksums differ are sent.
+    """
     excluded = set(map(id, exclude))
     tensors = dict(model.named_parameters()) | persistent_buffers(model)
     included = {name: tensor for name, tensor in tensors.items() if id(tensor) not in excluded}
@@ -64,17 +71,19 @@ def equalize(model: torch.nn.Module, device: torch.device, exclude: Iterable[tor
 
 
 def _gather(state: Any, group: Group) -> list[Any]:
+    """Send each rank's serialized state to rank 0. Return the states in rank order there, and [] elsewhere."""
     topic = "the ranks' states"
     if group.rank != 0:
         group.gather_bytes(serialize(state), topic)
         return []
+
     received = group.gather_bytes(np.empty(0, np.uint8), topic)
     # Popping frees each rank's bytes before the next state is built.
     return [state, *(deserialize(received.pop(rank), f"the state of rank {rank}") for rank in sorted(received))]
 
 
 class _TransferChannel(Channel):
-    """A channel that looks for a faster one when the first large transfer begins."""
+    """A process-group channel that switches to the fastest available channel at its first large transfer."""
 
     def __init__(self, group: Any, device: torch.device | None, timeout: timedelta) -> None:
         super().__init__(group, device)
@@ -84,6 +93,7 @@ class _TransferChannel(Channel):
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
+        """Transfer over the process group, until a size exceeds `STREAMS_ABOVE_BYTES`. Then use the fastest channel."""
         if self._fastest is None:
             if max(sizes.values()) <= STREAMS_ABOVE_BYTES:
                 return super().transfer(data, sizes, receivers, topic)
@@ -98,19 +108,26 @@ class _TransferChannel(Channel):
 
 @contextmanager
 def _connected(purpose: str, device: torch.device) -> Iterator[Group]:
-    """Yield a channel among all ranks, and name the purpose in its errors."""
+    """Yield a channel among all ranks, over gloo if possible, and close it afterwards.
+
+    Timeouts and lost peers are re-raised with a message that names `purpose`.
+    """
     world = dist.group.WORLD
     device = sending_device(world, device)
     timeout = max(group_timeout(world), dist.default_pg_timeout)
+
+    # Creating a group is a collective, so do it only once for each default group.
     if world not in _GLOO_GROUPS:
         gloo_group = None
         if _gloo_can_connect(device):
             gloo_group = new_subgroups([range(dist.get_world_size())], timeout, "gloo")
         _GLOO_GROUPS[world] = gloo_group
+
     if _GLOO_GROUPS[world] is None:
         channel = _TransferChannel(world, device, timeout)
     else:
         channel = _TransferChannel(_GLOO_GROUPS[world], None, timeout)
+
     try:
         with closing(channel):
             yield channel
@@ -122,7 +139,10 @@ def _connected(purpose: str, device: torch.device) -> Iterator[Group]:
 
 
 def _gloo_can_connect(device: torch.device) -> bool:
-    """Without GLOO_SOCKET_IFNAME gloo may choose an address that other machines cannot reach, although NCCL works."""
+    """Return whether every rank already uses gloo or has GLOO_SOCKET_IFNAME set. This is a collective.
+
+    Without that variable, gloo may choose an address that other machines cannot reach, even though NCCL works.
+    """
     configured = torch.tensor(
         [int("gloo" in dist.get_backend_config() or "GLOO_SOCKET_IFNAME" in os.environ)], device=device
     )

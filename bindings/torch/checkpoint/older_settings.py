@@ -1,7 +1,7 @@
 """Combines an optimizer's serialized moments with the parameter groups of an earlier round.
 
-A checkpoint may hold moments that are a round newer than its weights. The learning rate must not be: most schedulers
-compute the next rate from the last, so the whole schedule would be off.
+A checkpoint may hold moments that are one round newer than its weights. The learning rate must not be newer: most
+schedulers compute each rate from the previous one, so the whole schedule would be off.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from kvstore.values.streamed import Streamed
 
 
 class OlderSettings:
-    """Copies what is small in a result of `serialize`: its header, and rates that are tensors."""
+    """A copy of the settings in a serialized optimizer, which can be laid over a later state of that optimizer.
+
+    Only the small parts are copied: the safetensors header, and the parameter groups' tensors, such as learning rates.
+    """
 
     def __init__(self, state: NDArray) -> None:
         header, self._layout, body = _parts(state)
@@ -25,14 +28,20 @@ class OlderSettings:
         self._tensors = {start: body[start:end].copy() for start, end in spans}
 
     def __call__(self, newer: NDArray) -> Streamed | None:
-        """Return the combination, without copying `newer`. None if the optimizer has other tensors by now."""
+        """Return a streamed file that has the saved settings and the moments of `newer`, without copying `newer`.
+
+        Return None if the tensors of `newer` have a different layout.
+        """
         _, layout, body = _parts(newer)
         if layout != self._layout:
             return None
+
+        # Each layer is a byte offset and its data. Later layers overwrite earlier ones.
         offset = len(self._header)
         layers = [(0, self._header), (offset, body), *((offset + at, data) for at, data in self._tensors.items())]
 
         def read(start: int, stop: int) -> NDArray:
+            """Return the bytes `start:stop` of the combined file."""
             piece = np.empty(stop - start, np.uint8)
             for at, data in layers:
                 first = max(start, at)
@@ -45,7 +54,7 @@ class OlderSettings:
 
 
 def _parts(state: NDArray) -> tuple[NDArray, dict[str, Any], NDArray]:
-    """Return the header of a safetensors file, its entries for tensors, and the rest."""
+    """Split a safetensors file into its header bytes, the header's tensor entries, and the tensor data."""
     end = 8 + int.from_bytes(state[:8].tobytes(), "little")
     layout = msgspec.json.decode(state[8:end].tobytes())
     del layout["__metadata__"]

@@ -1,4 +1,4 @@
-"""Tells whether saved state is that of another kind of optimizer. PyTorch would load it, and fail in the next step."""
+"""Detects saved state that belongs to another kind of optimizer. PyTorch would load it, and fail in the next step."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 
 def optimizer_in(stateful: Any) -> Optimizer | None:
-    """Return the optimizer that an object is, or that it wraps as a framework does."""
+    """Return `stateful` without any framework's wrappers if it is an optimizer, and None otherwise."""
     if not isinstance(stateful, Optimizer):
         return None
     with suppress(ParameterError):
@@ -21,16 +21,24 @@ def optimizer_in(stateful: Any) -> Optimizer | None:
 
 
 def kind_of(optimizer: Optimizer) -> str:
-    """Return a name such as 'torch.AdamW'. Several packages have a class `AdamW`, and their states differ."""
+    """Return the optimizer's package and class name, such as 'torch.AdamW'.
+
+    Several packages have a class `AdamW`, and their states differ. A class of the main script gets no package. The
+    names of bitsandbytes' optimizers include their precision.
+    """
     name = type(optimizer).__name__
     package = _package_of(type(optimizer))
-    if package == "bitsandbytes":  # one class has both precisions
+    if package == "bitsandbytes":  # The same class serves both precisions.
         name += f" ({getattr(getattr(optimizer, 'args', None), 'optim_bits', 32)} bits)"
     return name if package in ("__main__", "__mp_main__") else f"{package}.{name}"
 
 
 def is_other_kind(saved: str, optimizer: Optimizer) -> bool:
-    """A class of the main script has no package, but gets one if the script is imported."""
+    """Return whether `saved`, a result of `kind_of`, names a different kind of optimizer than `optimizer`.
+
+    Packages are compared only if both names have one: a class of the main script has none, unless the script is
+    imported.
+    """
     own = kind_of(optimizer)
     if "." in saved and "." in own:
         return saved != own
@@ -38,9 +46,18 @@ def is_other_kind(saved: str, optimizer: Optimizer) -> bool:
 
 
 def looks_like_other_kind(groups: list[Mapping[str, Any]], tensors: Collection[str], optimizer: Optimizer) -> bool:
-    """Judge state of gradkv 0.6 or earlier, which has no `kind_of`, by its groups and the names of its tensors."""
+    """Guess whether state saved by gradkv 0.6 or earlier, which has no `kind_of`, is another optimizer's.
+
+    It is if only one of the two has `betas`, or if only one is from bitsandbytes.
+
+    Args:
+        groups: The saved parameter groups.
+        tensors: The names of the saved tensors.
+        optimizer: The optimizer that would load the state.
+    """
     if groups and ("betas" in groups[0]) != ("betas" in optimizer.param_groups[0]):
         return True
+
     has_state = any(name.startswith("/state/") for name in tensors)
     is_of_bitsandbytes = any(name.endswith("/state1") for name in tensors)
     is_bitsandbytes = any(_package_of(parent) == "bitsandbytes" for parent in type(optimizer).__mro__)

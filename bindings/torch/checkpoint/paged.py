@@ -1,7 +1,7 @@
 """Loads and resets the state of bitsandbytes' paged optimizers in place.
 
-Their large moments are CUDA managed memory, which looks like a CPU tensor and is never freed. The optimizer's own
-`load_state_dict` replaces them by ordinary tensors on the GPU, which may have no room for those.
+Their large moments are in CUDA managed memory, which looks like a CPU tensor and is never freed. The optimizer's own
+`load_state_dict` replaces them with ordinary tensors on the GPU, which may have no room for them.
 """
 
 from __future__ import annotations
@@ -14,17 +14,18 @@ from torch import Tensor
 _MOMENTS = ("state1", "state2")
 _QUANTIZATION_MAPS = ("qmap1", "qmap2")
 _NESTED = "__bnb_optimizer_quant_state__"
-"""The entry under which newer versions save a parameter's tensors."""
+"""The entry under which newer versions of bitsandbytes save a parameter's tensors."""
 _LEAST_PAGED_ELEMENTS = 100_000
+"""The number of elements from which a parameter's moments are put in paged memory."""
 
 
 def has_paged(state: Any) -> bool:
-    """Whether an optimizer's state for one parameter has paged memory."""
+    """Return whether an optimizer's state for one parameter contains a tensor in paged memory."""
     return isinstance(state, Mapping) and any(map(_is_paged, state.values()))
 
 
 def reset_paged(state: dict[str, Any]) -> None:
-    """Give one parameter's state the values that it has before the first step."""
+    """Reset one parameter's state in place: zero its step count and all tensors except the quantization maps."""
     for name, value in state.items():
         if isinstance(value, Tensor) and name not in _QUANTIZATION_MAPS:
             value.zero_()
@@ -37,16 +38,20 @@ def load_state_dict(stateful: Any, saved: Any) -> None:
     if optimizer is None:
         stateful.load_state_dict(saved)
         return
+
+    # Take the large moments out of the saved state, and let the optimizer load the rest.
     indices = [index for group in saved["param_groups"] for index in group["params"]]
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     rest = dict(saved["state"])
     moments = {}
-    for index, parameter in zip(indices, parameters, strict=False):  # the optimizer reports a mismatch
+    for index, parameter in zip(indices, parameters, strict=False):  # The optimizer reports a mismatch in length.
         if index in rest and parameter.numel() >= _LEAST_PAGED_ELEMENTS:
             rest[index], moments[parameter] = _split(rest[index])
+
     before = dict(optimizer.state)
     stateful.load_state_dict({**saved, "state": rest})
 
+    # Copy the moments into the existing paged buffers if they fit, and otherwise into new ones.
     for parameter, values in moments.items():
         for name, value in values.items():
             buffer = before.get(parameter, {}).get(name)
@@ -58,19 +63,22 @@ def load_state_dict(stateful: Any, saved: Any) -> None:
 
 
 def _split(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Return a parameter's saved state without its moments, and those."""
+    """Split a parameter's saved state into the entries other than the moments, and the moments."""
     rest = dict(state)
     rest.update(rest.pop(_NESTED, {}))
     moments = {}
     for name in _MOMENTS:
-        if type(rest.get(name)) is Tensor:  # not a DTensor
+        if type(rest.get(name)) is Tensor:  # A DTensor stays in the rest.
             moments[name] = rest.pop(name)
     return rest, moments
 
 
 def _paged_optimizer(stateful: Any) -> Any:
-    """Return it from within the wrappers of the frameworks and `DistributedOptimizer`, or None."""
-    if not hasattr(stateful, "param_groups"):  # a scheduler has an `optimizer` too
+    """Return the paged optimizer that `stateful` is or wraps, or None.
+
+    This looks through the wrappers of the frameworks and of `DistributedOptimizer`.
+    """
+    if not hasattr(stateful, "param_groups"):  # This excludes schedulers, which also have an `optimizer`.
         return None
     if hasattr(stateful, "get_state_buffer") and _is_paged(stateful):
         return stateful

@@ -11,12 +11,17 @@ import numpy as np
 
 import torch
 
-_DEPTH, _LONGEST_LIST = 5, 16
-"""They reach the generator in `subset.dataset.transform.transforms[0].generator`, but no list of samples."""
+_DEPTH = 5
+"""How deep to search an object for generators. It reaches `subset.dataset.transform.transforms[0].generator`."""
+_LONGEST_LIST = 16
+"""How many items of a list or tuple are searched for generators, so that a list of samples is not traversed."""
 
 
 def global_state() -> dict[str, Any]:
-    """Of a GPU, only this process's current device counts."""
+    """Return the states of the global generators of Python, NumPy and PyTorch.
+
+    If CUDA is initialized, the generator of the current device is included, but not those of other devices.
+    """
     version, words, gauss = random.getstate()
     state = {
         "python": (version, np.array(words, np.int64), gauss),
@@ -29,6 +34,7 @@ def global_state() -> dict[str, Any]:
 
 
 def set_global_state(state: Mapping[str, Any]) -> None:
+    """Restore the global generators from a result of `global_state`. CUDA's is skipped if CUDA is not initialized."""
     version, words, gauss = state["python"]
     random.setstate((version, tuple(words.tolist()), gauss))
     np.random.set_state(tuple(state["numpy"]))
@@ -38,13 +44,16 @@ def set_global_state(state: Mapping[str, Any]) -> None:
 
 
 def seed_globally(seed: int, device: torch.device) -> None:
-    """Unlike `torch.manual_seed`, it is fast enough for every step."""
+    """Seed the global generators of Python, NumPy, PyTorch's CPU, and all devices of this device's type.
+
+    Unlike `torch.manual_seed`, this is fast enough to call in every step.
+    """
     random.seed(seed)
     np.random.seed(seed)
     torch.default_generator.manual_seed(seed)
     if device.type != "cpu":
         backend = getattr(torch, device.type)
-        getattr(backend, "manual_seed_all", backend.manual_seed)(seed)  # MPS has only one device
+        getattr(backend, "manual_seed_all", backend.manual_seed)(seed)  # MPS has only one device.
 
 
 def gpu_generators(device: torch.device) -> tuple[torch.Generator, ...]:
@@ -53,7 +62,10 @@ def gpu_generators(device: torch.device) -> tuple[torch.Generator, ...]:
 
 
 def set_initial_seed(seed: int) -> None:
-    """Set the result of `torch.initial_seed()`, but not the numbers that follow. Saved states begin with that value."""
+    """Set the value that `torch.initial_seed()` returns, without changing the random numbers that follow.
+
+    The seed is the first 8 bytes of the CPU generator's state.
+    """
     state = torch.get_rng_state()
     state.numpy()[:8].view(np.uint64)[0] = seed
     torch.set_rng_state(state)
@@ -61,7 +73,7 @@ def set_initial_seed(seed: int) -> None:
 
 @contextmanager
 def seeded_temporarily(owner: object, seed: int = 0) -> Iterator[None]:
-    """Seed the global generators, and those in `owner`'s attributes, for the block. Afterwards they are as before."""
+    """Seed the global generators and those found in `owner`'s attributes, and restore them after the block."""
     seed %= 2**32
     seeds = random.Random(seed)
     with ExitStack() as stack:
@@ -73,6 +85,7 @@ def seeded_temporarily(owner: object, seed: int = 0) -> Iterator[None]:
 
 
 def _seed(generator: Any, seed: int, restore: ExitStack) -> None:
+    """Seed a Python, NumPy or PyTorch generator, and add a callback to `restore` that resets its previous state."""
     if isinstance(generator, random.Random):
         restore.callback(generator.setstate, generator.getstate())
         generator.seed(seed)
@@ -88,12 +101,17 @@ def _seed(generator: Any, seed: int, restore: ExitStack) -> None:
 
 
 def _generators(value: object, depth: int, seen: set[int]) -> Iterator[Any]:
+    """Yield the random generators that are reachable from `value` through `depth` levels of attributes and lists.
+
+    `seen` collects the IDs of visited objects, so that each generator is yielded once.
+    """
     if id(value) in seen:
         return
     seen.add(id(value))
+
     if type(value) is random.Random or isinstance(value, (np.random.Generator, np.random.RandomState, torch.Generator)):
         yield value
-    elif depth and not isinstance(value, type | type(torch)):  # classes and modules belong to everybody
+    elif depth and not isinstance(value, type | type(torch)):  # Classes and modules are shared by the whole process.
         members = value[:_LONGEST_LIST] if isinstance(value, list | tuple) else getattr(value, "__dict__", {}).values()
         for member in list(members):
             yield from _generators(member, depth - 1, seen)

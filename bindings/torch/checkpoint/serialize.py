@@ -1,12 +1,13 @@
-"""Serializes torch state as safetensors: tensors, and everything else as JSON. Nothing is pickled.
+"""Serializes torch state as safetensors: tensors as such, and everything else as JSON. Nothing is pickled.
 
 State may hold NumPy arrays and the types that `torch.load(weights_only=True)` accepts: containers, numbers, strings,
 bytes, dtypes, devices, and dense, sparse and quantized tensors. A tensor subclass with `__tensor_flatten__` is saved as
 its inner tensors, and an instance of a class in `torch.serialization.get_safe_globals()` as its attributes. Other
-subclasses of these types come back as their base class.
+subclasses of these types are loaded as their base class.
 
-In the JSON, a dict whose only key is a tag stands for another type. State gets the lowest version that has its tags.
-An optimizer's metadata may also name its kind and its parameters, which readers need not know.
+In the JSON, a dict whose only key is a tag encodes a value of another type. State is written in the lowest format
+version that has all its tags. An optimizer's metadata may also name its kind and its parameters, which readers may
+ignore.
 """
 
 from __future__ import annotations
@@ -65,13 +66,16 @@ _TAGS[FORMAT_4] = _TAGS[FORMAT_3] | {
     "complex",
 }
 _STORED_NAMES = {"NamedTensors": "Tensors", "StateDictWrapper": "Plain"}
-"""Serialized state records its class's name. These classes keep the names that existing files have."""
+"""The names under which these classes appear in existing files. Serialized state records its class's name."""
 PER_PROCESS_OF = "per process of"
-"""The entry by which a `PerProcess` names the class that it stands for. Its attribute is `stands_for`."""
+"""The state entry in which a `PerProcess` records the class that it represents (its `stands_for` attribute)."""
 
 
 class StateDictWrapper:
-    """Holds the state that a function returns, or that was loaded."""
+    """An adapter that gives plain state the methods `state_dict` and `load_state_dict`.
+
+    `state_dict` calls the given function until a state is loaded, and returns the loaded state after that.
+    """
 
     def __init__(self, state_dict: Callable[[], Any] = dict) -> None:
         self.state_dict = state_dict
@@ -81,10 +85,16 @@ class StateDictWrapper:
 
 
 def serialize(value: Any, memory: ReusedMemory | None = None, names: Sequence[str] = ()) -> NDArray:
-    """Return the bytes of a file with `value.state_dict()`, or with `value` itself if it has no such method.
+    """Return the bytes of a safetensors file with `value.state_dict()`, or with `value` if it has no such method.
 
-    Training waits for this, so pass the same `memory` each time for an object that is serialized often.
-    Raises CheckpointError if the state contains an unsupported type.
+    Args:
+        value: An object with `state_dict`, or plain state.
+        memory: The buffer to write into. Training waits for this call, so pass the same one each time for an object
+            that is serialized often.
+        names: The names of an optimizer's parameters, for `saved_names`.
+
+    Raises:
+        CheckpointError: The state contains an unsupported type.
     """
     stateful = value if hasattr(value, "state_dict") else StateDictWrapper(lambda: value)
     state = stateful.state_dict()
@@ -92,24 +102,26 @@ def serialize(value: Any, memory: ReusedMemory | None = None, names: Sequence[st
     if not isinstance(stateful, torch.optim.Optimizer):
         settings = [{name: group[name] for name in group if name != "params"} for group in _scheduled_groups(stateful)]
         state = {"state": state, "settings": settings}
+
     plain = {"name": stored_name(stateful), "shapes": _shapes(stateful), **encoder.encode(state, "")}
     metadata = {"format": encoder.format, "plain": json.dumps(plain)}
     if optimizer := optimizer_in(represented(stateful)):
         metadata["optimizer"] = kind_of(optimizer)
     if names:
         metadata["parameters"] = json.dumps(names)
+
     return safetensors_bytes(encoder.tensors, metadata, memory or ReusedMemory())
 
 
 def check_version(state: Mapping[str, Any], known: int, source: str) -> None:
-    """Raise CheckpointError for the state of a later release, which this one would misread."""
+    """Raise CheckpointError unless `state["version"]` is `known`, since a later release's state would be misread."""
     if (found := state.get("version")) != known:
         text = f"{source} has version {found!r}, but this release reads up to version {known}: upgrade gradkv"
         raise CheckpointError(text)
 
 
 def deserialize(data: NDArray | bytes | None, source: str = "the serialized state") -> Any:
-    """Return the bare state that `serialize` was given, with tensors on the CPU; None for None."""
+    """Return the plain state that `serialize` was given, with its tensors on the CPU, or None if `data` is None."""
     if data is None:
         return None
     deserialize_into(wrapper := StateDictWrapper(), data, source)
@@ -117,14 +129,24 @@ def deserialize(data: NDArray | bytes | None, source: str = "the serialized stat
 
 
 def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
-    """Load the serialized state of an object of the same class. Raises CheckpointError, which names `source`."""
+    """Load serialized state into `stateful`, which must be of the class that was saved.
+
+    A scheduler's state also restores the settings of its optimizer. State that a replica with another number of
+    processes has saved is skipped with a warning.
+
+    Raises:
+        CheckpointError: The data is damaged, or belongs to another class or other shapes. The message names `source`.
+    """
     try:
         metadata = _header(data)["__metadata__"]
         if metadata["format"] not in _TAGS:
             raise CheckpointError(f"{source} does not contain the state of a torch optimizer", path=source)
-        plain, tensors = json.loads(metadata["plain"]), tensors_in(data, _header(data), _moves_state(stateful))
+        plain = json.loads(metadata["plain"])
+        tensors = tensors_in(data, _header(data), _moves_state(stateful))
     except (SafetensorError, ValueError, KeyError, TypeError) as error:
         raise CheckpointError(f"{source} cannot be read: {error}", path=source) from error
+
+    # Check that the state was saved by an object of the same class.
     name = type(stateful).__name__
     kind = "optimizer" if isinstance(stateful, torch.optim.Optimizer) else "object"
     saved_name = plain.pop("name", None)
@@ -133,13 +155,15 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
             warn_of_other_replica(_stands_for(saved_name, plain))
             return
         raise CheckpointError(f"{source} is not the state of a {name} {kind}", path=source)
+
     try:
         decoder = _Decoder(tensors, _TAGS[metadata["format"]], stateful)
         if metadata["format"] == FORMAT_1:
             plain["shapes"] = saved_shapes(decoder.decode(copy.deepcopy(plain)), _shapes(stateful))
         for place, (before, now) in enumerate(zip(plain.pop("shapes"), _shapes(stateful), strict=True)):
-            if before != now:  # torch would load it, and fail only at the next step
+            if before != now:  # PyTorch would load the state, and fail only in the next step.
                 raise ValueError(f"parameter {place} had shape {tuple(before)}, but now has {tuple(now)}")
+
         state = decoder.decode(plain)
         load_state_dict(stateful, state if kind == "optimizer" else state["state"])
         _match_single_shards(stateful)
@@ -150,24 +174,28 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
 
 
 def _moves_state(stateful: Any) -> bool:
-    """Whether it is an optimizer that copies the state which it loads to a device."""
+    """Return whether `stateful` is an optimizer with no parameter on the CPU, which copies loaded state to a device."""
     groups = stateful.param_groups if isinstance(stateful, torch.optim.Optimizer) else ()
     return bool(groups) and not any(tensor.is_cpu for group in groups for tensor in group["params"])
 
 
 def other_optimizer(stateful: Any, data: NDArray) -> str | None:
-    """If this is an optimizer and the serialized state is that of another kind, return what to call that kind."""
+    """Return the kind of optimizer that saved `data`, if `stateful` is an optimizer of a different kind, or None."""
     own = represented(stateful)
     if (optimizer := optimizer_in(own)) is None:
         return None
+
     try:
         header = _header(data)
         metadata = header["__metadata__"]
         plain = json.loads(metadata["plain"])
     except (ValueError, KeyError, TypeError):
-        return None  # loading it says what is wrong
+        return None  # Loading the data will report what is wrong.
+
     if "optimizer" in metadata:
         return str(metadata["optimizer"]) if is_other_kind(metadata["optimizer"], optimizer) else None
+
+    # State from gradkv 0.6 or earlier does not record its kind.
     if "param_groups" not in plain:
         return None
     is_other = plain["name"] != stored_name(own) or looks_like_other_kind(plain["param_groups"], header, optimizer)
@@ -175,42 +203,49 @@ def other_optimizer(stateful: Any, data: NDArray) -> str | None:
 
 
 def names_optimizer(data: NDArray) -> bool:
-    """Whether an optimizer's valid state has its kind. That of gradkv 0.6.0 and earlier does not."""
+    """Return whether valid serialized state records its optimizer's kind, which gradkv 0.6.0 and earlier did not."""
     return "optimizer" in _header(data)["__metadata__"]
 
 
 def _header(data: NDArray | bytes) -> Any:
-    """A safetensors file begins with the length of its JSON header, in 8 bytes."""
+    """Parse the JSON header of a safetensors file. The file begins with the header's length, in 8 bytes."""
     return json.loads(bytes(data[8 : 8 + int.from_bytes(bytes(data[:8]), "little")]))
 
 
 def represented(stateful: Any) -> Any:
-    """Return this process's object that a `PerProcess` represents. Any other object is returned as it is."""
+    """Return this process's own object if `stateful` is a `PerProcess`, and otherwise `stateful` itself."""
     return stateful.own if hasattr(stateful, "stands_for") else stateful
 
 
 def warn_of_other_replica(name: str) -> None:
+    """Warn that the state of `name` is skipped, because a replica of another size has saved it."""
     log.warning(
         "the state of %s is not loaded, because a machine with another number of processes or shards has saved it", name
     )
 
 
 def _stands_for(saved_name: Any, plain: Mapping[str, Any]) -> Any:
-    """Return the class that saved state belongs to, whether one process has saved it or each of a replica."""
+    """Return the name of the class that saved state belongs to, looking through a `PerProcess` wrapper."""
     if saved_name == "PerProcess":
         return plain["state"].get(PER_PROCESS_OF, saved_name)
     return saved_name
 
 
 def save_states(value: Any, path: str | PathLike[str], names: Sequence[str] = ()) -> None:
-    """Atomically write `serialize(value)`. Several ranks may write the same file. Raises CheckpointError."""
+    """Write `serialize(value)` to `path` atomically. Several ranks may write the same file.
+
+    Raises CheckpointError on failure.
+    """
     data = serialize(value, names=names)
     with replaced(Path(path)) as file:
         file.write(data.data)
 
 
 def saved_names(path: str | PathLike[str]) -> list[str]:
-    """Return the `names` that `save_states` was given. An unreadable file has none, and `load_states` says why."""
+    """Return the parameter names that `save_states` stored in a file, or [] if it has none or is unreadable.
+
+    It is left to `load_states` to report an unreadable file.
+    """
     try:
         with safe_open(path, "numpy") as file:
             return [str(name) for name in json.loads(file.metadata()["parameters"])]
@@ -219,7 +254,10 @@ def saved_names(path: str | PathLike[str]) -> list[str]:
 
 
 def load_states(stateful: Any, path: str | PathLike[str]) -> None:
-    """Load a file of `save_states`. Raises CheckpointError if it is missing, damaged, or another object's."""
+    """Load a file of `save_states` into `stateful`.
+
+    Raises CheckpointError if the file is missing or damaged, or holds another object's state.
+    """
     try:
         data = Path(path).read_bytes()
     except OSError as error:
@@ -229,15 +267,22 @@ def load_states(stateful: Any, path: str | PathLike[str]) -> None:
 
 @dataclass
 class _Encoder:
-    """Turns state into JSON data, and collects its `tensors`. `place` is the path of a value within the state."""
+    """Converts state to JSON data, and collects its `tensors` and the `format` version that it needs.
+
+    In all methods, `place` is the path of a value within the state, such as '/state/0/exp_avg'.
+    """
 
     tensors: dict[str, NDArray | torch.Tensor] = field(default_factory=dict)
-    """Views of host memory, or tensors that are still on their device."""
+    """The collected arrays by name: views of host memory, or tensors that are still on their device."""
     format: str = FORMAT
     _plain: dict[int, tuple[torch.Tensor, str]] = field(default_factory=dict)
-    """By `id`, the plain tensors so far and their names. All parameters share bitsandbytes' quantization maps."""
+    """The plain tensors seen so far and their names, by `id`. All parameters share bitsandbytes' quantization maps."""
 
     def encode(self, value: Any, place: str) -> Any:
+        """Return the JSON data for `value`, recursively, and add its tensors and arrays to `tensors`.
+
+        Raises CheckpointError for an unsupported type.
+        """
         match value.item() if isinstance(value, np.generic) else value:
             case torch.Tensor():
                 return self._tensor(value, place)
@@ -252,7 +297,7 @@ class _Encoder:
             case tuple():
                 return {"tuple": self.encode(list(value), place)}
             case Counter() if all(type(key) is type(count) is int and count == 1 for key, count in value.items()):
-                return {"counted": list(value.elements())}  # the milestones of MultiStepLR
+                return {"counted": list(value.elements())}  # The milestones of `MultiStepLR`.
             case Counter():
                 return self._tagged("counter", self.encode(dict(value), place))
             case dict() if _fits_json(value, place) and not _keeps_order(value, place):
@@ -278,6 +323,10 @@ class _Encoder:
         return self._object(value, place)
 
     def _object(self, value: Any, place: str) -> dict[str, Any]:
+        """Encode an instance of a safe class through its `__reduce_ex__`.
+
+        Raise CheckpointError for any other object.
+        """
         name = name_of(type(value))
         if name not in safe_classes():
             raise _unsupported(value, place)
@@ -289,10 +338,12 @@ class _Encoder:
         raise _unsupported(value, place)
 
     def _tagged(self, tag: str, content: Any) -> dict[str, Any]:
+        """Return `{tag: content}`, and raise `format` to a version that has this tag."""
         self.format = max(self.format, FORMAT_3 if tag in _TAGS[FORMAT_3] else FORMAT_4)
         return {tag: content}
 
     def _tensor(self, tensor: Any, place: str) -> dict[str, Any]:
+        """Add a tensor of any kind to `tensors`, and return the tagged JSON data from which it can be rebuilt."""
         if id(tensor) in self._plain:
             _, first_name = self._plain[id(tensor)]
             return {"tensor": self._add(self.tensors[first_name], place)}
@@ -300,6 +351,8 @@ class _Encoder:
             name = self._add(tensor.detach(), place)
             self._plain[id(tensor)] = tensor, name
             return {"tensor": name}
+
+        # Subclasses and special layouts are saved as their parts.
         sharded = is_sharded(tensor)
         if sharded and is_traceable(local_part(tensor)):
             return self._tagged("tensor shard", [self._tensor(local_part(tensor), place), tensor.shape])
@@ -310,6 +363,8 @@ class _Encoder:
             return self._tagged("tensor subclass", self.encode(parts, place))
         if not sharded and (pieces := take_apart(tensor.detach())):
             return self._tagged("tensor parts", self.encode(pieces, place))
+
+        # The rest are saved as one array, with the dtype and the global shape if the array does not show them.
         stored = as_stored(tensor if sharded or not has_elements(tensor) else tensor.resolve_conj().contiguous())
         name = self._add(stored, place)
         if stored.dtype == tensor.dtype and not sharded:
@@ -317,11 +372,16 @@ class _Encoder:
         return {"stored tensor": [name, str(tensor.dtype).removeprefix("torch."), sharded and tensor.shape]}
 
     def _add(self, array: Any, place: str) -> str:
-        name = f"{place}#{len(self.tensors)}" if place in self.tensors else place  # keys 3 and "3" have one place
+        """Add an array to `tensors` under a unique name derived from `place`, and return that name.
+
+        Raises CheckpointError if the array cannot be saved.
+        """
+        # The keys 3 and "3" have the same place.
+        name = f"{place}#{len(self.tensors)}" if place in self.tensors else place
         try:
             is_on_device = type(array) is torch.Tensor and not array.is_cpu and has_elements(array)
             if is_on_device:
-                describe(array, place)  # checks the dtype
+                describe(array, place)  # This checks the dtype.
             self.tensors[name] = array if is_on_device else host_view(array, place)
         except KVStoreError as error:
             raise CheckpointError(f"the state contains an array that cannot be saved: {error}") from error
@@ -329,12 +389,13 @@ class _Encoder:
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
-    """Whether a file takes its elements as they are, as it does for almost all tensors."""
+    """Return whether the tensor is an ordinary dense one, whose elements can be written to a file unchanged."""
     is_dense = type(tensor) is torch.Tensor and has_elements(tensor) and not tensor.is_nested
     return is_dense and tensor.dtype in STORED_DTYPES and not tensor.is_neg()
 
 
 def _unsupported(value: Any, place: str) -> CheckpointError:
+    """Return the error for a value whose type cannot be saved."""
     return CheckpointError(
         f"the state contains a {type(value).__name__} at {place}, which cannot be saved: let state_dict return plain "
         "tensors, numbers and strings, or pass the class to torch.serialization.add_safe_globals"
@@ -342,12 +403,19 @@ def _unsupported(value: Any, place: str) -> CheckpointError:
 
 
 def _keeps_order(state: dict[Any, Any], place: str) -> bool:
-    """Whether it comes back as an OrderedDict. The outermost dict does not, so a module's state needs no version 4."""
+    """Return whether this dict must be loaded as an `OrderedDict`.
+
+    The outermost dict is loaded as a plain one, so that a module's state does not need format version 4.
+    """
     return isinstance(state, OrderedDict) and place not in ("", "/state")
 
 
 def _fits_json(state: dict[Any, Any], place: str) -> bool:
-    """Whether a JSON object reads back as this dict: decimal keys become ints, and some names have a meaning."""
+    """Return whether this dict would be decoded unchanged if it were written as a plain JSON object.
+
+    Decimal keys are decoded as ints, a lone key may be read as a tag, and 'name' and 'shapes' are reserved at the top
+    level.
+    """
     if (len(state) == 1 and state.keys() <= _TAGS[FORMAT_4]) or (not place and state.keys() & {"name", "shapes"}):
         return False
     return all(not key.isdecimal() if isinstance(key, str) else type(key) is int and key >= 0 for key in state)
@@ -355,7 +423,13 @@ def _fits_json(state: dict[Any, Any], place: str) -> bool:
 
 @dataclass
 class _Decoder:
-    """Reverses `_Encoder`. `tags` are those of the file's version, and `receiver` will load the state."""
+    """Rebuilds state from the JSON data and tensors of an `_Encoder`.
+
+    Attributes:
+        tensors: The file's tensors, by name.
+        tags: The tags that the file's format version has.
+        receiver: The object that will load the state. It supplies tensor subclasses and the placements of shards.
+    """
 
     tensors: Mapping[str, torch.Tensor]
     tags: frozenset[str]
@@ -363,9 +437,11 @@ class _Decoder:
 
     @cached_property
     def _sharded(self) -> dict[Any, torch.Tensor]:
+        """The receiver's sharded parameters, by global shape and local shape."""
         return _sharded_by_shape(self.receiver)
 
     def decode(self, value: Any) -> Any:
+        """Return the state that the JSON data `value` encodes. Tagged dicts in `value` are emptied."""
         if isinstance(value, list):
             return list(map(self.decode, value))
         if not isinstance(value, dict):
@@ -375,6 +451,7 @@ class _Decoder:
         return {int(key) if key.isdecimal() else key: self.decode(item) for key, item in value.items()}
 
     def _untagged(self, tag: str, content: Any) -> Any:
+        """Rebuild the value that was encoded as `{tag: content}`."""
         match tag:
             case "tensor":
                 return self.tensors[content]
@@ -410,23 +487,30 @@ class _Decoder:
                 return _constant(content, getattr(torch, tag.removeprefix("torch.")))
             case "device":
                 return torch.device(content)
+
         containers = {"counted": Counter, "counter": Counter, "tuple": tuple, "items": dict, "set": set}
         containers |= {"ordered items": OrderedDict, "torch.Size": torch.Size}
         return containers[tag](self.decode(content))
 
 
 def _constant(name: str, kind: type) -> Any:
+    """Return `torch.<name>`, such as a dtype or a layout. Raise ValueError if it is not an instance of `kind`."""
     if not isinstance(constant := vars(torch).get(name), kind):
         raise ValueError(f"PyTorch {torch.__version__} has no {kind.__name__} {name!r}")
     return constant
 
 
 def _instance(kind: Any, calls_init: bool, arguments: list[Any], state: Any = None) -> Any:
-    """Create an object from the result of its `__reduce_ex__`. `state` may be a pair of attributes and slots."""
+    """Create an object from the result of its `__reduce_ex__`.
+
+    With `calls_init`, the class is called; otherwise only its `__new__` is. `state` goes to `__setstate__` if the
+    object has one. Otherwise it is a dict of attributes, or a pair of attributes and slots.
+    """
     instance = kind(*arguments) if calls_init else kind.__new__(kind, *arguments)
     if state is not None and hasattr(instance, "__setstate__"):
         instance.__setstate__(state)
         return instance
+
     for attributes in filter(None, state if isinstance(state, tuple) else [state]):
         for name, value in attributes.items():
             object.__setattr__(instance, name, value)
@@ -434,9 +518,15 @@ def _instance(kind: Any, calls_init: bool, arguments: list[Any], state: Any = No
 
 
 def _as_shard(tensor: torch.Tensor, shape: Any, sharded: Mapping[Any, Any]) -> torch.Tensor:
-    """Return a DTensor of this shape, placed like a parameter, whose local shard is `tensor`."""
-    if not sharded and tuple(shape) == tensor.shape:  # the only shard, for a model that is not sharded
+    """Return a DTensor of global shape `shape` whose local shard is `tensor`, placed like a matching parameter.
+
+    `sharded` is a result of `_sharded_by_shape`. If it is empty and `tensor` is the only shard, `tensor` is returned
+    unchanged. Raises ValueError if no parameter matches.
+    """
+    # A model that is not sharded can use a shard that is the whole tensor.
+    if not sharded and tuple(shape) == tensor.shape:
         return tensor
+
     if (like := sharded.get((tuple(shape), tuple(tensor.shape)))) is None:
         raise ValueError(f"no parameter of shape {tuple(shape)} has a shard of shape {tuple(tensor.shape)} here")
     tensor = tensor.to(like.device)
@@ -446,9 +536,13 @@ def _as_shard(tensor: torch.Tensor, shape: Any, sharded: Mapping[Any, Any]) -> t
 
 
 def _match_single_shards(stateful: Any) -> None:
-    """Let an optimizer of parameters that have only one shard use the state of a model that was not sharded."""
+    """Convert an optimizer's plain state tensors to DTensors, for sharded parameters that have only one shard.
+
+    This lets the optimizer use the state of a model that was not sharded.
+    """
     if not isinstance(stateful, torch.optim.Optimizer) or not (sharded := _sharded_by_shape(stateful)):
         return
+
     for parameter, state in stateful.state.items():
         if not is_sharded(parameter) or parameter.device_mesh.size() > 1:
             continue
@@ -458,25 +552,30 @@ def _match_single_shards(stateful: Any) -> None:
 
 
 def holds_shards(stateful: Any) -> bool:
-    """Whether this is a module or an optimizer with sharded parameters."""
+    """Return whether `stateful` is a module or an optimizer with sharded parameters."""
     return bool(_sharded_by_shape(stateful))
 
 
 def _sharded_by_shape(stateful: Any) -> dict[Any, torch.Tensor]:
-    """Return the sharded parameters of a module or optimizer, by the shapes of the whole and of the local shard."""
+    """Return the sharded parameters of a module or optimizer, keyed by (global shape, local shard's shape)."""
     tensors = [tensor for group in getattr(stateful, "param_groups", ()) for tensor in group["params"]]
     tensors += stateful.parameters() if isinstance(stateful, torch.nn.Module) else ()
     return {(tuple(t.shape), tuple(local_part(t).shape)): t for t in tensors if is_sharded(t)}
 
 
 def _scheduled_groups(stateful: Any) -> Any:
-    """Return a scheduler's parameter groups. They are saved with it, since creating it resets rate and momentum."""
+    """Return the parameter groups of a scheduler's optimizer, or [] for any other object.
+
+    Their settings are saved with the scheduler, because creating a scheduler resets the learning rate and momentum.
+    """
     return stateful.optimizer.param_groups if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler) else []
 
 
 def stored_name(stateful: Any) -> str:
+    """Return the class name that serialized state records for this object."""
     return _STORED_NAMES.get(type(stateful).__name__, type(stateful).__name__)
 
 
 def _shapes(stateful: Any) -> list[list[int]]:
+    """Return the shapes of the parameters in the object's `param_groups`, or [] if it has none."""
     return [list(tensor.shape) for group in getattr(stateful, "param_groups", ()) for tensor in group["params"]]
