@@ -1,1 +1,1 @@
-"""One server's keys: rounds, sums, updates, and whom to answer."""
+"""The logic of one server: stores its keys, sums each round's pushes, applies updates and answers pulls."""

@@ -1,4 +1,7 @@
-"""The address of each worker's current process. A worker that was declared lost may wake up, and is refused. Pure."""
+"""Tracks the address of the process that currently holds each worker rank.
+
+A worker that was declared lost may wake up again. Its reads and writes of values are then refused.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,14 @@ _ABOUT_VALUES = (
     ReadRows,
     WriteRows,
 )
+"""The types of the messages that read or write values, which a lost worker may not send."""
 
 
 class WorkerAddresses:
-    """Learns addresses from declarations. The `roster` says which incarnation of a rank is the current one."""
+    """A table of the workers' addresses by rank, learned from their `Declare` messages.
+
+    The `roster` says which incarnation of a rank is the current one.
+    """
 
     def __init__(self, num_workers: int, roster: RosterCopy) -> None:
         self._num_workers = num_workers
@@ -31,24 +38,32 @@ class WorkerAddresses:
         """By rank, the incarnation and the address of the latest process that has declared keys."""
 
     def all(self) -> list[str]:
+        """Return the latest address of every rank that has declared keys, including ranks that are gone."""
         return [address for _, address in self._declared.values()]
 
     def of(self, rank: int) -> str | None:
+        """Return the latest address of `rank`, or None if it has not declared any keys."""
         return self._declared[rank][1] if rank in self._declared else None
 
     def note(self, sender: str, message: messages.Declare) -> bool:
-        """Record the sender of a declaration. Return True if it is a replacement's first message to this server.
+        """Record the address of a declaration's sender, and report its incarnation to the roster.
+
+        Returns:
+            Whether this is a replacement worker's first declaration to this server.
 
         Raises:
-            ProtocolError: the job has no such rank.
+            ProtocolError: The job has no such rank.
         """
         rank = message.rank
         incarnation = message.incarnation
         if rank >= self._num_workers:
             raise ProtocolError(f"declaration by rank {rank}, but the job has ranks 0 to {self._num_workers - 1}")
-        self._roster.note_replacement(rank, incarnation)  # the scheduler's notice may come later
+
+        # The scheduler's notice of a replacement may arrive later than the replacement's own message.
+        self._roster.note_replacement(rank, incarnation)
         if rank in self._declared and incarnation <= self._declared[rank][0]:
             return False
+
         self._declared[rank] = incarnation, sender
         return incarnation > 0
 
@@ -58,13 +73,14 @@ class WorkerAddresses:
         return slot.gone is None and self._declared.get(rank) == (slot.incarnation, sender)
 
     def check(self, sender: str, message: Message) -> None:
-        """Keep a worker that was declared lost from reading or writing values.
+        """Refuse a message that reads or writes values if its sender was declared lost. Other messages always pass.
 
         Raises:
-            PeerLostError: the sender is such a worker.
+            PeerLostError: The sender's rank is lost, or another process has replaced the sender.
         """
         if not isinstance(message, _ABOUT_VALUES):
             return
+
         slot = self._roster.worker(message.rank)
         if slot.gone is not None and slot.gone.lost:
             text = f"worker {message.rank} was declared lost, and rounds have continued without it"

@@ -1,10 +1,13 @@
-"""The sum of one chunk's pushes of one round, taken in rank order whatever the order of arrival.
+"""Sums the pushes of one round of one chunk. The sum is taken in rank order, whatever the order of arrival.
 
-Pushes are read when they arrive. Uncompressed ones are added as soon as all lower ranks are in. Encoded ones are added
-`TOGETHER` at a time, so that the sum stays in the cache. Those of linear codecs stay encoded until the round is
-complete; then they are summed before they are decoded.
-Pushes that encode a whole key are summed once for all of its chunks. A codec that *accumulates* pushes only an
-*increment* to what it has sent so far, so the server keeps a running sum of all increments across rounds.
+A push is parsed and validated when it arrives. When it is added to the sum depends on its codec:
+
+- An uncompressed push is added as soon as all lower ranks have arrived.
+- Encoded pushes are added `TOGETHER` at a time, so that the sum stays in the CPU's cache.
+- Pushes of a linear codec stay encoded until the round is complete. They are then summed before they are decoded.
+- Pushes that encode a whole key are summed once for all chunks of that key.
+- A codec that *accumulates* pushes only an *increment* to the total that it has sent so far. So the server keeps a
+  running sum of all increments across rounds.
 """
 
 from __future__ import annotations
@@ -35,12 +38,21 @@ from kvstore.values.work import Work
 
 Array: TypeAlias = npt.NDArray[Any]
 NewArray: TypeAlias = Callable[[int, np.dtype[Any]], Array]
-"""Makes a flat array like `np.empty`, perhaps in shared memory, so that a sum reaches workers without a copy."""
+"""A function that allocates a flat array like `np.empty`.
+
+It may use shared memory, so that a sum reaches the workers without a copy.
+"""
 
 TOGETHER = 4
-"""More would delay a round whose last push is late."""
+"""How many encoded pushes are collected before they are decoded and added to the sum.
+
+A larger batch would delay a round whose last push is late.
+"""
 KEPT_WHERE_IT_ARRIVED = 65536
-"""Payloads of fewer bytes are copied, since they share a receive buffer of ZeroMQ and would keep all of it alive."""
+"""The minimum size, in bytes, of an uncompressed payload that is kept without a copy.
+
+Smaller payloads share a receive buffer of ZeroMQ, and would keep the whole buffer alive.
+"""
 
 
 def widest_integer(dtype: np.dtype[Any]) -> np.dtype[Any]:
@@ -49,7 +61,7 @@ def widest_integer(dtype: np.dtype[Any]) -> np.dtype[Any]:
 
 
 class Encoded(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """A push of one chunk. `opened` is what the codec has read from the payload and checked."""
+    """One rank's encoded push of one chunk. `opened` is the payload as the codec has parsed and validated it."""
 
     codec: Codec
     payload: Payload
@@ -60,7 +72,11 @@ class Encoded(msgspec.Struct, frozen=True, eq=False, gc=False):
 class KeptPushes:
     """The payloads of one round, kept after they were summed so that lossless pulls can forward them.
 
-    They are given up as soon as they cannot be forwarded, or even the shortest answer would exceed `max_bytes`.
+    All payloads are dropped as soon as one cannot be forwarded, `memory` is exhausted, or even the shortest answer
+    would reach `max_bytes`.
+
+    Attributes:
+        pushed: By rank, the codec's wire name and the payload. None once the payloads have been dropped.
     """
 
     def __init__(self, max_bytes: int, memory: SpareMemory) -> None:
@@ -73,14 +89,17 @@ class KeptPushes:
         self._largest = 0
 
     def add(self, push: Encoded) -> None:
+        """Keep the payload of `push`, or drop all payloads if forwarding is no longer possible or worthwhile."""
         if self.pushed is None:
             return
+
         codec = push.codec
         size = push.payload.nbytes
         self._bytes += size
         self._largest = max(self._largest, size)
-        self._kinds.add(codec.accumulates)  # increments and gradients are summed separately
+        self._kinds.add(codec.accumulates)  # Increments and gradients are summed separately, so a mix is not forwarded.
 
+        # A worker is not sent its own push, so the shortest answer omits the largest payload.
         is_forwardable = codec.decodes_on_workers and type(codec) is not NoneCodec and len(self._kinds) == 1
         is_short = self._bytes - self._largest < self.max_bytes
         if is_forwardable and is_short and (reservation := self.memory.reserve(size)) is not None:
@@ -92,19 +111,21 @@ class KeptPushes:
 
 
 class Aggregate(Attendance):
-    """Pushes of one round. `add` checks a payload whole, so `finish` cannot fail for what it was given.
+    """The pushes that one chunk has received for one round, and their sum in rank order.
+
+    `add` validates each payload completely, so `finish` cannot fail because of a bad payload.
 
     Attributes:
-        whole_key: pushes of this round that each encode the whole key, of which this chunk is a part.
-        increments: the sum of all increments before; `finish` and `accumulate` add those of this round. None after a
-            round without any: the codec was changed.
-        norms: by rank, that of its pseudo-gradient in this chunk, before compression.
-        work: by rank, the steps that its pseudo-gradient holds.
-        terms: by rank, those of its push.
-        pull_bits: the most that a push has asked for, or 0.
-        total: what the round came to, once it is complete: a sum, or why it is aborted.
-        kept: its payloads, if workers want lossless pulls.
-        recipe: for those pulls, once the round is complete.
+        whole_key: The aggregate of this round's pushes that encode the whole key. All chunks of the key share it.
+        increments: The sum of the increments of all earlier rounds. `finish` and `accumulate` add this round's. It is
+            None after a round without increments, which means that the codec was changed.
+        norms: By rank, the norm of the pseudo-gradient in this chunk, before compression.
+        work: By rank, the local steps that the pseudo-gradient contains.
+        terms: By rank, the `UpdateTerms` that came with the push.
+        pull_bits: The largest `pull_bits` that a push has requested, or 0.
+        total: The result of the complete round: its sum, or the error that aborts it.
+        kept: The round's payloads, if workers want lossless pulls.
+        recipe: The data from which lossless pulls are answered, once the round is complete.
     """
 
     def __init__(self, dtype: np.dtype[Any], new_array: NewArray = np.empty) -> None:
@@ -118,33 +139,35 @@ class Aggregate(Attendance):
         self.work: dict[int, Work] = {}
         self.terms: dict[int, UpdateTerms] = {}
         self.pull_bits = 0
+
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array
         self._held: dict[int, Encoded] = {}
-        """Pushes by rank that are not in the sum yet."""
+        """By rank, the pushes that have not been added to the sum yet."""
         self._has_increments = False
         self._empty: set[int] = set()
         self._elements = 0
-        """The size of the chunk, if a push is empty."""
+        """The number of elements in the chunk. Only `add_empty` sets it."""
         self._sum: Array | None = None
         self._owned = False
-        """The sum is memory of our own, which may be written."""
+        """Whether `_sum` is this object's own memory, which may be written in place."""
         self._next = 0
         """The first rank whose push is not in the sum."""
         self._sent_indices: dict[int, Array] = {}
-        """Those of each push that counts for only some elements."""
+        """By rank, the indices of the elements that a push counts for, if it does not count for all."""
 
     def add(self, push: Encoded) -> None:
-        """Take the push of one rank.
+        """Validate and record one rank's push. Add the pending pushes to the sum if they are next in rank order.
 
         Raises:
-            PayloadError: the bytes break the codec's format; nothing changed.
+            PayloadError: The payload violates the codec's format. The aggregate is unchanged.
         """
         codec = push.codec
         payload = push.payload
         context = push.context
         opened = codec.open(payload, context)
+
         self._held[context.rank] = Encoded(codec, payload, context, opened)
         if (indices := codec.sent_indices(opened)) is not None:
             self._sent_indices[context.rank] = indices
@@ -152,8 +175,12 @@ class Aggregate(Attendance):
         self._has_increments |= codec.accumulates
         if self.kept is not None:
             self.kept.add(push)
+
         if len(self._held) < TOGETHER and not isinstance(codec, NoneCodec):
             return
+
+        # Collect the pushes that are next in rank order. Stop at one that is missing, that is summed only at the end of
+        # the round, or that may still turn out to be an outlier.
         ready: list[Encoded] = []
         for rank in (rank for rank in itertools.count(self._next) if rank not in self._empty):
             if (held := self._held.get(rank)) is None or held.codec.linear or held.codec.accumulates:
@@ -161,24 +188,31 @@ class Aggregate(Attendance):
             if self.screen is not None and not self.screen.is_safe(rank):
                 break
             ready.append(held)
+
         if len(ready) >= TOGETHER or isinstance(codec, NoneCodec):
             for held in ready:
                 self._fold([self._held.pop(held.context.rank)])
             self._next = rank
 
     def widen(self) -> None:
-        """Sum integers in 64 bits: their mean fits the key's dtype even if their sum does not. Call it before `add`."""
+        """Switch the sum of an integer key to 64 bits. Call this before `add`.
+
+        The mean of the pushes fits the key's dtype even if their sum does not.
+        """
         self._dtype = widest_integer(self._dtype)
 
     def add_empty(self, rank: int, elements: int) -> None:
-        """Count in a worker whose gradient, of so many `elements`, is part of another worker's push."""
+        """Record an empty push by `rank`, whose gradient is included in another worker's push.
+
+        `elements` is the size of the chunk, which `finish` needs if all pushes are empty.
+        """
         self._elements = elements
         self.ranks.add(rank)
         self._empty.add(rank)
         self.missing_gradients += 1
 
     def leave_out(self, ranks: frozenset[int]) -> None:
-        """Do without the pushes of these ranks, which must not be in the sum yet."""
+        """Discard the pushes of `ranks` and mark them as absent. The pushes must not be in the sum yet."""
         self.ranks -= ranks
         self.absent |= ranks
         for rank in ranks:
@@ -190,22 +224,25 @@ class Aggregate(Attendance):
             self.whole_key.leave_out(ranks)
 
     def join(self, whole_key: Aggregate, span: slice, rank: int) -> None:
-        """The push of `rank` is among those of the whole key, of which this chunk is the part `span`."""
+        """Record that `rank` has pushed the whole key into `whole_key`, of which this chunk is the slice `span`."""
         self.whole_key = whole_key
         self._span = span
         self.ranks.add(rank)
 
     def grid(self) -> Grid | None:
-        """Before `finish`, return the levels of the sum, if all pushes are 2-bit ones and it has few."""
+        """Return the grid of the values that the sum can take, if all pushes are 2-bit and there are few such values.
+
+        Return None otherwise. Call this before `finish`.
+        """
         if self._sum is not None or not self._held or self.whole_key is not None:
             return None
         thresholds = [push.opened.threshold for push in self._held.values() if isinstance(push.opened, Quanta)]
         return grid_of(thresholds) if len(thresholds) == len(self._held) else None
 
     def forwardable(self) -> Pushed | None:
-        """Return the payloads that make up the whole sum, or None if they were not kept.
+        """Return by rank the payloads that make up the whole sum, or None if not all of them were kept.
 
-        If they encode a whole key, the sum is a part of theirs.
+        If the payloads encode a whole key, this chunk's sum is a slice of their sum.
         """
         kept = (self.whole_key or self).kept
         ranks = self.ranks - self._empty
@@ -214,28 +251,37 @@ class Aggregate(Attendance):
         return {rank: kept.pushed[rank] for rank in ranks}
 
     def finish(self, writable: bool = True) -> Array:
-        """Return the sum as a flat array of the accumulator's dtype; the aggregate is used up.
+        """Add all remaining pushes, and return the sum as a flat array of the accumulator's dtype.
 
-        With `writable=False` the sum may be a push as it arrived, or `increments`, without a copy.
+        The sum includes `increments` and this chunk's slice of `whole_key`. Call this only once. With `writable=False`,
+        the result may share memory with a received push or with `increments`.
         """
         if not (self._has_increments and self.accumulate()):
             self.increments = None
-        if self._held:  # `accumulate` has taken the increments out
+        if self._held:  # `accumulate` has removed the increments from `_held`.
             self._fold([self._held[rank] for rank in sorted(self._held)])
+
         for part in (self.increments, self.whole_key.shared_sum[self._span] if self.whole_key else None):
             if part is not None:
                 self._sum, self._owned = (part, False) if self._sum is None else (np.add(self._sum, part), True)
-        if self._sum is None:  # all pushes are empty: the workers that were to push the machines' sums were lost
+
+        # All pushes are empty if the workers that should have pushed their machines' sums were lost.
+        if self._sum is None:
             self._sum = np.zeros(self._elements, self._dtype)
             self._owned = True
+
         if writable:
             self._make_writable()
         return self._sum
 
     def senders(self) -> int | Array:
-        """After `finish`, return how many workers sent each element, at least 1; one number if all sent everything."""
+        """Return how many workers sent each element, but at least 1. Call this after `finish`.
+
+        The result is a single number if every push counts for all elements, and otherwise an array.
+        """
         if not self._sent_indices:
             return max(self.gradients, 1)
+
         assert self._sum is not None
         counts = np.bincount(np.concatenate([*self._sent_indices.values()]), minlength=self._sum.size)
         counts += self.gradients - len(self._sent_indices)
@@ -243,14 +289,18 @@ class Aggregate(Attendance):
 
     @cached_property
     def shared_sum(self) -> Array:
-        """The sum for all chunks of a key, which must not be written."""
+        """The sum of a whole key, computed on first use. All chunks of the key share it, and must not write to it."""
         return self.finish(writable=False)
 
     def accumulate(self) -> bool:
-        """Add this round's increments; return whether it had any. Workers count them as sent even if it is aborted."""
+        """Move this round's pushes of accumulating codecs into `increments`, and return whether there were any.
+
+        This is needed in an aborted round too, because the workers count their increments as sent.
+        """
         ranks = [rank for rank in sorted(self._held) if self._held[rank].codec.accumulates]
         if not ranks:
             return False
+
         added = Aggregate(self._dtype)
         added._fold([self._held.pop(rank) for rank in ranks])
         assert added._sum is not None
@@ -258,6 +308,7 @@ class Aggregate(Attendance):
         return True
 
     def _fold(self, pushes: list[Encoded]) -> None:
+        """Add `pushes` to the sum in the given order. Consecutive pushes of one codec are decoded together."""
         for codec, group in itertools.groupby(pushes, key=lambda push: push.codec):
             if type(codec) is NoneCodec:
                 for push in group:
@@ -266,7 +317,11 @@ class Aggregate(Attendance):
                 self._fold_encoded(list(group))
 
     def _fold_raw(self, values: Array) -> None:
-        """The first push stays where it arrived, the second is added to it into a new array, later ones in place."""
+        """Add uncompressed `values` to the sum, with as few copies as possible.
+
+        The first push stays in its receive buffer, unless it is small, unaligned or of another dtype. The second is
+        added to it into a new array, and later pushes are added in place.
+        """
         if self._sum is None:
             self._sum = values
             if values.dtype != self._dtype or not values.flags.aligned or values.nbytes < KEPT_WHERE_IT_ARRIVED:
@@ -279,8 +334,10 @@ class Aggregate(Attendance):
             self._owned = True
 
     def _fold_encoded(self, pushes: list[Encoded]) -> None:
+        """Decode pushes of one codec and add them to the sum, which is allocated if these are the first."""
         codec = pushes[0].codec
         opened = [push.opened for push in pushes]
+
         is_first = self._sum is None
         if is_first:
             self._sum = self._new_array(pushes[0].context.n, self._dtype)
@@ -289,6 +346,7 @@ class Aggregate(Attendance):
         add_decoded(codec, opened, self._sum, is_first)
 
     def _make_writable(self) -> None:
+        """Replace the sum with a private copy in the accumulator's dtype, unless it is already private."""
         if not self._owned and self._sum is not None:
             self._sum = self._sum.astype(self._dtype)
             self._owned = True

@@ -1,4 +1,7 @@
-"""Rank 0 *assigns* a key its value, in `init` and `broadcast`. The key's `epoch` counts these assignments. Pure."""
+"""Handles *assignments*, by which rank 0 sets a key's value in `init` and `broadcast`.
+
+A key's `epoch` counts its assignments.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +31,11 @@ from kvstore.values.digests import ZEROS, digest_of
 from kvstore.values.dtypes import accumulator, named_dtype
 
 MAX_ELEMENTS = 2**62
+"""The maximum number of elements in the shape of a key."""
 
 
 class Assignments:
-    """Creates and overwrites chunks."""
+    """A server's handler of `Assign` and `Supply` messages, which creates and overwrites chunks."""
 
     def __init__(
         self, config: Config, keys: KeyTable, optimizers: Optimizers, supplies: Supplies, waiting: Waiting, out: Outbox
@@ -45,76 +49,112 @@ class Assignments:
         self._out = out
 
     def supply(self, sender: str, message: Supply, frames: Sequence[Frame]) -> None:
+        """Store the chunks of a `Supply` message for a later assignment, and acknowledge the message."""
         if len(frames) != len(message.entries):
             raise ProtocolError(f"supply of {len(message.entries)} chunks arrived with {len(frames)} frames")
+
         for entry, frame in zip(message.entries, frames, strict=True):
             self._supplies.add(entry.key, entry.chunk, frame)
         self._out.done(sender, message.sequence)
 
     def assign(self, sender: str, message: messages.Assign, frames: Sequence[Frame], now: float) -> None:
-        """Set the chunks once their earlier rounds are applied. An invalid message raises before anything changes."""
+        """Validate an `Assign` message, and set its chunks as soon as their earlier rounds have been applied.
+
+        The message waits until then, and is acknowledged when all its chunks are set. An invalid message raises an
+        error before anything changes.
+        """
         if message.rank != 0:
             raise ProtocolError(f"assignment by rank {message.rank}: only rank 0 may assign values", rank=message.rank)
         if len(frames) != len(message.entries):
             raise ProtocolError(f"assignment of {len(message.entries)} chunks arrived with {len(frames)} frames")
+
         optimizer = self._optimizers.default
         needs_whole = optimizer is not None and optimizer.whole
         for entry, frame in zip(message.entries, frames, strict=True):
             check_assignment(entry, frame, self._keys.stored.get(entry.key), self._chunk_elements, needs_whole)
+
         self._waiting.serve_for_job(sender, message, now, partial(self._try_assign, sender, message, frames))
 
     def _try_assign(self, sender: str, message: messages.Assign, frames: Sequence[Frame]) -> OnTimeout | None:
+        """Set each chunk of `message` that is ready, and acknowledge the message if all chunks are set.
+
+        Returns:
+            None if the message is done. Otherwise, a function that builds the error to send if it times out.
+        """
         pairs = zip(message.entries, frames, strict=True)
         waiting = [entry.key for entry, frame in pairs if not self._assign_chunk(entry, frame, message.sequence)]
         if waiting:
             text = f"broadcast of key {waiting[0]!r}: earlier rounds did not complete"
             return lambda: OperationTimeoutError(text, key=waiting[0])
+
         self._out.done(sender, message.sequence)
         return None
 
     def _assign_chunk(self, entry: AssignEntry, frame: Frame, sequence: int) -> bool:
-        """Set a chunk, unless that is done. Return False if rounds before the assignment are still open."""
+        """Set one chunk to its assigned value, and retry the requests that wait for it.
+
+        A repeated or outdated assignment is ignored. Raises the round's error if an earlier round can never complete.
+
+        Returns:
+            False if the assignment must wait, because earlier rounds are still open.
+        """
         old = None
         found = self._keys.get(entry.key, entry.chunk)
         if found is not None:
             updates, old = found
+
+            # Ignore a duplicate. A later message of the same epoch is none: it retries an assignment that failed.
             if (old.epoch, old.assigned) >= (entry.epoch, sequence):
-                return True  # a repeat; a later message of the same epoch is another attempt, after a failed one
-            # A chunk of a still older epoch is left over: in between the key had a shape with no such chunk here.
+                return True
+
+            # A chunk of an even older epoch is a leftover, and has no rounds to wait for: in between, the key had a
+            # shape without this chunk on this server.
             if old.epoch == entry.epoch - 1 and updates.rounds_until(old, entry.round) > 0:
                 error = updates.why_never(old)
                 if error is not None:
                     raise error.fresh()
                 return False
+
         stored = self._keys.stored.get(entry.key)
         if stored is not None and entry.epoch < stored.latest_epoch:
-            return True  # overtaken by a later assignment of the key
+            return True  # A later assignment of the key has overtaken this one.
+
         self._replace_chunk(entry, old, self._new_chunk(entry, frame, sequence))
         self._waiting.retry((entry.key, entry.chunk))
         self._waiting.job_changed = True
         return True
 
     def _new_chunk(self, entry: AssignEntry, frame: Frame, sequence: int) -> StoredChunk:
+        """Create the chunk that `entry` assigns: a dense chunk with its value, or an empty row-sparse chunk."""
         if entry.row_sparse:
             return RowChunk(entry, sequence, self._num_servers, self._chunk_elements)
+
         start, stop = chunk_range(entry.chunk, math.prod(entry.shape), self._chunk_elements)
         value = self._supplies.value(entry, frame, stop - start)
         master = value.astype(accumulator(value.dtype), copy=False)
         return DenseChunk(entry.key, entry.chunk, start, master, value, entry.epoch, sequence)
 
     def _replace_chunk(self, entry: AssignEntry, old: StoredChunk | None, fresh: StoredChunk) -> None:
+        """Store `fresh` in place of the chunk `old`, and set its round count to that of the assignment.
+
+        The key is created again if its form has changed. `fresh` gets the next version after `old`, and takes over the
+        open rounds that still fit. The optimizer state of the whole key is cleared.
+        """
         before = self._keys.stored.get(entry.key)
         reshaped = before is None or not _has_form(before, entry)
         if reshaped:
             self._keys.add(new_key(entry))
+
         if before is not None and old is not None:
             fresh.done = old.done
             fresh.version = old.version + 1
+
             # Other ranks may have pushed the next rounds already. Those pushes carry over if they still fit.
             if old.size == fresh.size and not reshaped:
                 fresh.open = dict(old.open)
             elif old.size == fresh.size and not (before.row_sparse or entry.row_sparse):
                 fresh.open = {place: pushes for place, pushes in old.open.items() if pushes.whole_key is None}
+
         stored = self._keys.stored[entry.key]
         stored.chunks[entry.chunk] = fresh
         stored.latest_epoch = entry.epoch
@@ -123,12 +163,13 @@ class Assignments:
 
 
 def _has_form(stored: StoredKey, entry: AssignEntry) -> bool:
+    """Return whether `stored` has the shape, dtype, placement, storage type and `trainable` flag of `entry`."""
     form = entry.shape, named_dtype(entry.dtype, entry.key), entry.on_one_server, entry.row_sparse, entry.trainable
     return (stored.shape, stored.dtype, stored.on_one_server, stored.row_sparse, stored.trainable) == form
 
 
 class Supplies:
-    """Chunks that workers have sent ahead of rank 0's assignment, which names them by digest."""
+    """A cache of the chunks that workers send ahead of rank 0's assignment, which refers to them by digest."""
 
     def __init__(self) -> None:
         self._chunks: dict[Key, dict[int, Array]] = {}
@@ -140,15 +181,20 @@ class Supplies:
         self._chunks.pop(key, None)
 
     def value(self, entry: AssignEntry, frame: Frame, elements: int) -> Array:
-        """Return the value that an assignment gives a chunk of so many elements.
+        """Return the flat array of `elements` values that an assignment gives a chunk.
 
-        Raises KeyNotInitializedError if it names a value that was not supplied.
+        Without a digest in `entry`, the value is a copy of `frame`. Otherwise it is zeros, or the supplied chunk with
+        that digest.
+
+        Raises:
+            KeyNotInitializedError: No supplied chunk matches the digest.
         """
         dtype = named_dtype(entry.dtype, entry.key)
         if not entry.digest:
             return np.frombuffer(frame, np.uint8).copy().view(dtype)
         if entry.digest == ZEROS:
             return np.zeros(elements, dtype)
+
         data = self._chunks.get(entry.key, {}).get(entry.chunk)
         if data is None or data.size != elements * dtype.itemsize or digest_of(data) != entry.digest:
             raise KeyNotInitializedError(f"chunk {entry.chunk} of key {entry.key!r} was not supplied", key=entry.key)
@@ -158,25 +204,36 @@ class Supplies:
 def check_assignment(
     entry: AssignEntry, frame: Frame, stored: StoredKey | None, chunk_elements: int, needs_whole: bool
 ) -> None:
-    """Raise before anything changes if this chunk cannot be set. `needs_whole`: the optimizer needs whole keys.
+    """Validate the assignment of one chunk, without changing anything.
+
+    Args:
+        entry: The chunk's entry in the `Assign` message.
+        frame: The chunk's bytes. It is empty if the entry names the value by digest.
+        stored: The key as this server holds it, or None if it is new.
+        chunk_elements: The job's maximum number of elements in a chunk.
+        needs_whole: Whether the installed optimizer needs whole keys.
 
     Raises:
-        ProtocolError, ArrayError: shape, chunk and bytes do not fit each other. ConfigError: it should be whole.
-        KeyExistsError: an init of a key that has been overwritten since.
+        ProtocolError, ArrayError: The epoch, dtype, shape, chunk index or number of bytes is invalid.
+        ConfigError: The optimizer needs whole keys, but this key is split.
+        KeyExistsError: This is the `init` of a key that has been overwritten since.
     """
     if entry.epoch < 1:
         raise ProtocolError(
             f"key {entry.key!r}: got epoch {entry.epoch}, but the first assignment must have epoch 1", key=entry.key
         )
+
     dtype = named_dtype(entry.dtype, entry.key)
     elements = math.prod(entry.shape)
     if elements > MAX_ELEMENTS:
         raise ProtocolError(f"key {entry.key!r}: shape {entry.shape} has more than 2**62 elements", key=entry.key)
+
     if entry.row_sparse:
         if entry.digest != ZEROS or frame_bytes(frame):
             raise ProtocolError(f"row-sparse key {entry.key!r} must be assigned zeros first", key=entry.key)
     else:
         _check_chunk(entry, frame, elements, dtype, chunk_elements, needs_whole)
+
     if stored and entry.epoch == 1 and entry.chunk in stored.chunks and stored.chunks[entry.chunk].epoch > 1:
         raise KeyExistsError(
             f"key {entry.key!r} is already initialized; use broadcast to overwrite its value", key=entry.key
@@ -186,8 +243,14 @@ def check_assignment(
 def _check_chunk(
     entry: AssignEntry, frame: Frame, elements: int, dtype: np.dtype[Any], chunk_elements: int, needs_whole: bool
 ) -> None:
+    """Validate a dense chunk of a key with `elements` elements: its index, and the size of its frame.
+
+    Raises `ProtocolError` if either is wrong, and `ConfigError` if the optimizer `needs_whole` keys but the key is
+    split.
+    """
     if not entry.chunk < chunk_count(elements, chunk_elements):
         raise ProtocolError(f"key {entry.key!r} of shape {entry.shape} has no chunk {entry.chunk}", key=entry.key)
+
     start, stop = chunk_range(entry.chunk, elements, chunk_elements)
     size = memoryview(frame).nbytes
     if entry.digest and not size:
@@ -198,6 +261,7 @@ def _check_chunk(
             f"{entry.dtype} require {(stop - start) * dtype.itemsize}",
             key=entry.key,
         )
+
     if needs_whole and not entry.on_one_server and size < elements * dtype.itemsize:
         raise ConfigError(
             f"key {entry.key!r}: the servers' optimizer requires whole arrays, but the key is split into chunks: call "

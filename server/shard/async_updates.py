@@ -1,6 +1,6 @@
-"""The pushes of an asynchronous key. Each is applied at once, those of one worker in their order. Pure.
+"""Applies the pushes of an asynchronous key: each push immediately, and each worker's pushes in order.
 
-A refusal concerns only that one push. `staleness.py` says how much of an old push counts.
+A refused push affects no other push. `staleness.py` decides how much a stale push counts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ from kvstore.shared_types import OnStale
 
 
 class AsyncUpdates(Updates):
-    """The optimizer updates the value with every push. `staleness` counts for all keys of the server."""
+    """The update logic of one asynchronous key, in which each push is a round of its own.
+
+    The optimizer updates the value with every push. All keys of a server share one `staleness` object.
+    """
 
     def __init__(
         self,
@@ -37,9 +40,11 @@ class AsyncUpdates(Updates):
         self._staleness = staleness
 
     def owner(self, rank: int) -> int:
+        """Return `rank`, since each worker has its own sequence of rounds."""
         return rank
 
     def _admit(self, rounds: Iterable[Aggregate], rank: int, entry: PushEntry) -> None:
+        """Refuse a push if no optimizer is set (`ConfigError`), or if it is a machine's sum (`ProtocolError`)."""
         if self._rule() is None:
             raise ConfigError(
                 f"key {entry.key!r}: an asynchronous push requires an optimizer on the servers; call set_optimizer "
@@ -51,40 +56,59 @@ class AsyncUpdates(Updates):
             raise ProtocolError(f"rank {rank} pushed a machine's sum to {entry.key!r}, no dense synchronous key")
 
     def _is_complete(self, chunk: StoredChunk, owner: int) -> bool:
+        """Return whether the next push of the worker `owner` has arrived or has been refused."""
         open_round = chunk.open.get((owner, chunk.done[owner] + 1))
         return open_round is not None and owner in open_round.settled
 
     def _total(self, chunk: StoredChunk, complete: Aggregate) -> Array:
+        """Return the decoded gradient of the round's single push."""
         return complete.finish()
 
     def _update(self, chunks: list[StoredChunk], total: Array, owner: int) -> KVStoreError | None:
+        """Scale the gradient `total` by its staleness factor, and apply the optimizer to `chunks`.
+
+        A push whose factor is 0 is dropped.
+
+        Returns:
+            None, or the error that aborts the round: the key has an integer dtype, or the optimizer failed.
+        """
         stored = self.stored
         rule = self._rule()
-        assert rule is not None  # `_admit` has checked it, and optimizers are only ever replaced
+        assert rule is not None  # `_admit` has checked this, and an optimizer is never removed.
+
         factor = self._staleness.factor(stored, chunks, owner)
         if factor == 0:
             chunks[0].drop_push(owner)
             return None
+
         if stored.dtype.kind in INTEGERS:
             text = f"key {stored.key!r} has dtype {stored.dtype.name}; optimizers require a floating-point key"
             return ArrayError(f"{text}; the value is unchanged", key=stored.key)
+
         if factor != 1:
             total *= total.dtype.type(factor)
         return self._optimize(chunks, rule, total, owner)
 
     def can_answer(self, chunk: StoredChunk, rank: int, number: int) -> bool:
+        """Return whether push `number` of `rank` has been applied, and the staleness bound does not block `rank`."""
         return chunk.done[rank] >= number and not self.behind(chunk, rank)
 
     def behind(self, chunk: StoredChunk, rank: int) -> dict[int, int]:
-        """Return the ranks that `rank` has to wait for under the staleness bound, with their numbers of pushes."""
+        """Return the ranks that `rank` must wait for under the staleness bound, each with its number of pushes.
+
+        The result is empty unless the key has a bound and `on_stale` is "block". Workers that are out of the rounds are
+        not awaited.
+        """
         stored = self.stored
         least = chunk.done[rank] - stored.staleness
         if stored.staleness < 0 or stored.on_stale != OnStale.BLOCK or least <= 0:
             return {}
+
         slow = [other for other in range(self._quorum.num_workers) if chunk.done[other] < least]
         return {other: chunk.done[other] for other in slow if self._quorum.roster.worker(other).in_rounds}
 
     def waiting_text(self, chunk: StoredChunk, rank: int, number: int) -> str:
+        """Explain, for a timeout error, why a pull waits: its push is missing, or other ranks are too far behind."""
         slow = self.behind(chunk, rank)
         if not slow:
             return f"this worker's push {number} has not arrived"
@@ -92,20 +116,31 @@ class AsyncUpdates(Updates):
         return f"rank {rank} has pushed {number} times, {listed}, and the staleness bound is {self.stored.staleness}"
 
     def restart_at(self, chunk: StoredChunk, number: int) -> None:
+        """Count the first `number` pushes of rank 0 as done in a chunk that rank 0 has just assigned."""
         self._skip(chunk, 0, number)
 
     def declare(self, rank: int, number: int, enters: bool) -> int:
+        """Count the first `number` pushes of `rank` as done in all chunks, and return the round it continues after.
+
+        That is `number` for a worker that `enters`. For other workers, it is at least the key's latest round.
+        """
         latest = max(number, self.stored.latest_round)
         for chunk in self.stored.chunks.values():
             self._skip(chunk, rank, number)
-        if enters:  # a replacement numbers its pushes independently of the other workers
+
+        # A replacement numbers its pushes independently of the other workers.
+        if enters:
             return number
         return latest
 
     def _skip(self, chunk: StoredChunk, rank: int, number: int) -> None:
-        """Let an assignment stand for the first `number` pushes of `rank`, whether they have arrived or not."""
+        """Count the first `number` pushes of `rank` as done without applying them, since an assignment replaces them.
+
+        Those that have already arrived are discarded. Later pushes that were waiting for them are applied.
+        """
         if number <= chunk.done[rank]:
             return
+
         chunk.done[rank] = number
         for owner, pushed in list(chunk.open):
             if owner == rank and pushed <= number:

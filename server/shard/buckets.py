@@ -1,16 +1,16 @@
-"""Holds the pushes and pulls of a bucket of small keys until all workers have pushed it, and sums it at once. Pure.
+"""Holds the pushes and pulls of a bucket of small keys until all workers have pushed it, then sums it in one pass.
 
 A worker sends the small keys of a call in buckets (`kvstore/distributed/plan.py`). As long as all workers send the same
 bucket, the server only *holds* their messages. The last push completes the next round of all its keys together.
 
-Values, optimizer state and round counts stay with the single keys. So a hold can end at any time: its messages are then
-*split*, and served key by key as if they had just arrived. That happens if a worker pushes one of the keys in another
-way, before anything else looks at open rounds, and after `MAX_HOLD_SECONDS`.
+Values, optimizer state and round counts stay with the individual keys. So a hold can end at any time: its messages are
+then *split*, and served key by key as if they had just arrived. That happens if a worker pushes one of the keys in
+another way, before any other code looks at open rounds, and after `MAX_HOLD_SECONDS`.
 
-After its round, a hold stays for the next one, since workers usually send the same bucket again.
+After its round, a hold is renewed for the next round, since workers usually send the same bucket again.
 
-A loop with a call for each key sends many small pushes in a message too, but each worker cuts its messages elsewhere.
-Each such push is held as a bucket of one key, and those that a message completes are summed together.
+A loop with one call per key also sends many small pushes in a message, but each worker cuts its messages at different
+keys. Each such push is held as a bucket of one key, and the holds that one message completes are summed together.
 """
 
 from __future__ import annotations
@@ -39,9 +39,16 @@ from kvstore.server.shard.waiting import Waiting
 from kvstore.shared_types import Frame, Key
 
 MAX_HOLD_SECONDS = 1.0
-"""Beside a longer wait, single keys cost little. Only they have deadlines, and errors that name a missing rank."""
+"""How long a bucket is held at most before it is split.
+
+Compared with a longer wait, serving the keys one by one costs little. And only individual keys have deadlines, and
+errors that name a missing rank.
+"""
 MIN_SINGLE_PUSHES = 8
-"""In a message with fewer, the push of a single key begins no hold: there would be too few to sum together."""
+"""The minimum number of pushes in a message for the push of a single key to start a hold.
+
+With fewer, there would be too few to sum together.
+"""
 _grid_of = lru_cache(maxsize=256)(grid_of)
 
 
@@ -55,14 +62,15 @@ class HeldPush(msgspec.Struct, gc=False):
 
 
 class HeldBucket(msgspec.Struct, eq=False, gc=False):
-    """The next `rounds` of some `keys`, which every push so far has brought together.
+    """A *hold*: the buffered pushes and pulls for the next round of several keys that workers push together.
 
     Attributes:
-        members: the server's state of each key.
-        until: when the bucket is split at the latest.
-        pushes: by rank.
-        pulls: the functions that serve the pulls of the bucket.
-        is_complete: whether none of the rounds awaits another worker.
+        rounds: The round number of each key.
+        members: The update logic and the only chunk of each key.
+        until: The time at which the bucket is split at the latest.
+        pushes: The held pushes, by rank.
+        pulls: The callbacks that serve the held pulls.
+        is_complete: Whether none of the rounds awaits another worker.
     """
 
     keys: list[Key]
@@ -75,7 +83,7 @@ class HeldBucket(msgspec.Struct, eq=False, gc=False):
 
 
 class HeldBuckets:
-    """The buckets that one server holds. A key is in at most one, and then has no other open round."""
+    """The table of the buckets that one server holds. A key is in at most one, and then has no other open round."""
 
     def __init__(self, keys: KeyTable, quorum: Quorum, waiting: Waiting, is_traced: bool) -> None:
         self._keys = keys
@@ -87,7 +95,12 @@ class HeldBuckets:
     def hold_pushes(
         self, sender: str, message: Push, frames: Sequence[Frame], now: float
     ) -> tuple[list[tuple[PushEntry, Frame]], list[HeldBucket]]:
-        """Hold what can be held of a message. Return the other pushes, key by key, and the holds that must end."""
+        """Hold every push of `message` that can be held.
+
+        Returns:
+            The remaining pushes, split into single keys, and the holds that must end because at least one of their
+            rounds is complete.
+        """
         others: list[tuple[PushEntry, Frame]] = []
         ended: dict[HeldBucket, None] = {}
         for entry, frame in zip(message.entries, frames, strict=True):
@@ -100,8 +113,11 @@ class HeldBuckets:
             if held is None or message.rank >= self._quorum.num_workers:
                 others += entry.split(frame)
                 continue
-            held.pushes.setdefault(message.rank, HeldPush(sender, message, entry, frame))  # a repeat is ignored
+
+            held.pushes.setdefault(message.rank, HeldPush(sender, message, entry, frame))  # A duplicate is ignored.
             held.until = min(held.until, now + MAX_HOLD_SECONDS)
+
+            # The hold ends as soon as any of its rounds is complete. It can be summed whole only if all of them are.
             completeness = self._quorum.completeness(held.keys, held.rounds, held.pushes)
             if True in completeness:
                 held.is_complete = False not in completeness
@@ -109,7 +125,10 @@ class HeldBuckets:
         return others, list(ended)
 
     def serve_pull(self, bucket: PullBucket, serve: Callable[[], None], now: float, timeout: float) -> None:
-        """Call `serve` when the hold of the rounds that a pull asks for ends, or now if they cannot be held."""
+        """Call `serve` when the hold of the pulled rounds ends, or immediately if these rounds cannot be held.
+
+        A held pull limits the hold to `MAX_HOLD_SECONDS`, and to a quarter of the pull's `timeout`.
+        """
         if (held := self._find(bucket.keys, bucket.rounds)) is None:
             serve()
         else:
@@ -117,12 +136,12 @@ class HeldBuckets:
             held.until = min(held.until, now + MAX_HOLD_SECONDS, now + timeout / 4)
 
     def renew(self, held: HeldBucket) -> None:
-        """Hold the next rounds of a bucket whose rounds have just been applied."""
+        """Replace a hold whose rounds have just been applied with an empty hold for the next rounds of its keys."""
         renewed = HeldBucket(held.keys, [number + 1 for number in held.rounds], held.members)
         self._by_key.update(dict.fromkeys(held.keys, renewed))
 
     def of(self, keys: Iterable[Key]) -> list[HeldBucket]:
-        """Return the holds of these keys."""
+        """Return the holds that contain any of `keys`, without duplicates."""
         return list(dict.fromkeys(filter(None, map(self._by_key.get, keys))))
 
     def expired(self, now: float) -> list[HeldBucket]:
@@ -134,7 +153,10 @@ class HeldBuckets:
                 del self._by_key[key]
 
     def _find(self, keys: list[Key], rounds: list[int]) -> HeldBucket | None:
-        """Return the hold of exactly these rounds. Begin one if they come next, and have no push yet."""
+        """Return the hold for exactly these `keys` and `rounds`, or None if they cannot be held.
+
+        A new hold is created if these are the keys' next rounds, and none of them has a push yet.
+        """
         if (held := self._by_key.get(keys[0])) is not None and held.keys == keys:
             return held if held.rounds == rounds else None
 
@@ -152,13 +174,14 @@ class HeldBuckets:
                 return None
             members.append(member)
 
-        self.remove(self.of(keys))  # they are renewed ones that nobody has used
+        # Any other holds of these keys are empty: they were renewed, and no worker has used them.
+        self.remove(self.of(keys))
         held = HeldBucket(keys, rounds, members)
         self._by_key.update(dict.fromkeys(keys, held))
         return held
 
     def _member(self, key: Key) -> tuple[SyncUpdates, StoredChunk] | None:
-        """Return the state of a key that may be in a bucket: a dense, synchronous one with a single chunk."""
+        """Return a key's update logic and chunk, or None unless it is dense, synchronous and has a single chunk."""
         updates = self._keys.updates.get(key)
         if type(updates) is not SyncUpdates or updates.stored.row_sparse:
             return None
@@ -166,9 +189,11 @@ class HeldBuckets:
         return None if chunk is None or chunk.size < updates.stored.elements else (updates, chunk)
 
     def values(self, bucket: PullBucket, rank: int) -> tuple[int, Frame]:
-        """Count the pull of a bucket, and return the sum of its keys' versions and their values in one frame.
+        """Return the answer to the pull of a bucket: the sum of its keys' versions, and their values in one frame.
 
-        The version is 0 if one of the keys has to wait, has more to tell than its value, or has another dtype.
+        The pull is counted in the keys' statistics. The result is `(0, b"")` if the keys must be answered one by one: a
+        worker is gone or late, the dtypes differ, or a key is not ready or has an aborted round or an excluded push to
+        report.
         """
         if self._quorum.gone_for_good() or self._quorum.has_late_workers:
             return 0, b""
@@ -194,33 +219,45 @@ class HeldBuckets:
 
 
 def check_bucket(keys: Sequence[Key], columns: Iterable[Sequence[object]], has_its_bytes: bool = True) -> None:
-    """Raise ProtocolError unless a bucket names distinct keys, and each of its other `columns` has an item for each."""
+    """Raise `ProtocolError` unless a bucket has distinct keys, and each of `columns` has one item per key.
+
+    An empty bucket is refused too. `has_its_bytes` is the result of the caller's check of the frame's size.
+    """
     if not (keys and has_its_bytes and {len(set(keys)), *map(len, columns)} == {len(keys)}):
         raise ProtocolError(f"a bucket of {len(keys)} keys is empty, repeats a key, or has lists of the wrong sizes")
 
 
 def _is_plain(entry: PushEntry) -> bool:
-    """Return whether the push of a single key says no more than that of a key in a bucket."""
+    """Return whether a single key's push could be part of a bucket: uncompressed or `2bit`, with no extra fields."""
     plain = PushEntry(entry.key, 0, entry.round, entry.codec, entry.meta, terms=entry.terms)
     return entry.codec in ("none", "2bit") and entry == plain
 
 
 def apply_together(holds: Sequence[HeldBucket]) -> set[HeldBucket]:
-    """Sum and apply complete holds, as many as possible in one pass. Return those that have to be split instead."""
+    """Sum and apply the complete `holds`, as many as possible in one pass. Return the holds that must be split."""
+    # Each bucket is a group of its own. Single keys are grouped if their dtype, ranks, codecs and terms are equal.
     alike = defaultdict(list)
     for held in holds:
         ways = [(rank, push.entry.codec, push.entry.terms) for rank, push in held.pushes.items()]
         alike[held.is_complete, held if len(held.keys) > 1 else held.members[0][1].dtype, *ways].append(held)
+
     return {held for group in alike.values() if not (group[0].is_complete and _apply(group)) for held in group}
 
 
 def _apply(holds: Sequence[HeldBucket]) -> bool:
-    """Apply one bucket, or single keys that were pushed in the same way. Return False if their payloads do not suit."""
+    """Sum the pushes of `holds` in one pass, and apply the round of each of their keys.
+
+    `holds` is one bucket, or single keys that were all pushed in the same way.
+
+    Returns:
+        False, with nothing changed, if a key is not float32 or has increments, or if the payloads are invalid or mix
+        codecs.
+    """
     members = [member for held in holds for member in held.members]
     entries = {rank: push.entry for rank, push in sorted(holds[0].pushes.items())}
     payloads = [_payload([held.pushes[rank] for held in holds]) for rank in entries]
 
-    # No payload is valid for a size of -1.
+    # A size of -1 marks a key that cannot take this path, since no payload is valid for that size.
     elements = [-1 if chunk.increments or chunk.dtype.char != "f" else chunk.size for _, chunk in members]
     if not all(payload.codec == payloads[0].codec and is_valid(payload, elements) for payload in payloads):
         return False
@@ -228,6 +265,7 @@ def _apply(holds: Sequence[HeldBucket]) -> bool:
     rounds = [number for held in holds for number in held.rounds]
     for payload in payloads:
         count_shares(payload, elements, rounds, (updates.stored.sent for updates, _ in members))
+
     total = sum_payloads(payloads, elements)
     complete = Aggregate(total.dtype)
     complete.ranks.update(entries)
@@ -237,6 +275,7 @@ def _apply(holds: Sequence[HeldBucket]) -> bool:
     thresholds = zip(*(payload.thresholds for payload in payloads), strict=True)
     grids = list(map(_grid_of, thresholds)) or [None] * len(members)
     by_rank = dict(zip(entries, payloads, strict=True))
+
     stop = 0
     payload_stop = 0
     for index, ((updates, chunk), size, grid) in enumerate(zip(members, payloads[0].sizes, grids, strict=True)):
@@ -247,13 +286,16 @@ def _apply(holds: Sequence[HeldBucket]) -> bool:
 
         is_forwardable = chunk.lossless.is_wanted and payloads[0].thresholds
         pushed = _pushes_of_key(by_rank, index, slice(payload_stop - size, payload_stop)) if is_forwardable else None
-        own_total = total[stop - chunk.size : stop].copy()  # a view would keep it all
+        own_total = total[stop - chunk.size : stop].copy()  # A view would keep the whole sum alive.
         updates.apply_sum(chunk, complete, own_total, grid, pushed)
     return True
 
 
 def _pushes_of_key(by_rank: Mapping[int, BucketPayload], index: int, part: slice) -> Pushed:
-    """Return each rank's `2bit` push of the key that comes at `index` in a bucket, and has that `part` of its bytes."""
+    """Extract one key's `2bit` payload from each rank's bucket, and return these payloads by rank.
+
+    `index` is the key's position in the bucket, and `part` is the range of its bytes.
+    """
     return {
         rank: (payload.codec, Payload(memoryview(payload.data)[part], {"threshold": payload.thresholds[index]}))
         for rank, payload in by_rank.items()

@@ -1,6 +1,7 @@
-"""Rank 0 *defines* each key that it has assigned. Other ranks *declare* their view of it, which must match. Pure.
+"""Handles `Declare` messages, which check that all workers agree on the keys.
 
-A declaration is also how a replacement or a late worker enters the rounds of a key, or withdraws from them.
+Rank 0 *defines* each key that it has assigned. The other ranks *declare* their view of the key, which must match. A
+declaration is also how a replacement or a late worker enters the rounds of a key, or withdraws from them.
 """
 
 from __future__ import annotations
@@ -33,7 +34,11 @@ from kvstore.wording import remedy
 
 
 class Declarations:
-    """`definitions` has rank 0's view of every key of the job, also of those that lie on other servers."""
+    """A server's handler of `Declare` messages, which records rank 0's keys and checks other ranks against them.
+
+    Attributes:
+        definitions: Rank 0's definition of every key of the job, including keys that are stored on other servers.
+    """
 
     def __init__(
         self,
@@ -57,40 +62,64 @@ class Declarations:
         self._out = out
 
     def declare(self, sender: str, message: messages.Declare, now: float) -> None:
+        """Serve a `Declare` message now, or queue it until rank 0 has defined all its keys."""
         self._waiting.serve_for_job(sender, message, now, partial(self._try_declare, sender, message, now))
 
     def _try_declare(self, sender: str, message: messages.Declare, now: float) -> OnTimeout | None:
+        """Record rank 0's definitions, or check a worker's declaration against them and reply with `Declared`.
+
+        The reply has each key's latest round, the job's position in its schedule, and the time until the next round is
+        expected. A mismatch raises an error.
+
+        Returns:
+            None if the message is done. If a key is still undefined, a function that builds the timeout error.
+        """
         if message.incarnation and not self._addresses.is_current(message.rank, sender):
-            return None  # it died, and nobody waits for the answer
+            return None  # The sender has died, so nobody waits for the answer.
+
         if message.defines:
             self._define(message)
             self._out.done(sender, message.sequence)
             return None
-        for entry in reversed(message.entries):  # the last key is defined last, so this finds a missing one soonest
+
+        # The last key is defined last, so searching backwards finds a missing key soonest.
+        for entry in reversed(message.entries):
             if self._is_undefined(entry):
                 require_rank_0(self._quorum.roster, f"initialized key {entry.key!r}")
                 return partial(self._timeout_error, message)
+
         for entry in message.entries:
             check_declaration(entry, self.definitions[entry.key], message.rank, message.any_dtype)
         if message.enters:
             self._quorum.roster.note_replacement(message.rank, message.incarnation, has_entered=True)
         entries = [self._declare_key(message, entry) for entry in message.entries]
+
         position = self._schedule.reached()
         latest = self._schedule.latest
-        wait = 0.0  # if rounds cannot continue without this worker, it must not wait for one
+
+        # If the rounds cannot continue without this worker, it must not wait for the next round.
+        wait = 0.0
         if all(self._quorum.has_enough_workers(entry.key) for entry in message.entries):
             wait = self._schedule.next_expected_in(now)
-            if latest is not None and latest.final:  # the others have agreed to finish without it
+            if latest is not None and latest.final:  # The other workers have agreed to finish without it.
                 position = latest
+
         answer = messages.Declared(sequence=message.sequence, entries=entries, position=position, wait=wait)
         self._out.add(Send(sender, answer))
         return None
 
     def _declare_key(self, message: messages.Declare, entry: KeyEntry) -> DeclaredEntry:
+        """Apply a worker's declaration to one key, and return the key's entry for the reply.
+
+        If the message says so, the worker enters or withdraws from the key's rounds, which may complete some of them.
+        The requests that wait for the key are retried.
+        """
         definition = self.definitions[entry.key]
         updates = self._keys.updates.get(entry.key)
         if updates is None or updates.stored.latest_epoch < definition.epoch:
-            updates = self._keys.new_updates(new_key(definition))  # in its present shape the key has no chunk here
+            # In its current shape, the key has no chunk on this server. Use a temporary object without chunks.
+            updates = self._keys.new_updates(new_key(definition))
+
         latest = updates.declare(message.rank, entry.round, message.enters)
         if message.enters:
             self._quorum.enter(message.rank, entry.key, latest)
@@ -98,27 +127,39 @@ class Declarations:
         elif message.withdraws:
             self._quorum.withdraw(message.rank, entry.key)
             updates.apply_complete_rounds()
+
         for index in updates.stored.chunks:
             self._waiting.retry((entry.key, index))
         return DeclaredEntry(definition, latest, updates.stored.earlier)
 
     def _define(self, message: messages.Declare) -> None:
+        """Record rank 0's definitions of keys, add the keys to the quorum, and drop their supplied chunks.
+
+        Raises:
+            ProtocolError: The sender is not rank 0, or a key is placed on a server that does not exist.
+        """
         if message.rank != 0:
             raise ProtocolError(f"keys defined by rank {message.rank}: only rank 0 may define keys", rank=message.rank)
+
         server = max((entry.first for entry in message.entries), default=0)
         if server >= self._num_servers:
             raise ProtocolError(
                 f"a key is placed on server {server}, but the job has {self._num_servers} servers", rank=0
             )
+
         for entry in message.entries:
-            if self.definitions.get(entry.key, entry).epoch <= entry.epoch:  # else it is a late repeat
+            if self.definitions.get(entry.key, entry).epoch <= entry.epoch:  # Otherwise it is a late duplicate.
                 self.definitions[entry.key] = entry
                 self._supplies.forget(entry.key)
                 self._quorum.add_key(entry.key)
         self._waiting.job_changed = True
 
     def forget_undefined_epochs(self) -> None:
-        """Do not count a broadcast in which rank 0 died: that of its successor would be taken for a repeat of it."""
+        """Roll the epochs of all keys and chunks back to the last epoch that rank 0 has defined.
+
+        This is for a rank 0 that died during a broadcast. The broadcast of its replacement would otherwise be taken for
+        a duplicate.
+        """
         for key in self._keys.stored.keys() & self.definitions.keys():
             stored = self._keys.stored[key]
             stored.latest_epoch = min(stored.latest_epoch, self.definitions[key].epoch)
@@ -127,11 +168,12 @@ class Declarations:
 
     @property
     def arriving_chunks(self) -> int:
-        """How many chunks are here of values that rank 0 is still sending."""
+        """The number of chunks received so far for the assignments that rank 0 has not finished sending."""
         epochs = {key: definition.epoch for key, definition in self.definitions.items()}
         return sum(chunk.epoch > epochs.get(chunk.key, 0) for chunk in self._keys.chunks())
 
     def _is_undefined(self, entry: KeyEntry) -> bool:
+        """Return whether rank 0 has yet to define the key of `entry`, in that epoch or a later one."""
         return entry.key not in self.definitions or self.definitions[entry.key].epoch < entry.epoch
 
     def _timeout_error(self, message: messages.Declare) -> KVStoreError:
@@ -141,10 +183,14 @@ class Declarations:
 
 
 def require_rank_0(roster: RosterCopy, deed: str) -> None:
-    """Raise an error for a request that waits for rank 0 to do something, if rank 0 is gone."""
+    """Raise `PeerLostError` or `PeerLeftError` if rank 0 is gone, so that no request waits for it in vain.
+
+    `deed` completes the message "worker 0 left before it ...".
+    """
     gone = roster.worker(0).gone
     if gone is None:
         return
+
     if gone.lost:
         text = f"worker 0 {'failed' if gone.has_failed else 'was lost'} before it {deed}"
         raise PeerLostError(text, role=Role.WORKER.value, rank=0, age=gone.age)
@@ -161,6 +207,7 @@ def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int, any_dtyp
             key=entry.key,
             rank=rank,
         )
+
     if entry.row_sparse != definition.row_sparse:
         mine, theirs = ("row-sparse", "dense") if entry.row_sparse else ("dense", "row-sparse")
         text = f"rank {rank} gave a {mine} value, rank 0 a {theirs} one: give the same storage type on all ranks"
@@ -168,6 +215,7 @@ def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int, any_dtyp
     if entry.trainable != definition.trainable:
         text = f"rank {rank} has trainable={entry.trainable}, but rank 0 has trainable={definition.trainable}"
         raise MismatchError(f"key {entry.key!r}: {text}: pass the same on all ranks", key=entry.key, rank=rank)
+
     for name in ("sync", "average", "staleness", "on_stale"):
         declared = getattr(entry, name)
         defined = getattr(definition, name)

@@ -1,4 +1,4 @@
-"""A chunk of a dense key: how it takes pushes, is updated, and answers pulls. Pure."""
+"""The chunk of a dense key on a server: accepts pushes, applies updates and answers pulls."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from kvstore.values.work import ChunkPushes
 
 
 class DenseChunk(StoredChunk):
-    """A range of the flat key."""
+    """One chunk of a dense key: a contiguous range of the flattened array, with its optimizer state."""
 
-    _digest = 0, ""  # a version, and the digest of its value
+    _digest = 0, ""  # The cached digest of the value, after the version for which it was computed.
 
     def new_round(self, new_array: NewArray) -> Aggregate:
         return Aggregate(self.dtype, new_array)
@@ -37,10 +37,16 @@ class DenseChunk(StoredChunk):
     def add_push(
         self, stored: StoredKey, rounds: Mapping[StoredChunk, Aggregate], rank: int, entry: PushEntry, frame: Frame
     ) -> None:
+        """Add one worker's push to the open round of each chunk that it covers, and count it in the key's statistics.
+
+        `rounds` maps those chunks to their open rounds. It has only this chunk, unless the push encodes the whole key.
+        An entry with `workers=0` is recorded as an empty push.
+        """
         own_round = rounds[self]
         if not entry.workers:
             own_round.add_empty(rank, self.size)
             return
+
         elements = self.size
         if entry.whole:
             elements = stored.elements
@@ -54,24 +60,33 @@ class DenseChunk(StoredChunk):
             dtype=self.dtype,
         )
         push = Encoded(self._codec_of(entry, rank), Payload(frame, entry.meta), context)
+
         if len(rounds) == 1:
             own_round.add(push)
-        else:  # it is summed once for all chunks, and each takes its part of the sum
+        else:
+            # A push of the whole key is summed once for all chunks. Each chunk then takes its slice of the sum.
             whole_key = own_round.whole_key or _round_of_whole_key(stored, own_round)
             whole_key.screen = own_round.screen
             whole_key.add(push)
             for chunk, open_round in rounds.items():
                 open_round.join(whole_key, chunk.span, rank)
+
         for open_round in rounds.values():
             open_round.missing_gradients -= entry.workers - 1
-        for open_round, norm in zip(rounds.values(), entry.norms, strict=False):  # a plain gradient has none
+        for open_round, norm in zip(rounds.values(), entry.norms, strict=False):  # A plain gradient has no norms.
             open_round.norms[rank] = norm
             open_round.pull_bits = max(open_round.pull_bits, entry.pull_bits or 0)
             if entry.work is not None:
                 open_round.work[rank] = entry.work
+
         stored.count_push(push.codec, push.payload, context)
 
     def _codec_of(self, entry: PushEntry, rank: int) -> Codec:
+        """Return the codec that a push names.
+
+        Raises:
+            ProtocolError: The push compresses an integer key, or its codec accumulates whole keys.
+        """
         codec = codec_named(entry.codec)
         if self.dtype.kind in INTEGERS and not isinstance(codec, NoneCodec):
             raise ProtocolError(
@@ -87,24 +102,37 @@ class DenseChunk(StoredChunk):
         return codec
 
     def store_sum(self, stored: StoredKey, total: Array) -> None:
-        is_plain_sum = self.unsent is None and stored.pull_codec is None  # `unsent` would join the sum
+        """Publish a round's sum `total` as the chunk's new value, for a key that has no optimizer.
+
+        If the sum is stored unchanged, lossless pulls can use the round's recipe.
+        """
+        is_plain_sum = self.unsent is None and stored.pull_codec is None  # `unsent` would be added to the sum.
         recipe = self._next_round(JOINT).recipe if is_plain_sum else None
         self.lossless.take_recipe()
         publish(stored, self, total, is_sum=True)
         if recipe is not None:
             self.lossless.finish_recipe(recipe, self.version, total)
-        if stored.trainable:  # in a checkpoint, a float key with steps must have the optimizer's state
+
+        # Only trainable keys count steps, because in a checkpoint a float key with steps must have optimizer state.
+        if stored.trainable:
             self.step += 1
 
     def optimize(
         self, stored: StoredKey, chunks: Sequence[StoredChunk], rule: Optimizer[Any], total: Array, owner: int
     ) -> None:
+        """Take one step of the optimizer `rule` with the gradient `total`, and publish the new values.
+
+        `chunks` is this chunk alone, or all chunks of a key that is stored on one server, which is updated as one
+        array. `total` is the gradient of `owner`'s next round for all of `chunks`. Their optimizer state and step
+        counts advance.
+        """
         rule = rule.for_round(_pushes_to(chunk, owner) for chunk in chunks)
         update = partial(
             rule.checked_update, key=stored.key, shape=stored.shape, offset=self.start, grad=total, step=self.step + 1
         )
         bits = self._next_round(owner).pull_bits
         earlier = [(chunk.lossless.take_recipe(), chunk.state) for chunk in chunks]
+
         if stored.on_one_server:
             whole = np.concatenate([chunk.master for chunk in chunks])
             new, state = update(value=whole, state=stored.state)
@@ -117,6 +145,7 @@ class DenseChunk(StoredChunk):
             publish(stored, self, new, is_sum=False, feedback=rule.pull_feedback, bits=bits)
             self.state = state
 
+        # Offer the update to lossless pulls, and count the step.
         step = self.step + 1
         for chunk, (earlier_recipe, earlier_state) in zip(chunks, earlier, strict=True):
             recipe = chunk.open[owner, chunk.done[owner] + 1].recipe
@@ -125,43 +154,62 @@ class DenseChunk(StoredChunk):
             chunk.step += 1
 
     def _next_round(self, owner: int) -> Aggregate:
+        """Return the aggregate of the round that `owner` applies next. That round must be open."""
         return self.open[owner, self.done[owner] + 1]
 
     def drop_push(self, rank: int) -> None:
-        """Nothing is kept of it: the answer to a pull does not depend on the push."""
+        """Do nothing, because a dense chunk's answer to a pull does not depend on the dropped push."""
 
     def answer(
         self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None, rank: int = 0
     ) -> list[tuple[ValueEntry, Frame]]:
+        """Return the entry and the frame that answer a pull of this chunk, in a list of one item.
+
+        If the pull has a digest, and the value matches it or is all zeros, the answer has only a digest. A lossless
+        pull gets a shorter exact encoding if there is one, and otherwise the uncompressed value. `value_for` answers
+        all other pulls.
+
+        Raises:
+            ProtocolError: The pull asks for rows.
+        """
         if asked.rows is not None:
             raise ProtocolError(f"key {self.key!r} is dense, but a request treats it as row-sparse", key=self.key)
+
         if asked.lossless is not None or self.lossless.is_wanted:
             self.lossless.note_terms(rank, asked.lossless)
+
         if asked.digest:
             digest = self._current_digest()
             if digest in (asked.digest, ZEROS):  # the worker needs no payload
                 return [(ValueEntry(asked, self.version, digest=digest), b"")]
+
         if asked.lossless is not None:
             short = self.lossless.answer(asked, rank, self.version, self.master, self.state)
             return [short or (ValueEntry(asked, self.version), self.value.view(np.uint8).data)]
         return [value_for(self, asked)]
 
     def _current_digest(self) -> str:
+        """Return the digest of the chunk's value, which is computed once per version."""
         if self._digest[0] != self.version:
             self._digest = self.version, digest_of(self.value)
         return self._digest[1]
 
     def read_state(self, sender: str, message: ReadState, own_optimizer: str | None) -> Send:
+        """Return the reply to a `ReadState` request for this chunk. `own_optimizer` is unused for dense keys."""
         return read_state(sender, message, self)
 
     def write_state(
         self, message: WriteState, frames: Sequence[Frame], stored: StoredKey, optimizer: Optimizer[Any] | None
     ) -> None:
+        """Restore this chunk's state from the checkpoint data in a `WriteState` message."""
         write_state(message, frames, stored, self, optimizer)
 
 
 def _round_of_whole_key(stored: StoredKey, first: Aggregate) -> Aggregate:
-    """Return an empty round for pushes that encode a whole key. It keeps them if the `first` chunk's round would."""
+    """Create the aggregate for pushes that encode a whole key.
+
+    It keeps their payloads for lossless pulls if `first`, the round of the first chunk, does.
+    """
     whole_key = Aggregate(stored.dtype)
     if first.kept is not None:
         whole_key.kept = KeptPushes(stored.elements * stored.dtype.itemsize, first.kept.memory)
@@ -176,7 +224,11 @@ def _offer_update(
     earlier_recipe: Recipe | None,
     earlier_state: State | None,
 ) -> None:
-    """Let lossless pulls repeat the update that `rule` has just made to a chunk, if the rule allows that."""
+    """Complete `recipe`, so that lossless pulls can replay the update that `rule` has just made to `chunk`.
+
+    Nothing happens if the optimizer is not replayable. `earlier_recipe` and `earlier_state` are the chunk's recipe and
+    optimizer state from before this update.
+    """
     if not is_replayable(rule):
         return
 
@@ -184,11 +236,13 @@ def _offer_update(
     known_state = None if earlier_recipe is None else earlier_recipe.state
     if chunk.state and (known_state is None or known_state is not earlier_state):
         recipe.is_repeatable = False
+
     recipe.state = chunk.state
     describe_update(recipe, rule, chunk.key, step)
     chunk.lossless.finish_recipe(recipe, chunk.version, chunk.master)
 
 
 def _pushes_to(chunk: StoredChunk, owner: int) -> ChunkPushes:
+    """Summarize the pushes of a chunk's next round for the optimizer: their number, norms and local steps."""
     complete = chunk.open[owner, chunk.done[owner] + 1]
     return ChunkPushes(chunk.span, complete.gradients, list(complete.norms.values()), list(complete.work.values()))

@@ -1,6 +1,7 @@
-"""The exact forms in which a server can send one chunk's gradient of one round, and the choice among them. Pure.
+"""The exact encodings, or *forms*, in which a server can send a chunk's gradient of one round to a lossless pull.
 
-A form knows its size before it is encoded, so a server encodes only those that some worker will choose.
+`cheapest` chooses among them. A form knows its size before it is encoded, so a server encodes only the forms that some
+worker will get.
 """
 
 from __future__ import annotations
@@ -26,25 +27,26 @@ Pushed: TypeAlias = Mapping[int, tuple[str, Payload]]
 
 
 class Form(ABC):
-    """One exact encoding of a gradient.
+    """One exact encoding of a round's gradient for one chunk, which is computed on demand.
+
+    In `cost` and `answer`, `own` is the rank of the pulling worker if it still holds its own push of this round, and
+    otherwise None.
 
     Attributes:
-        nbytes: the memory that `frame` takes, at most.
-        frame: the encoded bytes; None until `encode` has made them.
-
-    In `cost` and `answer`, `own` is the rank whose push of this round the worker still holds, if any.
+        nbytes: An upper bound on the size of `frame`.
+        frame: The encoded bytes, or None until `encode` has produced them.
     """
 
     nbytes: int
     frame: bytes | None = None
 
     def cost(self, terms: LosslessTerms, own: int | None) -> float:
-        """Return the size of the answer plus the worker's price for its work, both in bytes."""
+        """Return the cost of this form in bytes: the answer's size plus the worker's prices for handling it."""
         return self.nbytes + terms.price_of_answer + terms.price_of_decode
 
     @abstractmethod
     def encode(self) -> None:
-        """Make `frame`, unless the form turns out to be impossible."""
+        """Compute `frame`. It stays None if the gradient turns out to have no encoding in this form."""
 
     @abstractmethod
     def release(self) -> None:
@@ -56,9 +58,10 @@ class Form(ABC):
 
 
 class Levels(Form):
-    """A sum of 2-bit pushes as a `table` of its few levels, and a code for each element (`compression/levels.py`).
+    """A sum of 2-bit pushes, encoded as a table of its few distinct levels and one code per element.
 
-    `total` is the sum before it is rescaled, and the table is rescaled as the gradient is.
+    `compression/levels.py` has the encoding. `total` is the sum before rescaling, and `table` is rescaled like the
+    gradient.
     """
 
     def __init__(self, total: Array, grid: Grid, table: Array) -> None:
@@ -68,6 +71,7 @@ class Levels(Form):
         self.nbytes = table.nbytes + packed_bytes(total.size, table.size)
 
     def encode(self) -> None:
+        """Set `frame` to the table followed by the packed codes, unless the sum cannot be encoded on the grid."""
         if (codes := encode_levels(self._total, self._grid)) is not None:
             self.frame = b"".join([self._table.data, codes.data])
 
@@ -75,12 +79,13 @@ class Levels(Form):
         self._total = None
 
     def answer(self, own: int | None) -> tuple[LosslessEntry, Frame]:
+        """Return a "levels" entry with the table's size, and the encoded frame. `own` is ignored."""
         assert self.frame is not None
         return LosslessEntry("levels", self._table.size), self.frame
 
 
 class SparseSum(Form):
-    """The non-zero elements of a sum. The worker divides them by `divisor`, or multiplies them by `factor`."""
+    """A sum encoded by its non-zero elements. The worker divides them by `divisor`, or multiplies them by `factor`."""
 
     def __init__(self, total: Array, divisor: int, factor: float) -> None:
         self._total = total
@@ -94,20 +99,22 @@ class SparseSum(Form):
         self._total = None
 
     def answer(self, own: int | None) -> tuple[LosslessEntry, Frame]:
+        """Return the "sparse" entry and the encoded frame. `own` is ignored."""
         assert self.frame is not None
         return self._entry, self.frame
 
 
 class ForwardedPushes(Form):
-    """The payloads of a round, from which a worker computes the sum itself. It is sent all but its own.
+    """A round's gradient sent as the pushed payloads, which the worker sums itself. Its own push is omitted.
 
     The frame lists the pushes in rank order, and then again without the last two. So the pushes of all other ranks are
     one slice of it, whichever rank asks, and no answer needs a copy.
 
     Args:
-        entry: describes the pushes. If they encode a whole key, only the answer for its chunk 0 carries them.
-        context: that of their decoder, but for the rank.
-        chunk: the index and the size of the chunk whose pulls this answers.
+        pushed: The round's payloads.
+        entry: The description of the pushes. If they encode a whole key, only the answer for chunk 0 carries them.
+        context: The context in which the pushes are decoded, except for its rank.
+        chunk: The index and the size of the chunk whose pulls this form answers.
     """
 
     def __init__(self, pushed: Pushed, entry: LosslessEntry, context: Context, chunk: tuple[int, int]) -> None:
@@ -115,7 +122,9 @@ class ForwardedPushes(Form):
         self._entry = entry
         self._context = context
         self._is_carrier = chunk[0] == context.chunk
-        self._share = chunk[1] / context.n  # so that all chunks of a key that is pushed whole choose one form
+
+        # The cost is prorated by size, so that all chunks of a key that is pushed whole choose the same form.
+        self._share = chunk[1] / context.n
         self._records = [(push_header(rank, *pushed[rank]), pushed[rank][1]) for rank in sorted(pushed)]
 
         sizes = [len(header) + payload.nbytes for header, payload in self._records]
@@ -126,12 +135,17 @@ class ForwardedPushes(Form):
         self.nbytes = self._size + sum(sizes[:-2]) if self._is_carrier else 0
 
     def _slice_for(self, own: int | None) -> slice:
+        """Return the slice of the frame that has every push except that of rank `own`, or all if `own` has none."""
         if own not in self._spans:
             return slice(0, self._size)
         start, stop = self._spans[own]
         return slice(0, start) if stop == self._size else slice(stop, self._size + start)
 
     def cost(self, terms: LosslessTerms, own: int | None) -> float:
+        """Return this chunk's share of the bytes to send, plus the prices of one answer and of decoding every push.
+
+        The cost is infinite if the worker does not accept pushes, or if they exceed the size limit of a frame.
+        """
         sent = self._slice_for(own)
         size: int = sent.stop - sent.start
         if not terms.takes_pushes or size > Limits.frame:
@@ -139,6 +153,10 @@ class ForwardedPushes(Form):
         return size * self._share + terms.price_of_answer + len(self._spans) * terms.price_of_decode
 
     def encode(self) -> None:
+        """Concatenate the pushes with their headers into `frame`, unless one of them may not be decoded on workers.
+
+        The frame is empty if another chunk's answer carries the pushes.
+        """
         for rank, (name, payload) in self._pushed.items():
             if not may_decode_on_workers(codec_named(name), payload, structs.replace(self._context, rank=rank)):
                 return
@@ -151,6 +169,7 @@ class ForwardedPushes(Form):
         self._records = []
 
     def answer(self, own: int | None) -> tuple[LosslessEntry, Frame]:
+        """Return the entry, which says whether the push of rank `own` is omitted, and a view of the other pushes."""
         assert self.frame is not None
         assert self._entry.forwarded is not None
         forwarded: ForwardedEntry = structs.replace(self._entry.forwarded, lacks_own=own in self._spans)
@@ -158,7 +177,7 @@ class ForwardedPushes(Form):
 
 
 def cheapest(forms: Iterable[Form], terms: LosslessTerms, own: int | None, plain_bytes: int) -> Form | None:
-    """Return the form that costs a worker least, or None if none costs less than the uncompressed values."""
+    """Return the form with the lowest cost for a worker, or None if none beats the `plain_bytes` of raw values."""
     best: Form | None = None
     least: float = plain_bytes
     for form in forms:
@@ -169,5 +188,5 @@ def cheapest(forms: Iterable[Form], terms: LosslessTerms, own: int | None, plain
 
 
 def encoded(forms: Sequence[Form]) -> list[Form]:
-    """Return the forms that have a frame."""
+    """Return the forms that have been encoded successfully, and so have a frame."""
     return [form for form in forms if form.frame is not None]

@@ -1,4 +1,4 @@
-"""The encoded differences of one chunk that a worker has missed, from which it catches up. Pure."""
+"""Keeps a chunk's recent encoded differences, so that a worker that has missed compressed pulls can catch up."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from kvstore.shared_types import Frame
 
 
 class Difference(NamedTuple):
-    """A chunk's value for workers that hold version `base` (0: zeros): they add to it what `frame` decodes to."""
+    """The encoded change of a chunk from version `base` to the next version.
+
+    A worker that holds version `base` adds the decoded `frame` to its copy. A `base` of 0 means that it starts from
+    zeros.
+    """
 
     codec: str
     meta: dict[str, int | float | str]
@@ -19,36 +23,43 @@ class Difference(NamedTuple):
 
 
 class History:
-    """Consecutive differences, from the oldest version that a worker holds. `nbytes` is their size.
+    """A chunk's consecutive differences, starting at the oldest version that a worker still holds.
 
-    While all workers are up to date, that is the latest difference alone.
+    While all workers are up to date, only the latest difference is kept. `nbytes` is the total size of the frames.
     """
 
     def __init__(self) -> None:
         self.nbytes = 0
         self._differences: deque[Difference] = deque()
         self._held: dict[int, int] = {}
-        """By rank, the version with which that worker may ask next."""
+        """By rank, the version that the worker may hold when it pulls next."""
 
     def note(self, rank: int, version: int) -> None:
+        """Record that `rank` holds `version`, so that the differences from that version on are kept."""
         self._held[rank] = version
 
     def forget(self, rank: int) -> None:
+        """Stop keeping differences for `rank`."""
         self._held.pop(rank, None)
 
     def add(self, difference: Difference, limit: int) -> None:
-        """Append the latest difference. A worker that lacks `limit` bytes or more will get the whole chunk instead."""
+        """Append the latest difference, and drop the oldest ones until a worker needs the first and all fit in `limit`.
+
+        `limit` is in bytes. A worker that is behind by that much or more gets the whole chunk instead.
+        """
         differences = self._differences
-        if differences and differences[-1].base + 1 != difference.base:  # a value in between was not encoded
+        if differences and differences[-1].base + 1 != difference.base:  # A version in between was not encoded.
             differences.clear()
             self.nbytes = 0
+
         differences.append(difference)
         self.nbytes += frame_bytes(difference.frame)
+
         needed = set(self._held.values())
         while differences and (self.nbytes >= limit or differences[0].base not in needed):
             self.nbytes -= frame_bytes(differences.popleft().frame)
 
     def between(self, held: int, version: int) -> list[Difference]:
-        """Return the differences that lead from one version to the current one; none unless all are here."""
+        """Return the differences that lead from version `held` to the current `version`, or [] if any is missing."""
         found = [difference for difference in self._differences if difference.base >= held]
         return found if found and (found[0].base, found[-1].base + 1) == (held, version) else []

@@ -1,4 +1,7 @@
-"""Which optimizer is installed: rank 0's n-th call installs, the other ranks' n-th calls are compared with it. Pure."""
+"""Tracks which optimizers are installed on a server.
+
+Rank 0's n-th call of `set_optimizer` installs an optimizer. The n-th call of every other rank is compared with it.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,20 @@ from kvstore.shared_types import Key
 
 
 class Optimizers:
-    """The optimizers in force: the store's `default`, and those that single row-sparse keys have as their `own`."""
+    """The optimizers in use on a server: the store's `default`, and in `own` those of individual row-sparse keys."""
 
     def __init__(self) -> None:
         self.default: Optimizer[Any] | None = None
         self.own: dict[Key, Optimizer[Any]] = {}
 
     def of(self, stored: StoredKey) -> Optimizer[Any] | None:
+        """Return the key's own optimizer if it has one, and otherwise the default. None means that neither is set."""
         if stored.row_sparse and stored.key in self.own:
             return self.own[stored.key]
         return self.default
 
     def install(self, optimizer: Optimizer[Any], keys: Iterable[StoredKey], key: Key | None = None) -> None:
-        """Use this optimizer from now on, as the store's or as that of one `key`. Its keys get fresh state."""
+        """Set the default optimizer, or the own optimizer of `key`, and reset the state of the `keys` that use it."""
         self.replace(optimizer, key)
         for stored in keys:
             if self.of(stored) is optimizer:
@@ -36,7 +40,7 @@ class Optimizers:
                     chunk.reset_optimizer()
 
     def replace(self, optimizer: Optimizer[Any], key: Key | None) -> None:
-        """`install`, but keep the state."""
+        """Set the default optimizer, or the own optimizer of `key`, and keep all optimizer state."""
         if key is None:
             self.default = optimizer
         else:
@@ -44,28 +48,40 @@ class Optimizers:
 
 
 class InstalledOptimizer:
-    """Installs optimizers. `current` is the installed specification as JSON, with the learning rate in force."""
+    """Applies the `set_optimizer` and `set_learning_rate` calls for the store, or for one row-sparse key.
+
+    Attributes:
+        current: The installed optimizer's specification as JSON, with the current learning rate. None before the first
+            installation.
+    """
 
     def __init__(self, optimizers: Optimizers, key: Key | None = None) -> None:
-        """With a `key`, it installs the optimizers of that row-sparse key alone."""
+        """Manage the default optimizer in `optimizers` or, with a `key`, that row-sparse key's own optimizer."""
         self._key = key
         self._optimizers = optimizers
-        self._turns: list[tuple[str, KVStoreError | None]] = []  # each call of rank 0: its spec, and its error if any
+
+        # For each call by rank 0: its specification, and its error if it failed.
+        self._turns: list[tuple[str, KVStoreError | None]] = []
         self.current: str | None = None
 
     def has_turn(self, turn: int) -> bool:
-        """Return whether rank 0 has made its `turn`-th call, which may come more than once."""
+        """Return whether rank 0's call number `turn` has been received. The same call may arrive more than once."""
         return 0 < turn <= len(self._turns)
 
     def offer(self, rank: int, turn: int, spec: str, keys: Mapping[Key, StoredKey]) -> bool:
-        """Install rank 0's optimizer, or compare another rank's with it; False if rank 0 has not called this turn yet.
+        """Handle one rank's `set_optimizer` call: install rank 0's optimizer, or compare another rank's with it.
 
-        Turns count from 1. Turn 0 installs a checkpoint's optimizer, and comes only from the rank that loads it.
+        `turn` numbers each rank's calls from 1. Turn 0 installs a checkpoint's optimizer, and comes only from the rank
+        that loads the checkpoint. If rank 0's call failed, all calls of that turn raise its error.
+
+        Returns:
+            False if the call must wait, because rank 0 has not made this call yet.
 
         Raises:
-            MismatchError: this rank's differs from rank 0's. UnknownNameError, ParameterError: see `create_optimizer`.
-            ProtocolError: a call of rank 0 was left out.
-            ConfigError: it needs whole arrays, and a key is already spread over several chunks.
+            MismatchError: This rank's optimizer differs from rank 0's.
+            UnknownNameError, ParameterError: `create_optimizer` refuses the specification.
+            ProtocolError: An earlier call of rank 0 is missing.
+            ConfigError: The optimizer needs whole arrays, and a key is already spread over several chunks.
         """
         if self.has_turn(turn):
             installed, error = self._turns[turn - 1]
@@ -75,26 +91,33 @@ class InstalledOptimizer:
                 theirs, ours = differences([spec, installed])
                 raise MismatchError(f"set_optimizer: rank {rank} passed {theirs}, but rank 0 passed {ours}", rank=rank)
             return True
+
         if turn and rank != 0:
             return False
         if turn > len(self._turns) + 1:
             raise ProtocolError(
                 f"set_optimizer: call {turn} of rank 0 arrived after call {len(self._turns)}", rank=rank
             )
+
         try:
             self._install(spec, keys)
         except KVStoreError as error:
             if turn:
-                self._turns.append((spec, error))  # the other ranks' calls of this turn fail in the same way
+                self._turns.append((spec, error))  # The other ranks' calls of this turn fail in the same way.
             raise
         if turn:
             self._turns.append((spec, None))
         return True
 
     def _install(self, spec: str, keys: Mapping[Key, StoredKey]) -> None:
+        """Create the optimizer from the JSON `spec`, and install it with fresh state.
+
+        Raises `ConfigError` if it needs whole arrays, but one of its keys is already sharded.
+        """
         optimizer = create_optimizer(spec_from_json(spec))
         if self._key is not None:
             keys = {key: stored for key, stored in keys.items() if key == self._key}
+
         spread = [key for key, stored in keys.items() if self._is_too_spread(stored, optimizer)]
         if spread:
             raise ConfigError(
@@ -102,10 +125,12 @@ class InstalledOptimizer:
                 "sharded across servers: call set_optimizer before init",
                 key=spread[0],
             )
+
         self._optimizers.install(optimizer, keys.values(), self._key)
         self.current = spec
 
     def _is_too_spread(self, stored: StoredKey, optimizer: Optimizer[Any]) -> bool:
+        """Return whether `optimizer` would need the whole array of the key `stored`, which is already sharded."""
         if not stored.row_sparse:
             return optimizer.whole and not stored.on_one_server and stored.spread
         applies = self._key is not None or stored.key not in self._optimizers.own
@@ -113,15 +138,17 @@ class InstalledOptimizer:
         return applies and spread and not is_elementwise(type(optimizer))
 
     def set_learning_rate(self, learning_rate: float | None, multipliers: Mapping[str, float] | None) -> None:
-        """Change the rate in force; the optimizer's state stays.
+        """Change the installed optimizer's learning rate or `multipliers`, and keep its state.
 
         Raises:
-            ConfigError: no optimizer is set. ParameterError: a number is out of range.
+            ConfigError: No optimizer is set.
+            ParameterError: A number is out of range.
         """
         if self.current is None and self._key is not None:
             raise no_own_optimizer(self._key)
         if self.current is None:
             raise ConfigError("set_learning_rate: no optimizer is set on the servers; call set_optimizer first")
+
         spec = with_learning_rate(spec_from_json(self.current), learning_rate, multipliers)
         self._optimizers.replace(create_optimizer(spec), self._key)
         self.current = spec_to_json(spec)

@@ -1,4 +1,4 @@
-"""The keys that one server holds. Pure."""
+"""The table of the keys that one server holds."""
 
 from __future__ import annotations
 
@@ -23,7 +23,14 @@ from kvstore.shared_types import Key
 
 
 class KeyTable:
-    """Each key has an entry in `stored` and one in `updates`. `policy` is the compression setting in force."""
+    """The keys of one server, with their data and their update logic.
+
+    Attributes:
+        stored: Each key's metadata and chunks.
+        updates: Each key's `Updates` object, which applies its pushes.
+        policy: The current compression policy, or None.
+        staleness: Weighs and counts the stale pushes of all asynchronous keys.
+    """
 
     def __init__(
         self,
@@ -44,7 +51,10 @@ class KeyTable:
         self._memory = memory
 
     def add(self, stored: StoredKey) -> Updates:
-        """Add a key, or replace the one of that name."""
+        """Add a key, replacing any key of the same name, and return its new `Updates` object.
+
+        The key gets the pull codec of the current policy, and is registered with the quorum.
+        """
         updates = self.new_updates(stored)
         self.stored[stored.key] = stored
         self.updates[stored.key] = updates
@@ -53,6 +63,7 @@ class KeyTable:
         return updates
 
     def new_updates(self, stored: StoredKey) -> Updates:
+        """Create a `SyncUpdates` or an `AsyncUpdates` for the key `stored`, without adding the key to the table."""
         if stored.sync:
             return SyncUpdates(
                 stored, self._quorum, self._optimizers, self._new_array, self._timer, memory=self._memory
@@ -60,18 +71,20 @@ class KeyTable:
         return AsyncUpdates(stored, self._quorum, self._optimizers, self.staleness, self._new_array, self._timer)
 
     def set_policy(self, policy: CompressionPolicy | None, flush: bool) -> None:
+        """Set the compression policy, and choose every key's pull codec again. See `follow` for `flush`."""
         self.policy = policy
         for stored in self.stored.values():
             follow(stored, policy, flush)
 
     def get(self, key: Key, index: int) -> tuple[Updates, StoredChunk] | None:
+        """Return the `Updates` object of `key` and its chunk `index`, or None if this server lacks that chunk."""
         updates = self.updates.get(key)
         if updates is None or (chunk := updates.stored.chunks.get(index)) is None:
             return None
         return updates, chunk
 
     def find(self, key: Key, index: int) -> tuple[Updates, StoredChunk]:
-        """`get`, but raise KeyNotInitializedError if the chunk is not here."""
+        """Return the `Updates` object of `key` and its chunk `index`, or raise `KeyNotInitializedError`."""
         found = self.get(key, index)
         if found is None:
             text = f"chunk {index} of key {key!r} is not on this server: call init first"

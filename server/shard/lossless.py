@@ -1,15 +1,14 @@
-"""A server's side of lossless pulls: the result of a round of compressed pushes in few bytes, bit for bit. Pure.
+"""The server's side of lossless pulls, which send the exact result of a round of compressed pushes in few bytes.
 
-The server computes and stores a chunk's value as always. A worker on a slow link is sent the round's *gradient* in a
-short, exact form instead (`exact_forms.py`), and repeats the server's steps from there
-(`kvstore/distributed/lossless.py`):
+The server computes and stores a chunk's value as usual. But a worker on a slow link is sent the round's *gradient* in a
+short, exact form (`exact_forms.py`), and repeats the server's remaining steps (`kvstore/distributed/lossless.py`):
 
 - Without an optimizer, the gradient is the value.
-- With a built-in optimizer, the worker also gets the rule and its rates, and updates its own *copy* of the weights and
-  of the optimizer's state. A worker that lacks the copy gets it uncompressed, once.
+- With a built-in optimizer, the worker also gets the update rule and its rates. It updates its own *copy* of the
+  weights and of the optimizer state. A worker that lacks the copy gets it uncompressed, once.
 - A codec that accumulates, such as `ef21`, pushes increments. Their running sum is then part of the copy.
 
-Each pull states the worker's *terms*: what its CPU time is worth in bytes, and how much it can keep. Whenever a
+Each pull states the worker's *terms*: how many bytes its CPU time is worth, and how many arrays it can keep. Whenever a
 condition fails, or no form is cheaper under these terms, the value is sent uncompressed.
 """
 
@@ -31,22 +30,27 @@ from kvstore.server.shard.exact_forms import Form, cheapest, encoded
 from kvstore.shared_types import Frame, Key
 
 ROUNDS_BEFORE_TERMS = 2
-"""A chunk's first rounds are prepared for lossless pulls although no worker may have asked yet. A fast worker opens the
-second round before a slow one has pulled the first."""
+"""How many of a chunk's first rounds are prepared for lossless pulls even if no worker has asked for one.
+
+A fast worker opens the second round before a slow worker has pulled the first.
+"""
 
 
 @dataclass(eq=False, slots=True)
 class Recipe:
-    """How a worker arrives at the `version` of a chunk that `round` has made.
+    """The data from which a worker reproduces the `version` of a chunk that the round `round` has produced.
 
     Attributes:
-        forms: those of the round's gradient. Only the ones that a worker was expected to choose are encoded.
-        increments: the running sum of a codec that accumulates, after this round.
-        state: the optimizer's state, or None if the value is the sum. It is the chunk's own dictionary, so that it is
-            noticed when a checkpoint or `set_optimizer` replaces that.
-        is_repeatable: False if a copy of the version before does not lead to this one.
-        checksum: that of the resulting master weights, if a form is encoded.
-        copy: the frame for workers that lack a copy, once one has asked.
+        forms: The exact forms of the round's gradient. Only those that a worker was expected to get are encoded.
+        memory: The budget from which the encoded forms and `copy` are reserved.
+        reservations: The parts of that budget that this recipe holds.
+        increments: The running sum of an accumulating codec, after this round.
+        state: The optimizer state, or None if the value is the sum. It is the chunk's own dictionary, so an identity
+            check shows when a checkpoint or `set_optimizer` has replaced it.
+        update: The optimizer's rule and rates in this round, if a form is encoded.
+        is_repeatable: False if a worker cannot derive this version from its copy of the previous version.
+        checksum: The checksum of the resulting master weights, if a form is encoded.
+        copy: The frame for workers that lack a copy. It is built when the first one asks.
     """
 
     round: int
@@ -63,11 +67,15 @@ class Recipe:
 
     @property
     def needs_copy(self) -> bool:
+        """Whether a worker needs its copy of the previous version to use this recipe, and not only the gradient."""
         return self.state is not None or self.increments is not None
 
 
 class LosslessPulls:
-    """The lossless pulls of one chunk, whose uncompressed value has `plain_bytes`."""
+    """One chunk's state for lossless pulls: the workers' terms, and the recipe of the latest round.
+
+    `plain_bytes` is the size of the chunk's uncompressed value, which a form has to beat.
+    """
 
     __slots__ = ("_inherited_until", "_plain_bytes", "_recipe", "_rounds", "_terms", "is_wanted")
 
@@ -76,47 +84,55 @@ class LosslessPulls:
         """Whether the next round should be prepared for lossless pulls."""
         self._plain_bytes = plain_bytes
         self._terms: dict[int, LosslessTerms] = {}
-        """By rank, the terms of its latest pull."""
+        """By rank, the terms of the worker's latest pull."""
         self._inherited_until: dict[int, int] = {}
         """By rank, the last round that may contain the push of an earlier process with that rank."""
         self._recipe: Recipe | None = None
         self._rounds = 0
 
-    # --- who wants what -----------------------------------------------------------------------------------------------
+    # --- the workers' terms -------------------------------------------------------------------------------------------
 
     def note_terms(self, rank: int, terms: LosslessTerms | None) -> None:
-        """Remember a worker's terms for the next round. None stands for a pull of uncompressed values."""
+        """Record a worker's terms for the next round, or with None that it pulls uncompressed values.
+
+        This updates `is_wanted`, and drops the recipe if no worker wants lossless pulls.
+        """
         if terms is None:
             self._terms.pop(rank, None)
         else:
             self._terms[rank] = terms
+
         self.is_wanted = bool(self._terms) or self._rounds < ROUNDS_BEFORE_TERMS
         if not self.is_wanted:
             self._recipe = None
 
     def note_round(self) -> None:
-        """Count a round that was completed while `is_wanted`."""
+        """Count a round that was completed while `is_wanted` was set, and update `is_wanted`."""
         self._rounds += 1
         self.is_wanted = bool(self._terms) or self._rounds < ROUNDS_BEFORE_TERMS
 
     def forget_worker(self, rank: int, latest_round: int) -> None:
-        """Note that a process has left, whose pushes may be in the rounds up to `latest_round`."""
+        """Drop the terms of a worker that has left, whose pushes may be in the rounds up to `latest_round`.
+
+        Its replacement does not hold those pushes, so it is sent them like any other rank's.
+        """
         self.note_terms(rank, None)
         self._inherited_until[rank] = latest_round
 
     # --- a round ------------------------------------------------------------------------------------------------------
 
     def begin_recipe(self, recipe: Recipe, earlier_increments: Array | None) -> None:
-        """Encode those forms of a round's gradient that the workers would choose under their latest terms.
+        """Encode the forms of a round's gradient that the workers would get under their latest terms.
 
-        This has to come before the update, which overwrites the gradient. `earlier_increments` is the running sum to
-        which the round's increments were added.
+        Call this before the update, which overwrites the gradient. `earlier_increments` is the running sum to which the
+        round's increments were added.
         """
         if recipe.increments is not None:
             # An aborted round adds its increments too, and then no worker has their sum.
             known = None if self._recipe is None else self._recipe.increments
             recipe.is_repeatable = known is not None and known is earlier_increments
 
+        # Encode each worker's cheapest form. If that fails, discard the form and try the next cheapest.
         forms = recipe.forms
         for rank, terms in self._terms.items():
             own = rank if terms.has_own_push else None
@@ -129,27 +145,37 @@ class LosslessPulls:
             form.release()
 
     def _encode(self, form: Form, recipe: Recipe) -> bool:
+        """Encode `form` within the recipe's memory budget, and return whether that succeeded."""
         if (reservation := recipe.memory.reserve(form.nbytes)) is None:
             return False
+
         try:
             form.encode()
         except MemoryError:
             return False
+
         if form.frame is not None:
             recipe.reservations.append(reservation)
         return form.frame is not None
 
     def take_recipe(self) -> Recipe | None:
-        """Remove and return the previous round's recipe. An update that fails may change the state, and leaves none."""
+        """Remove and return the previous round's recipe, if there is one.
+
+        Call this before an update. An update that fails may still change the state, and must then leave no recipe.
+        """
         recipe = self._recipe
         self._recipe = None
         return recipe
 
     def finish_recipe(self, recipe: Recipe, version: int, master: Array) -> None:
-        """Offer a recipe, now that its round has made this `version` with these `master` weights."""
+        """Make `recipe` available to pulls, once its round has produced `version` with the weights `master`.
+
+        The recipe gets the weights' checksum if it has an encoded form. It is discarded in that case if the weights are
+        not all finite.
+        """
         recipe.version = version
         if encoded(recipe.forms):
-            if not np.isfinite(master).all():  # the bits of a NaN depend on the machine
+            if not np.isfinite(master).all():  # The bits of a NaN depend on the machine.
                 return
             recipe.checksum = checksum(master)
         self._recipe = recipe
@@ -159,9 +185,11 @@ class LosslessPulls:
     def answer(
         self, asked: ChunkEntry, rank: int, version: int, master: Array, state: State | None
     ) -> tuple[ValueEntry, Frame] | None:
-        """Return the answer to a lossless pull, or None if the value is best sent uncompressed.
+        """Return the entry and the frame that answer a lossless pull, or None to send the value uncompressed.
 
-        `version`, `master` and `state` are the chunk's current ones.
+        The answer is empty if the worker is up to date. Otherwise it is the cheapest encoded form that the worker can
+        use, or a full copy from which the worker can reproduce later rounds. `version`, `master` and `state` are the
+        chunk's current version, master weights and optimizer state.
         """
         terms = asked.lossless
         recipe = self._recipe
@@ -170,6 +198,7 @@ class LosslessPulls:
         if terms is None or recipe is None or recipe.version != version:
             return None
 
+        # The worker's own push can be omitted only if this very process pushed it, in the recipe's round.
         is_own_round = asked.round == recipe.round > self._inherited_until.get(rank, 0)
         own = rank if terms.has_own_push and is_own_round else None
         can_repeat = not recipe.needs_copy or (recipe.is_repeatable and asked.held == version - 1)
@@ -187,7 +216,7 @@ class LosslessPulls:
 
 
 def describe_update(recipe: Recipe, rule: ElementwiseRule[Any], key: Key, step: int) -> None:
-    """Add to a recipe the update that `rule` has made as the key's `step`-th."""
+    """Record in `recipe` the optimizer `rule`, and its rates at the key's step `step`, if any form is encoded."""
     if encoded(recipe.forms):
         recipe.update = UpdateEntry(rule_to_json(rule), *rule.rates(key, step))
 
@@ -195,7 +224,11 @@ def describe_update(recipe: Recipe, rule: ElementwiseRule[Any], key: Key, step: 
 def _copy_for(
     asked: ChunkEntry, terms: LosslessTerms, recipe: Recipe, master: Array, state: State | None
 ) -> tuple[ValueEntry, Frame] | None:
-    """Return an answer with all that a worker needs to repeat the next round, or None if it cannot have that."""
+    """Return an answer with a full *copy*: the master weights, the optimizer state and the sum of increments.
+
+    A worker needs these to reproduce the next round. Return None if the state has been replaced since the recipe's
+    round, if the worker cannot keep that many arrays, or if the memory budget is exhausted.
+    """
     arrays = dict(recipe.state or {})
     if recipe.increments is not None:
         arrays[INCREMENTS] = recipe.increments
@@ -203,7 +236,7 @@ def _copy_for(
     if is_replaced or 1 + len(arrays) > terms.arrays:
         return None
 
-    # The optimizer changes its state in place, so that is copied, but only once for all workers.
+    # The optimizer changes its state in place, so the state is copied, but only once for all workers.
     if recipe.copy is None and arrays:
         if (reservation := recipe.memory.reserve(master.nbytes * (1 + len(arrays)))) is None:
             return None

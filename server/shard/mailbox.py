@@ -1,7 +1,7 @@
-"""Holds bytes that one worker sends to others, since workers have no connections to each other. Pure.
+"""Holds bytes that one worker sends to other workers, since workers have no connections to each other.
 
-The sender cuts a parcel into pieces and spreads them over the servers (`StoreGroup.transfer`). Parcels are not keys:
-any rank may send one, and no checkpoint contains them.
+The sender cuts a *parcel* into *pieces*, and spreads them over the servers (`StoreGroup.transfer`). Parcels are not
+keys: any rank may send one, and no checkpoint contains them.
 """
 
 from __future__ import annotations
@@ -15,13 +15,17 @@ from kvstore.shared_types import Frame
 
 
 class Mailbox:
-    """One server's pieces. No request waits: receivers ask for data once the sender has reported its arrival."""
+    """One server's store of the pieces of parcels that workers send to each other.
+
+    No request has to wait, because receivers ask for a piece only after the sender has reported its arrival.
+    """
 
     def __init__(self) -> None:
         self._parcels: dict[str, dict[int, bytes]] = {}
         self._rounds: dict[str, int] = {}
 
     def receive(self, sender: str, message: PutPiece | GetPiece | DropParcel, frames: Sequence[Frame]) -> Send:
+        """Store a piece, fetch a piece, or drop a parcel, and return the reply: a `Piece` or an `Ack`."""
         match message:
             case PutPiece():
                 self._put(message, frames)
@@ -32,17 +36,21 @@ class Mailbox:
         return Send(sender, Ack(sequences=[message.sequence]))
 
     def _put(self, message: PutPiece, frames: Sequence[Frame]) -> None:
+        """Store a copy of one piece. If the piece names a round, first drop the parcels of all other rounds."""
         if len(frames) != 1:
             raise ProtocolError(f"a piece of {message.parcel!r} arrived with {len(frames)} frames")
+
         if message.round is not None:
             outdated = [parcel for parcel, round in self._rounds.items() if round != message.round]
             for parcel in outdated:
                 self._drop(parcel)
             self._rounds[message.parcel] = message.round
-        # The copy releases the frame, which may lie in the sender's shared memory.
+
+        # Copying releases the frame, which may be in the sender's shared memory.
         self._parcels.setdefault(message.parcel, {})[message.piece] = bytes(frames[0])
 
     def _get(self, message: GetPiece) -> bytes:
+        """Return the requested piece. If it is missing, return no bytes if it is optional, or raise `ServerError`."""
         piece = self._parcels.get(message.parcel, {}).get(message.piece)
         if piece is None and message.optional:
             return b""

@@ -1,4 +1,4 @@
-"""One server process: its part in the job's membership together with its shard, run over a transport."""
+"""A server process: the state machine that combines job membership with a shard, and the function that runs it."""
 
 from __future__ import annotations
 
@@ -52,11 +52,21 @@ Submit: TypeAlias = Callable[[Callable[[], None]], "Future[None]"]
 
 
 class ServerStateMachine(MemberStateMachine):
-    """Hands messages of the scheduler to the member, and those of workers to the shard. It ends after all workers.
+    """The state machine of a server, which routes the scheduler's messages to `member` and workers' to `shard`.
 
-    `compile_kernels` and `write` run calls in a thread each. To compile the kernels of a compression setting takes
-    seconds at the first start: the setting is acknowledged once they are there, and everybody else is answered
-    meanwhile.
+    It also handles checkpoints, parcels and status requests, and leaves the job once all workers are gone.
+
+    Args:
+        config: The job's settings.
+        member: This server's registration with the scheduler.
+        new_array: Allocates the arrays for sums, possibly in shared memory.
+        compile_kernels: Runs a function on the compiler thread. Compiling the kernels of a compression setting takes
+            seconds at the first start. The setting is acknowledged afterwards, and other requests are answered
+            meanwhile.
+        write: Runs a function on the thread that writes checkpoints.
+        timer: Records the duration of steps for a trace.
+        run: Runs the tasks for the chunks of one message, possibly in parallel.
+        memory: The memory budget for lossless pulls.
     """
 
     def __init__(
@@ -75,35 +85,53 @@ class ServerStateMachine(MemberStateMachine):
         self._config = config
         self._mailbox = Mailbox()
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
-        """Messages of workers that learned of the start before this server, which needs the job's id to answer them."""
+        """Messages from workers that learned of the job's start before this server did.
+
+        They are replayed once the server has joined, since it needs the job's id to answer them.
+        """
         self._announcements: deque[messages.AnnounceSnapshot] = deque(maxlen=4)
-        """The last few, for workers that start slowly: their addresses are unknown until they declare a key."""
+        """The last few checkpoint announcements, for slow workers, whose addresses are unknown until they declare a
+        key.
+        """
+
         self._compile = compile_kernels
         self._checkpoints = PartWriter(write, jobs_resumed(config.resume), upload_rate(config))
         self._final = FinalWriter(self.shard, config.num_servers)
         self._write = write
         self._in_flight: list[tuple[str, SetCompression | TakeSnapshot | WriteSnapshot | WriteFinal, Future[None]]] = []
-        """Requests that are answered when what another thread does for them is done."""
+        """Requests that another thread is working on, each with its sender and the future of that work."""
+
         if config.resume:
             _, self._checkpoints.user_state = resumed(config.resume)
         member.report = self._report
 
     @property
     def finished(self) -> bool:
+        """Whether this server has left the job or has failed."""
         return self.member.state in (MemberState.LEFT, MemberState.FAILED)
 
     @property
     def is_needed(self) -> bool:
-        """Whether a worker is in the job, or this server is about to leave a job that is over."""
+        """Whether to keep serving after a signal: a worker is still in the job, or the server is about to leave it."""
         roster = self.member.roster
         has_workers = len(roster.gone(Role.WORKER)) < self._config.num_workers
-        if self.member.state is MemberState.JOINING:  # also after the scheduler has exited, which nobody replaces now
+
+        # A server is also in this state after the scheduler has exited, and no other scheduler will be started.
+        if self.member.state is MemberState.JOINING:
             return False
         return has_workers or roster.job_is_over
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
+        """Route one message to the member, the shard, the mailbox or a background thread, and return the actions.
+
+        Workers' messages that arrive before this server has joined are queued. Checkpoint announcements,
+        `WriteSnapshot` and `Overwritten` are also forwarded to the other workers. A request that needs a background
+        thread is answered when the thread is done, usually by a later `tick`.
+        """
+        # Fast path: nearly all messages are pushes and pulls.
         if type(message) in (messages.Push, messages.Pull) and sender != SCHEDULER and self.member.joined:
-            return self.shard.receive(sender, message, frames, now)  # nearly all messages
+            return self.shard.receive(sender, message, frames, now)
+
         if isinstance(message, messages.AskStatus):
             return [Send(sender, self._status(message))]
         if sender == SCHEDULER and isinstance(message, messages.Progress):
@@ -113,9 +141,11 @@ class ServerStateMachine(MemberStateMachine):
         if not self.member.joined:
             self._early.append((sender, message, frames))
             return []
+
         passed_on: list[Action] = []
         if isinstance(message, messages.AnnounceSnapshot | WriteSnapshot | messages.Overwritten):
             passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
+
         match message:
             case messages.AnnounceSnapshot():
                 self._announcements.append(message)
@@ -123,13 +153,14 @@ class ServerStateMachine(MemberStateMachine):
             case messages.Overwritten():
                 return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
             case messages.Declare(incarnation=0) if sender not in self.shard.addresses.all():
-                # A joiner gets none, since it has no part in the rounds before it.
+                # Send a new worker the announcements that it has missed. A joiner gets none, since it has no part in
+                # the earlier rounds.
                 missed = [Send(sender, announcement) for announcement in self._announcements]
                 return [*missed, *self.shard.receive(sender, message, frames, now)]
             case messages.PutPiece() | messages.GetPiece() | messages.DropParcel():
                 return [self._mailbox.receive(sender, message, frames)]
             case SetCompression():
-                policy = policy_from_json(message.params)  # a wrong one is refused here
+                policy = policy_from_json(message.params)  # An invalid setting is refused here.
                 work = self._compile(lambda: warm_up(policy))
             case TakeSnapshot():
                 work = self._take_checkpoint(message)
@@ -142,23 +173,30 @@ class ServerStateMachine(MemberStateMachine):
                 work = self._checkpoints.write(message.round)
             case _:
                 return self.shard.receive(sender, message, frames, now)
+
         self._in_flight.append((sender, message, work))
         return passed_on + self._answer_done(now)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
-        """A worker's connection is down: it will ask again, or the scheduler will report that it is lost."""
+        """Ignore a broken connection to a worker. The worker will ask again, or the scheduler will report it lost."""
         return []
 
     def tick(self, now: float) -> list[Action]:
+        """Answer requests whose background work is done, and run the timers of the member and the shard."""
         answers = self._answer_done(now)
         return [*self.member.tick(now), *self._follow(now), *answers, *self.shard.tick(now)]
 
     def _checkpoint_dir(self) -> Path:
+        """Return the job's checkpoint directory. Raise `ConfigError` if this server was not given one."""
         if not self._config.snapshot_dir:
             raise ConfigError(f"{self.member.name} has no checkpoint directory: set KVSTORE_CHECKPOINT_DIR for it too")
         return Path(self._config.snapshot_dir)
 
     def _take_checkpoint(self, message: TakeSnapshot) -> Future[None]:
+        """Capture this server's part of a periodic checkpoint, and return the future that answers the request.
+
+        The part records which workers are out of the rounds.
+        """
         config = self._config
         job = short_name(self.member.job)
         checkpoint = PeriodicCheckpoint(
@@ -168,14 +206,20 @@ class ServerStateMachine(MemberStateMachine):
         return self._checkpoints.take(message, self.shard, checkpoint, self.member.rank or 0, absent)
 
     def _answer_done(self, now: float) -> list[Action]:
+        """Return the replies to the in-flight requests whose background work has finished or failed.
+
+        A `SetCompression` whose kernels have been compiled is passed on to the shard, which applies and answers it.
+        """
         actions: list[Action] = []
         done = [request for request in self._in_flight if request[2].done()]
         self._in_flight = [request for request in self._in_flight if request not in done]
+
         for sender, message, work in done:
             error = work.exception()
             if isinstance(message, SetCompression) and error is not None:
                 text = f"{self.member.name} cannot use the codecs of {message.params}: {type(error).__name__}: {error}"
                 error = ServerError(text)
+
             if error is not None:
                 actions.append(Send(sender, messages.Failed(failure=Failure.of(error), sequence=message.sequence)))
             elif isinstance(message, SetCompression):
@@ -185,7 +229,10 @@ class ServerStateMachine(MemberStateMachine):
         return actions
 
     def _follow(self, now: float) -> list[Action]:
-        """Pass changes of membership on to the shard, and leave the job once all workers are gone for good."""
+        """Pass membership changes on to the shard, and leave the job once all workers are gone for good.
+
+        When the job starts, this also replays the messages that arrived early.
+        """
         actions: list[Action] = []
         for event in self.member.take_events():
             match event:
@@ -193,19 +240,23 @@ class ServerStateMachine(MemberStateMachine):
                     self.shard.quorum.min_workers = start.min_workers
                     actions += self._catch_up(now)
                 case Gone() as gone:
-                    if gone.vacant:  # a worker that leaves an elastic job is out before it could ask
+                    # A worker that leaves an elastic job is gone before it could ask for this checkpoint.
+                    if gone.vacant:
                         self._checkpoints.write_reserve()
                     actions += self.shard.peer_gone(gone)
                 case KVStoreError() as error:
                     log.error("%s ends: %s", self.member.name, error)
+
         if self.member.roster.job_is_over and self.member.state is MemberState.ACTIVE:
             actions += self.member.leave(now)
         return actions
 
     def _catch_up(self, now: float) -> list[Action]:
+        """Serve the workers' messages that arrived before this server had joined. Errors become failure replies."""
         actions: list[Action] = []
         early = self._early
         self._early = []
+
         for sender, message, frames in early:
             try:
                 actions += self.receive(sender, message, frames, now)
@@ -214,10 +265,12 @@ class ServerStateMachine(MemberStateMachine):
         return actions
 
     def _report(self) -> Report | None:
+        """Return the staleness histogram as a report for the scheduler, or None if the histogram is empty."""
         ages = self.shard.staleness.histogram()
         return Report(staleness=ages) if ages else None
 
     def _status(self, message: messages.AskStatus) -> messages.Status:
+        """Build the reply to `AskStatus`: this server's settings and traffic totals, and per-key figures on request."""
         keys = [stored.status() for stored in self.shard.stored.values()]
         summed = ("elements", "raw_bytes", "received_bytes", "pulled_bytes")
         sums = {name: sum(key[name] for key in keys) for name in summed}
@@ -230,6 +283,7 @@ class ServerStateMachine(MemberStateMachine):
             "dropped_pushes": self.shard.staleness.dropped,
             "scaled_pushes": self.shard.staleness.scaled,
         }
+
         per_key = {name: [key[name] for key in keys] for name in keys[0]} if keys and message.keys else {}
         return messages.Status(
             sequence=message.sequence,
@@ -251,28 +305,42 @@ class ServerStateMachine(MemberStateMachine):
 def run_server(
     config: Config, *, imports: Sequence[str] = (), ready: Callable[[str], None] = lambda endpoint: None
 ) -> int:
-    """Serve until all workers are gone; blocks. Belongs to the main thread, whose signals end it: see `grace`.
+    """Run a server until all workers are gone, and return its exit code.
 
-    `imports`: see `import_modules`. `ready` is called with the first endpoint once it listens. Returns 0 when the job
-    is over, 1 when this server could not join or lost the job, 128 + n for signal n. Raises ConfigError if a module
-    does not import, or the address cannot be used.
+    Call this on the main thread, because signals stop the server, after a grace period (see `server/grace.py`).
+
+    Args:
+        config: The job's settings.
+        imports: Modules to import first. See `import_modules`.
+        ready: Called with the server's first endpoint once it is listening.
+
+    Returns:
+        0 if the job is over, 1 if this server could not join or lost the job, and 128 + n after signal n.
+
+    Raises:
+        ConfigError: A module cannot be imported, or the address cannot be used.
     """
     tune_malloc()
     avoid_preempting()
-    gc.set_threshold(20_000)  # by default it would search the thousands of objects of a round for cycles, several times
+
+    # With the default threshold, the collector would search a round's thousands of objects for cycles several times.
+    gc.set_threshold(20_000)
     import_modules(imports)
+
     trace = Trace(config.trace) if config.trace else None
     network = ZmqTransport(config)
     transport = SharedTransport(PackedTransport(network), config)
     compiler = ThreadPoolExecutor(1, "kernels")
     writer = ThreadPoolExecutor(1, "snapshots")
     grace = GracePeriod(config.signal_grace, "a server")
+
     with caught_signals(transport.wake) as caught:
         try:
             bound = [transport.bind(wanted) for wanted in bind_endpoints(config)]
             is_public = bound[0].startswith("tcp://") and not is_loopback(split_tcp(bound[0])[0])
             endpoint = advertise(config, bound, network.offer_gateway(bound[0]) if is_public else 0)
             ready(bound[0])
+
             member = Member(
                 config,
                 Role.SERVER,
@@ -292,12 +360,18 @@ def run_server(
                 in_parallel,
                 SpareMemory(),
             )
+
+            # Serve until the job ends or a signal arrives.
             loop = Loop.for_job(config, server, transport)
             loop.perform(server.member.join(time.monotonic()))
             loop.after_refusals = release_memory
             loop.run(lambda: bool(caught))
-            in_a_hurry.set()  # from now on checkpoints are written without pauses: the machine may be gone in seconds
+
+            # Keep serving during the grace period. Checkpoints are written without pauses from here on, because the
+            # machine may be gone in seconds.
+            in_a_hurry.set()
             loop.run(lambda: grace.is_over(caught, server.is_needed, time.monotonic()))
+
             if trace is not None:
                 trace.write(member.job, Role.SERVER, member.rank or 0)
             if caught and member.state is not MemberState.LEFT:
@@ -309,5 +383,9 @@ def run_server(
             return 0
         finally:
             compiler.shutdown(wait=False, cancel_futures=True)
-            transport.close(flush=0.0 if caught else FLUSH)  # after a signal, the scheduler has mostly ended too
-            writer.shutdown()  # while signals are still caught, so that none cuts a checkpoint short
+
+            # After a signal, the scheduler has usually exited too, so there is no point in flushing.
+            transport.close(flush=0.0 if caught else FLUSH)
+
+            # Wait for the writer while signals are still caught, so that none cuts a checkpoint short.
+            writer.shutdown()

@@ -1,4 +1,4 @@
-"""Serves pushes and pulls: hands pushes to the `Updates` of their key, and answers pulls after their round. Pure."""
+"""Serves pushes and pulls: hands each push to its key's `Updates`, and answers each pull once its round is done."""
 
 from __future__ import annotations
 
@@ -32,11 +32,15 @@ from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiter, Waiting
 from kvstore.shared_types import Frame
 
 NEAR = 8
-"""A push is acknowledged on receipt if its round is at most this many beyond the last complete one."""
+"""How many rounds a push may be ahead of the last complete round and still be acknowledged immediately."""
 
 
 class PushPull:
-    """`run` applies the chunks of one message, perhaps in parallel."""
+    """A server's handler of `Push` and `Pull` messages.
+
+    Replies are added to `out`, and requests that cannot be answered yet are kept in `waiting`. `run` executes the tasks
+    for the chunks of one message, possibly in parallel.
+    """
 
     def __init__(
         self,
@@ -56,8 +60,12 @@ class PushPull:
         self._run = run
         self._buckets = HeldBuckets(keys, quorum, waiting, is_traced=bool(config.trace))
 
-    @np.errstate(all="ignore")  # whether infinity may come here is decided where gradients enter
+    @np.errstate(all="ignore")  # Infinities are checked for where gradients enter, not here.
     def push(self, sender: str, message: messages.Push, frames: Sequence[Frame], now: float) -> None:
+        """Serve a `Push` message: hold its buckets, add its other pushes to their rounds, and acknowledge it.
+
+        Complete rounds are applied, and their pulls are answered. A malformed message raises `ProtocolError`.
+        """
         if len(frames) != len(message.entries):
             raise ProtocolError(f"push of {len(message.entries)} chunks arrived with {len(frames)} frames")
         for entry, frame in zip(message.entries, frames, strict=True):
@@ -71,7 +79,10 @@ class PushPull:
         self._acknowledge(sender, message.sequence, [entry for entry, _ in pushes])
 
     def _push_each(self, sender: str, message: messages.Push, pushes: Sequence[tuple[PushEntry, Frame]]) -> None:
-        """Add pushes of single keys to their rounds."""
+        """Add the pushes of individual keys to their rounds, in parallel if they are independent.
+
+        Any holds of these keys are ended first.
+        """
         if overlapping := self._buckets.of([entry.key for entry, _ in pushes]):
             self._end_holds(overlapping)
 
@@ -79,7 +90,11 @@ class PushPull:
         run([partial(self._push_chunk, sender, message, *push) for push in pushes])
 
     def _end_holds(self, holds: Sequence[HeldBucket]) -> None:
-        """Add held pushes to the rounds of their keys, and serve the pulls that have waited for them."""
+        """End the `holds`: apply their pushes, and serve the pulls that have waited for them.
+
+        A complete hold is summed whole if possible, and a bucket is then renewed for its next round. Other holds are
+        split, and pushed key by key.
+        """
         self._buckets.remove(holds)
         to_split = apply_together(holds)
         for held in holds:
@@ -97,29 +112,38 @@ class PushPull:
 
     @np.errstate(all="ignore")
     def split_buckets(self, now: float = math.inf) -> None:
-        """Split the buckets that have been held for too long at this time. By default, split all."""
+        """End the holds whose deadline has passed at `now`, and serve their keys one by one. By default, end all."""
         self._end_holds(self._buckets.expired(now))
 
     @np.errstate(all="ignore")
     def tick(self, now: float) -> None:
-        """Tell workers which pulls wait for them. If they are waiting too, their error can then say why."""
+        """End expired holds, and send `Awaited` to each worker whose missing push has delayed a pull for long.
+
+        If that worker is itself waiting, its timeout error can then say why.
+        """
         self.split_buckets(now)
         late = self._waiting.take_late_pulls(now)
-        self._end_holds(self._buckets.of([entry.key for _, entry in late]))  # only open rounds show who is missing
+
+        # Only open rounds show which workers are missing, so these keys must not be held.
+        self._end_holds(self._buckets.of([entry.key for _, entry in late]))
+
         awaited = {(missing, rank): entry.key for rank, entry in reversed(late) for missing in self._missing(entry)}
         for (missing, rank), key in awaited.items():
             if (address := self._addresses.of(missing)) is not None:
                 self._out.add(Send(address, messages.Awaited(rank=rank, key=key)))
 
     def _missing(self, entry: ChunkEntry) -> list[int]:
-        """Return the ranks whose pushes a pull waits for."""
+        """Return the ranks whose pushes a pull waits for. There are none if the key is asynchronous or unassigned."""
         match self._with_value(entry):
             case SyncUpdates() as updates, chunk:
                 return updates.missing(chunk)
         return []
 
     def _push_chunk(self, sender: str, message: messages.Push, entry: PushEntry, frame: Frame) -> None:
-        """Take one push, and retry the requests that wait for its chunks."""
+        """Add one push to its round, and retry the requests that wait for its chunks.
+
+        If the push is refused, the sender gets the error as a reply.
+        """
         try:
             updates, chunk = self._keys.find(entry.key, entry.chunk)
             updates.push(chunk, message.rank, entry, frame)
@@ -133,36 +157,46 @@ class PushPull:
             self._waiting.retry((entry.key, index))
 
     def _are_independent(self, entries: Sequence[PushEntry]) -> bool:
-        """Return whether each push concerns one chunk of its own, and some are large and need decoding."""
+        """Return whether the pushes can be applied in parallel, and whether that is worthwhile.
+
+        Each push must affect only its own, distinct chunk. At least one key must be large, and at least one push must
+        need decoding.
+        """
         stored = self._keys.stored
         if all(entry.key in stored and stored[entry.key].elements < BLOCK for entry in entries):
             return False
         if any(entry.whole or (entry.key in stored and stored[entry.key].on_one_server) for entry in entries):
             return False
+
         distinct = len({(entry.key, entry.chunk) for entry in entries}) == len(entries)
         return distinct and any(entry.codec not in ("none", ROWS) for entry in entries)
 
     def _acknowledge(self, sender: str, sequence: int, entries: Sequence[PushEntry], near: int = NEAR) -> None:
-        """Acknowledge a push, or delay that to slow a worker that is far ahead: it limits its unacknowledged pushes.
+        """Acknowledge a push, or delay the reply to slow down a worker that is far ahead.
 
-        The answer waits until the push is at most `near` rounds ahead. A push beyond `MAX_ROUNDS_AHEAD` was not kept;
-        `near` then becomes that limit, and the answer is `Again` instead of `Ack`.
+        This works because a worker limits its unacknowledged pushes. The reply waits until the push is at most `near`
+        rounds ahead. A push beyond `MAX_ROUNDS_AHEAD` was not kept. `near` then becomes that limit, and the reply is
+        `Again` instead of `Ack`.
         """
         distances = list(map(self._ahead, entries))
         most = max(distances, default=0)
         if most > MAX_ROUNDS_AHEAD:
             near = MAX_ROUNDS_AHEAD
+
         if most <= near:
             if near == NEAR:
                 self._out.done(sender, sequence)
             else:
                 self._out.add(Send(sender, messages.Again(sequence=sequence)))
             return
+
+        # Wait for the chunk that is furthest behind. The retry may wait again, for another chunk.
         far = entries[distances.index(most)]
-        attempt = partial(self._acknowledge, sender, sequence, entries, near)  # it may wait again, for another chunk
+        attempt = partial(self._acknowledge, sender, sequence, entries, near)
         self._waiting.keep((far.key, far.chunk), Waiter(sender, sequence, math.inf, attempt))
 
     def _ahead(self, entry: PushEntry) -> int:
+        """Return how many joint rounds its chunk must apply to reach the round of a push, or 0 for an unknown chunk."""
         found = self._keys.get(entry.key, entry.chunk)
         if found is None:
             return 0
@@ -170,10 +204,12 @@ class PushPull:
         return updates.rounds_until(chunk, entry.round)
 
     def pull(self, sender: str, message: messages.Pull, frames: Sequence[Frame], now: float) -> None:
+        """Serve a `Pull` message: answer each chunk or bucket now, or let it wait for its round."""
         for entry, ids in with_ids(message.entries, frames):
             if entry.bucket is None:
                 self._pull_chunk(sender, message, entry, ids, now)
                 continue
+
             check_bucket(
                 entry.bucket.keys, (entry.bucket.rounds, entry.bucket.epochs, entry.bucket.report_aborts_after)
             )
@@ -183,7 +219,10 @@ class PushPull:
     def _pull_bucket(
         self, sender: str, message: messages.Pull, entry: ChunkEntry, bucket: PullBucket, arrived: float
     ) -> None:
-        """Answer a bucket in one frame, or else say that each of its keys is answered by itself."""
+        """Answer the pull of a bucket in one frame if possible.
+
+        Otherwise reply with version 0, which announces separate answers, and serve the pull of each key.
+        """
         version, frame = self._buckets.values(bucket, message.rank)
         self._out.value(sender, ValueEntry(structs.replace(entry, bucket=PullBucket(bucket.serial)), version), frame)
         for member in () if version else bucket.split():
@@ -192,34 +231,50 @@ class PushPull:
     def _pull_chunk(
         self, sender: str, message: messages.Pull, entry: ChunkEntry, ids: bytes | None, arrived: float
     ) -> None:
-        """Answer the pull of one chunk, or let it wait."""
+        """Answer the pull of one chunk, or let it wait until `message.timeout` seconds after it `arrived`.
+
+        `ids` has the encoded row ids of a row-sparse pull.
+        """
         timeout = message.timeout
         attempt = partial(self._try_pull, sender, message, entry, ids)
         waiter = Waiter(sender, message.sequence, arrived + timeout, attempt, entry, None, timeout, 0.0, message.rank)
         self._waiting.serve((entry.key, entry.chunk), waiter)
 
     def _try_pull(self, sender: str, message: messages.Pull, entry: ChunkEntry, ids: bytes | None) -> OnTimeout | None:
+        """Send the chunk's value if the pull can be answered, and record which version the worker then holds.
+
+        Raises the error of an aborted round that the worker has not been told of, or the error of a missing peer.
+
+        Returns:
+            None if the pull was answered. If it must wait, a function that builds its timeout error.
+        """
         rank = message.rank
         found = self._with_value(entry)
         if found is None:
             require_rank_0(self._quorum.roster, f"initialized key {entry.key!r}")
             return partial(self._timeout_error, message, entry)
+
         updates, chunk = found
         error = updates.why_aborted(chunk, rank, entry.report_aborts_after, entry.round)
         if error is not None:
-            raise error.fresh()  # a raised error that a local variable holds would keep the frames alive
+            raise error.fresh()  # A raised error that a local variable holds would keep the frames alive.
         if not updates.can_answer(chunk, rank, entry.round):
             return partial(self._timeout_error, message, entry)
+
         chunk.seen[rank] = chunk.step
         late = self._quorum.is_late(rank, entry.key)
         left_out = rank in chunk.left_out.get(entry.round, ())
-        # The round of a replacement may have its predecessor's push.
+
+        # The round of a replacement may contain its predecessor's push.
         pusher = None if entry.rows is None or self._quorum.roster.worker(rank).incarnation else rank
+
         for value, frame in chunk.answer(entry, ids, updates.owner(rank), pusher, rank):
-            if value.missed:  # a worker that is catching up asks for the same differences again after a reconnection
+            # A worker that is catching up asks for the same differences again after a reconnection.
+            if value.missed:
                 chunk.history.note(rank, entry.held)
             else:
                 chunk.history.note(rank, value.version)
+
             updates.stored.count_pull(frame)
             if late or left_out:
                 self._out.value(sender, structs.replace(value, late=late, left_out=left_out), frame)
@@ -228,18 +283,20 @@ class PushPull:
         return None
 
     def _with_value(self, entry: ChunkEntry) -> tuple[Updates, StoredChunk] | None:
-        """Return the key and the chunk that a pull asks for; None while rank 0 has not assigned that value."""
+        """Return the `Updates` and the chunk that a pull asks for, or None until rank 0 has assigned that epoch."""
         found = self._keys.get(entry.key, entry.chunk)
         if found is None or found[1].epoch < entry.epoch:
             return None
         return found
 
     def _timeout_error(self, message: messages.Pull, entry: ChunkEntry) -> KVStoreError:
+        """Build the error for a pull that has timed out, which says what it waited for and which ranks are missing."""
         found = self._with_value(entry)
         if found is None:
             reason = "worker 0 has not initialized it"
         else:
             updates, chunk = found
             reason = updates.waiting_text(chunk, message.rank, entry.round)
+
         text = f"pull of key {entry.key!r} waited {message.timeout:.1f} s on the server: {reason}"
         return OperationTimeoutError(text, key=entry.key, missing=" ".join(map(str, self._missing(entry))))
