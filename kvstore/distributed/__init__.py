@@ -1,1 +1,1 @@
-"""A worker's end of a job with servers: `dist_sync`, `dist_async` and their kin."""
+"""The worker's side of a job with servers: the store types `dist_sync`, `dist_async` and their variants."""

@@ -1,4 +1,4 @@
-"""The callers' end of the worker's thread: starts operations, waits for them, remembers errors that nobody has seen."""
+"""Hands operations to the worker's background thread, waits for them, and keeps the errors of unawaited pushes."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ from kvstore.runtime.transfer import Transfer
 log = logging.getLogger("kvstore")
 
 GRACE = 5.0
-"""Seconds a caller waits beyond an operation's own deadline, which the worker's thread enforces."""
+"""Seconds that a caller waits beyond an operation's deadline, which the background thread normally enforces."""
 MAX_LINGERING_BYTES = 1 << 20
-"""A larger push is sent at once, since it gains nothing from sharing a message."""
+"""The largest push that may wait to share a message with the next call. Larger ones gain nothing from that."""
 WAVE = 8
-"""Messages with values that are sent together, where keys are assigned, saved or loaded. Two waves are in flight."""
+"""Requests per wave, when keys are assigned, saved or loaded. A wave is sent together, and two are in flight."""
 
 
 class Budget:
-    """Bounds the bytes that `push` has copied and the servers have not acknowledged. What is left is "room"."""
+    """Limits the bytes that pushes have queued and the servers have not acknowledged (`KVSTORE_QUEUE_BYTES`).
+
+    The unused part of the limit is called "room". Pushing threads take room, and the background thread gives it back.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -42,26 +45,31 @@ class Budget:
         self._is_awaited = False
 
     def full(self) -> bool:
-        """Return whether one more byte would have to wait."""
+        """Return whether the limit is reached, so that a push of even one byte would have to wait."""
         return self._used >= self._limit
 
     def try_take(self, size: int) -> bool:
-        """Take room if there is enough; something larger than the limit may go alone."""
+        """Take `size` bytes of room without waiting, and return whether that succeeded.
+
+        A size above the limit is accepted if nothing else is queued.
+        """
         with self._lock:
             fits = not self._used or self._used + size <= self._limit
             self._used += size if fits else 0
             return fits
 
     def add(self, size: int) -> None:
-        """Take room, whether there is any or not."""
+        """Take `size` bytes of room, even if that exceeds the limit."""
         with self._lock:
             self._used += size
 
     def wait_for_room(self, deadline: float, size: int, otherwise: str) -> None:
-        """Wait until there is room for `size` bytes, or nothing is used. `otherwise` ends the error's text.
+        """Block until there is room for `size` bytes or the queue is empty. The room is not taken.
+
+        `otherwise` says what becomes of the push after a timeout, and is part of the error message.
 
         Raises:
-            OperationTimeoutError: `deadline` (monotonic seconds) passed: servers do not take what was pushed.
+            OperationTimeoutError: The servers acknowledged too little before `deadline`, in monotonic seconds.
         """
         with self._lock:
             while self._used and self._used + size > self._limit:
@@ -75,7 +83,7 @@ class Budget:
                     )
 
     def give(self, size: int) -> None:
-        """Give the room of `size` bytes back."""
+        """Give back `size` bytes of room, and wake the threads that wait for room."""
         with self._lock:
             self._used = max(self._used - size, 0)
             if self._is_awaited:
@@ -84,16 +92,19 @@ class Budget:
 
 
 class CallLock:
-    """Lets a store make one call at a time, except that values can be pulled while a push waits for room."""
+    """The two locks that serialize a store's calls, but let pulls run while a push waits for queue space.
+
+    Every call holds `calls`. Every call other than a pull also holds `pushes`.
+    """
 
     def __init__(self) -> None:
         self.pushes = threading.RLock()
-        """Held by every call that has to be alone, from its beginning to its end; taken before `calls`."""
+        """Held from start to end by every call other than a pull. It is acquired before `calls`."""
         self.calls = threading.RLock()
 
     @contextlib.contextmanager
     def let_pass(self) -> Iterator[None]:
-        """Let other calls begin while the one that holds the lock waits for room."""
+        """Release `calls` for the duration of the block, so that pulls can start while a push waits for room."""
         self.calls.release()
         try:
             yield
@@ -102,9 +113,10 @@ class CallLock:
 
 
 def lending(start: Callable[[], Handle]) -> Handle:
-    """Start an asynchronous call that may write to the caller's arrays. Ctrl-C is deferred until `start` returns.
+    """Call `start`, which begins an asynchronous call that may write to the caller's arrays, and return its handle.
 
-    After a Ctrl-C the caller never gets the handle, so the call is abandoned and stops writing to those arrays.
+    Ctrl-C is deferred until `start` returns. The caller then never gets the handle, so the call is abandoned and stops
+    writing to those arrays.
     """
     handle = None
     try:
@@ -118,10 +130,14 @@ def lending(start: Callable[[], Handle]) -> Handle:
 
 
 class Calls:
-    """Starts operations and waits for them; any thread may call it.
+    """Creates operations, submits their parts to the background thread within the queue limit, and waits for them.
 
-    Operations of `push` go on in the background, and their errors surface in `raise_deferred`. `finish` and callbacks
-    run in the worker's thread, everything else in the caller's.
+    This is the third layer of a push: `Traffic` validates the call, `Rounds` numbers and encodes its round, `Calls`
+    submits the parts, and an `Operation` tracks them until all are answered. Other requests to the servers and the
+    scheduler start here.
+
+    A plain `push` continues in the background, and `raise_deferred` raises its error later. Any thread may call these
+    methods. An operation's `finish` and other callbacks run in the background thread, everything else in the caller's.
     """
 
     def __init__(
@@ -130,21 +146,27 @@ class Calls:
         thread: WorkerThread,
         waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
-        """A call enters the context `waiting` while it waits for room."""
+        """`waiting` returns the context that a push enters while it waits for room, such as `CallLock.let_pass`."""
         self._config = config
         self._thread = thread
         self.submit = thread.submit
-        """Hands over parts that need no room: all but pushes."""
+        """Submits parts without regard to the queue limit, which suits all parts except pushes."""
         self._waiting = waiting
         self._budget = Budget(config.queue_bytes)
-        self._give_room, self._on_settled = self._budget.give, self._settle  # bound once for all operations
+        # These methods are bound once, and not again for each operation.
+        self._give_room = self._budget.give
+        self._on_settled = self._settle
+
         self._guard = threading.Lock()
         self._background: dict[Handle, bool] = {}
-        """Pushes in the background. True marks a deferred one: nobody holds its handle, so a later call raises."""
+        """The handles of pushes in flight.
+
+        True marks a deferred push: nobody waits, so a later call raises its error.
+        """
         self._failed: Handle | None = None
         """The first deferred push that has failed since the last `raise_deferred`."""
         self.before_leaving: Callable[[], None] | None = None
-        """Makes the last requests of a worker that leaves in good order. It raises no KVStoreError."""
+        """Called before a clean shutdown, to send the worker's last requests. It must not raise KVStoreError."""
         self._at_exit = AtExit(self._close_at_exit)
 
     def begin(
@@ -155,9 +177,15 @@ class Calls:
         finish: Callable[[], Any] = nothing,
         failed: Callable[[KVStoreError], None] = nothing,
     ) -> Operation:
-        """Make an `Operation` of so many parts and with these callbacks, and the usual timeout.
+        """Create an `Operation` with the store's timeout, without submitting anything.
 
-        With `longer`, it has that many seconds more, for work on a server. Progress does not extend those.
+        Args:
+            what: Names the operation in error messages.
+            parts: The number of pushes, pulls and requests that will be submitted for it.
+            longer: Seconds to add to the timeout, for work on a server. If not 0, progress does not extend the
+                deadline.
+            finish: Called when all parts are done. It returns the handle's result.
+            failed: Called with the error that ends the operation, before the caller gets it.
         """
         now = time.monotonic()
         deadline = now + self._config.timeout + longer
@@ -166,18 +194,18 @@ class Calls:
         return operation
 
     def start(self, what: str, parts: Sequence[Part], longer: float = 0.0, **callbacks: Any) -> Handle:
-        """Begin an operation and submit all its parts."""
+        """Create an operation, submit all its parts regardless of the queue limit, and return its handle."""
         operation = self.begin(what, len(parts), longer, **callbacks)
         self._thread.submit(operation, parts)
         return operation.handle
 
     def check_room(self) -> None:
-        """Wait until a push may begin: before anything is encoded, so that giving up changes nothing.
+        """Block while the push queue is full. Call this before encoding, so that a timeout leaves all state unchanged.
 
-        Ctrl-C ends the wait, not the push, since the other ranks count its round.
+        Ctrl-C ends the wait but not the push, since the other ranks count its round. It is raised later.
 
         Raises:
-            OperationTimeoutError: servers do not take what was pushed before.
+            OperationTimeoutError: The servers did not acknowledge earlier pushes in time.
         """
         if self._budget.full():
             late = self._wait_for(1, time.monotonic() + self._config.timeout, "nothing of this push was sent")
@@ -187,43 +215,51 @@ class Calls:
     def feed(
         self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool, may_linger: bool
     ) -> KVStoreError | None:
-        """Submit batches as they are made, and wait while too many pushed bytes are not acknowledged yet.
+        """Submit each batch of parts as soon as it is produced, and block while the push queue is full.
 
         Once a call has begun, its rounds are counted and all of it has to be delivered. So after a timeout or Ctrl-C,
-        the rest is submitted regardless of the budget.
+        the rest is submitted regardless of the queue limit.
 
         Args:
-            holds_lock: whether this thread has the store's lock.
-            may_linger: see `WorkerThread.submit`.
+            holds_lock: Whether this thread holds the store's lock, which is then released during a wait.
+            may_linger: Whether a small batch may wait briefly, to share a message with the next call.
 
         Returns:
-            The error of a wait that has timed out, for the caller to raise.
+            The error of a wait that timed out, for the caller to raise, or None.
         """
         late: KVStoreError | None = None
         for batch in batches:
             ready: list[Part] = []
             for part in batch:
                 if (size := pushed_bytes(part)) and not self._budget.try_take(size):
-                    self._thread.submit(operation, ready)  # before waiting: only submitted parts can free room
+                    # Submit before waiting, because only submitted parts can be acknowledged and free room.
+                    self._thread.submit(operation, ready)
                     ready = []
                     late = late or self._wait_for(
                         size, operation.deadline, "this push will still be delivered and applied", holds_lock
                     )
                     self._budget.add(size)
                 ready.append(part)
+
             self._thread.submit(operation, ready, may_linger and sum(map(pushed_bytes, ready)) <= MAX_LINGERING_BYTES)
         return late
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:
-        """End an operation that its caller does not wait for any more; return once its memory may change again."""
+        """Fail an operation with `error`, and wait up to `GRACE` seconds until it stops using the caller's arrays."""
         self._thread.give_up(operation, error)
         operation.handle.join(GRACE)
 
     def _interrupt(self, operation: Operation) -> None:
+        """Abandon an operation whose caller was interrupted. Values that it has pushed are still delivered."""
         text = f"{operation.what} was interrupted; any values that it pushed are still delivered"
         self.give_up(operation, KVStoreError(text))
 
     def _wait_for(self, size: int, deadline: float, otherwise: str, holds_lock: bool = True) -> KVStoreError | None:
+        """Wait for `size` bytes of room, and return the timeout error instead of raising it. None means no timeout.
+
+        With `holds_lock`, pulls may start during the wait. Ctrl-C ends the wait, and is postponed until the push is
+        complete.
+        """
         waiting = self._waiting if holds_lock else contextlib.nullcontext
         try:
             with waiting(), interruptible():
@@ -235,6 +271,7 @@ class Calls:
         return None
 
     def _wait_while_moving(self, size: int, deadline: float, otherwise: str) -> None:
+        """Wait for `size` bytes of room, and extend `deadline` for as long as the job makes progress."""
         while True:
             try:
                 return self._budget.wait_for_room(deadline, size, otherwise)
@@ -244,12 +281,12 @@ class Calls:
                     raise
 
     def extended_until(self) -> float:
-        """Return when the timeout ends that began with the latest progress in the job."""
+        """Return the monotonic time at which a timeout expires that started with the job's latest progress."""
         return self._thread.extended_at + self._config.timeout
 
     @contextlib.contextmanager
     def showing(self, what: str, size: int) -> Iterator[None]:
-        """Show the progress of the block's pulls and requests, whose sizes add up to `size`, if they take long."""
+        """Log the progress of the block's pulls and requests if they take long. `size` is their total in bytes."""
         worker = self._thread.state_machine
         before = worker.session.covered if worker.session else 0
         worker.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
@@ -259,20 +296,23 @@ class Calls:
             worker.announced = None
 
     def run(self, what: str, requests: Sequence[Request], longer: float = 0.0) -> list[Answer]:
-        """Send requests and return their answers. Waits `longer` seconds more than usual if need be.
+        """Send `requests` as one operation, wait for it, and return the answers in order, or raise its error.
 
-        Raises what the operation ended with.
+        `longer` adds seconds to the store's timeout.
         """
         self.wait(self.start(what, requests, longer=longer), longer)
         return [request.answer for request in requests if request.answer is not None]
 
     def run_in_waves(self, what: str, requests: Iterable[Request]) -> list[Answer]:
+        """Send `requests` in waves of `WAVE`, as `in_waves` does, and return the list of all answers."""
         return list(self.in_waves(what, requests))
 
     def in_waves(self, what: str, requests: Iterable[Request]) -> Generator[Answer]:
-        """Yield the answers to requests that are made one after another, so that not all of them take up memory.
+        """Send `requests` in waves of `WAVE`, and yield the answers in order.
 
-        A wave is sent before the answers to the previous one are awaited, so a long link does not idle between them.
+        The requests are consumed lazily, so that they are not all in memory at once. A wave is sent before the answers
+        to the previous one are awaited, so a long link does not idle. If the generator ends early, the waves in flight
+        are abandoned.
         """
         source = iter(requests)
         waves: deque[tuple[list[Request], Handle]] = deque()
@@ -282,6 +322,7 @@ class Calls:
                     waves.append((wave, self.start(what, wave)))
                 if not waves:
                     return
+
                 self.wait(waves[0][1])
                 yield from [request.answer for request in waves.popleft()[0] if request.answer is not None]
         finally:
@@ -289,35 +330,45 @@ class Calls:
                 handle.give_up()
 
     def wait(self, handle: Handle, longer: float = 0.0) -> Any:
-        """Wait for an operation. The worker's thread ends it at its deadline; the limit here is for a stuck thread."""
+        """Wait for an operation, and return its result or raise its error.
+
+        The background thread fails the operation at its deadline. This method's own limit, `GRACE` seconds later, only
+        catches a background thread that hangs. `longer` is the operation's extra time in seconds.
+        """
         limit = self._config.timeout + longer + GRACE
         while True:
             try:
                 return handle.wait(limit)
             except OperationTimeoutError:
+                # Progress may have extended the deadline, or this may be the operation's own error.
                 limit = self.extended_until() + GRACE - time.monotonic()
                 if not handle.done() and limit <= 0:
                     text = f"{handle.what} did not complete: the store's thread hangs (KVSTORE_TIMEOUT sets the limit)"
                     raise OperationTimeoutError(text) from None
+
             if handle.done():
                 return handle.wait()
 
     def leave_behind(self, handle: Handle, deferred: bool = True) -> None:
-        """Remember a push that is in flight. Nobody waits for a `deferred` one, so a later call raises its error."""
+        """Track a push that is still in flight, so that `flush` waits for it.
+
+        With `deferred`, nobody waits for the handle, so `raise_deferred` raises its error in a later call.
+        """
         with self._guard:
             self._background[handle] = deferred
         handle.observe(self._on_settled)
 
     def _settle(self, handle: Handle) -> None:
-        """Forget a push that has ended, except for an error that a later call has to raise."""
+        """Stop tracking a finished push. If it is the first deferred push to fail, keep it for `raise_deferred`."""
         with self._guard:
             if self._background.pop(handle, False) and not handle.succeeded():
                 self._failed = self._failed or handle
 
     def raise_deferred(self) -> None:
-        """Raise the error of the first deferred push that failed, once. As a rule the others have the same cause."""
+        """Raise the error of the first deferred push that failed, once. Later failures usually have the same cause."""
         if self._failed is None:
             return
+
         with self._guard:
             failed = self._failed
             self._failed = None
@@ -325,25 +376,30 @@ class Calls:
             failed.wait(0)
 
     def flush(self) -> None:
-        """Wait until every push is done. Raises the first deferred error, or OperationTimeoutError."""
+        """Wait until all tracked pushes are done. Raise the first deferred error, or OperationTimeoutError."""
         with self._guard:
             waiting = list(self._background)
+
         for handle in waiting:
             while not handle.join(self._config.timeout + GRACE) and time.monotonic() < self.extended_until():
                 pass
+
         for handle in waiting:
             if not handle.done():
                 self.wait(handle)
-            self._settle(handle)  # its callback may not have run yet
+            self._settle(handle)  # Its callback may not have run yet.
         self.raise_deferred()
 
     def close(self, leave: bool = True) -> None:
-        """Leave the job in good order, or notify the others that this worker has failed."""
+        """Stop the background thread. With `leave`, leave the job cleanly; otherwise report this worker as failed."""
         self._close_thread(leave)
         self._at_exit.cancel()
 
     def _close_at_exit(self, failed: bool) -> None:
-        """Leave if all went well, else notify the others at once. Nobody can catch an error any more: it is logged."""
+        """Close at interpreter exit: flush the pushes and leave cleanly, or report at once that the script `failed`.
+
+        An error of the flush is logged, because nobody can catch it any more.
+        """
         try:
             if not failed:
                 self.flush()
@@ -352,6 +408,7 @@ class Calls:
         self._close_thread(leave=not failed)
 
     def _close_thread(self, leave: bool) -> None:
+        """Stop the background thread. With `leave`, first call `before_leaving`, which runs at most once."""
         last_requests = self.before_leaving
         self.before_leaving = None
         try:

@@ -1,4 +1,4 @@
-"""Where the values of a pull go, and the parts that request them."""
+"""The buffers that receive pulled values, and the `Pull` parts that request those values."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ _NO_TARGET = np.empty(0, np.uint8)
 
 
 class Destination:
-    """Where the pulled chunks of one key go: straight into `out` where its memory allows, else into a new array."""
+    """The buffer that receives the pulled chunks of one key, in one call.
+
+    Chunks are written directly into the caller's array if `outs` is a single contiguous host array. Otherwise they go
+    to a new array, which `finish` copies to `outs` or returns.
+    """
 
     def __init__(self, key: DistKey, outs: Sequence[Any]) -> None:
         self.key = key
@@ -37,7 +41,7 @@ class Destination:
 
     @property
     def parts(self) -> int:
-        """The number of pulls that fill it in a `pushpull`."""
+        """The number of `Pull` parts that fill this buffer in a `pushpull`: one for each chunk."""
         return len(self.key.chunks)
 
     @property
@@ -49,21 +53,22 @@ class Destination:
         return any(template.on_device for template in templates)
 
     def detach(self) -> None:
-        """Pull into a new array first, and copy from it at the end."""
+        """Switch from the caller's memory to a new array, which `finish` copies to the caller's at the end."""
         if self._direct is not None:
             self._direct = None
             self.flat = np.empty(self.key.elements, self.key.dtype)
             self._bytes = self.flat.view(np.uint8)
 
     def entry(self, chunk: int) -> ChunkEntry:
-        """Return what the pull of one chunk asks for."""
+        """Return the message entry that requests one chunk."""
         return self.key.pull_entry(chunk)
 
     def pulls(self, priority: int) -> Sequence[Pull]:
-        """Return all parts that fill it."""
+        """Return a `Pull` for each chunk of the key."""
         return [self.pull(chunk, priority) for chunk in self.key.chunks]
 
     def pull(self, chunk: int, priority: int) -> Pull:
+        """Return the `Pull` that fetches one chunk from its server into this buffer."""
         key = self.key
         server = key.server(chunk)
         return Pull(
@@ -77,18 +82,23 @@ class Destination:
         )
 
     def chunk(self, chunk: int) -> NDArray:
-        """Return a view of the bytes of one chunk."""
+        """Return a uint8 view of one chunk of the buffer."""
         part = self.key.part(chunk)
         size = self.key.dtype.itemsize
         return self._bytes[part.start * size : part.stop * size]
 
     def finish(self, writes: Writes) -> Any:
-        """Fill and return the outs once all chunks are in. Without outs, return a new array like that of `init`."""
+        """Count the pull, copy the received value to `outs` if necessary, and return the call's result for this key.
+
+        The result is the single out, or the sequence of outs. Without outs, it is a new array of the kind and shape
+        that was passed to `init`. Call this when all chunks have arrived, and flush `writes` afterwards.
+        """
         key = self.key
         key.counters.pulls += 1
         if self._direct is None:
             for out in self.outs:
                 writes.write(out, self.flat, key.key)
+
         if self.outs:
             return self.outs[0] if len(self.outs) == 1 else self.outs
         if key.template.kind == "numpy":
@@ -97,7 +107,10 @@ class Destination:
 
 
 class NoDestination(Destination):
-    """For a pull that only waits for the round, because another worker of this machine receives the value."""
+    """A destination that requests no data, so that its pull only waits for the round to complete.
+
+    It is used when another worker of this machine receives the value.
+    """
 
     def __init__(self, key: DistKey) -> None:
         self.key = key
@@ -110,6 +123,7 @@ class NoDestination(Destination):
         pass
 
     def entry(self, chunk: int) -> ChunkEntry:
+        """Return an entry that requests an empty answer for the chunk."""
         return structs.replace(self.key.pull_entry(chunk), empty=True)
 
     def finish(self, writes: Writes) -> None:
@@ -117,10 +131,10 @@ class NoDestination(Destination):
 
 
 class BucketDestination:
-    """Where the pulled values of a bucket go: straight into `flats`, the memory of the caller's arrays.
+    """The caller's arrays (`flats`, one for each key) that directly receive the pulled values of a bucket.
 
-    Only the uncompressed values of a synchronous store come in one frame. Compressed ones have a form for each key, and
-    asynchronous keys advance separately. Keys with lossless pulls stay together where short answers would not pay.
+    Only the uncompressed values of a synchronous store come in one frame. Compressed values are encoded for each key,
+    and asynchronous keys advance separately. Keys with lossless pulls stay together where short answers would not pay.
     """
 
     def __init__(self, bucket: Bucket, flats: list[NDArray]) -> None:
@@ -129,7 +143,7 @@ class BucketDestination:
         self.parts = len(flats) if bucket.is_pulled_by_key() else 1
 
     def pulls(self, priority: int) -> Sequence[Pull]:
-        """Return the parts that fill it."""
+        """Return one `BucketPull` for the bucket, or a `Pull` for each key. Update the keys' `pulled_round`."""
         bucket = self.key
         if self.parts == len(self.flats):
             pulls = self.single_pulls([key.pull_entry(0) for key in bucket.keys], priority)
@@ -157,7 +171,10 @@ class BucketDestination:
         return pulls
 
     def single_pulls(self, entries: Sequence[ChunkEntry], priority: int, is_split: bool = False) -> list[Pull]:
-        """Return a part for each key. `is_split`: they replace a `BucketPull`, and so take uncompressed values."""
+        """Return a separate `Pull` for each key of the bucket, given the keys' `entries`.
+
+        With `is_split`, these replace a `BucketPull`, and so ask for uncompressed values.
+        """
         server = self.key.server
         return [
             Pull(
@@ -174,25 +191,33 @@ class BucketDestination:
 
 
 class BucketPull(Pull, kw_only=True):
-    """The pull of the uncompressed values of a bucket. `blocked` has the pushes of later rounds that wait for it."""
+    """One pull that fetches the uncompressed values of all keys of a bucket in a single frame.
+
+    Attributes:
+        asked: The names, rounds and epochs of the keys. `entry` has only the serial number of this request.
+        destination: The arrays that receive the values.
+        blocked: The pushes of later rounds that wait for this pull.
+    """
 
     asked: PullBucket
     destination: BucketDestination
-    blocked: list[Push] = []  # noqa: RUF012  msgspec makes a new list for each instance
+    blocked: list[Push] = []  # noqa: RUF012  # msgspec makes a new list for each instance.
 
     @property
     def size(self) -> int:
         return self.destination.key.nbytes
 
     def ask(self) -> ChunkEntry:
+        """Return the entry to send, which lists all keys of the bucket."""
         return structs.replace(self.entry, bucket=self.asked)
 
     def split(self) -> list[Pull]:
-        """Return a part for each key."""
+        """Replace this pull in its operation by a separate `Pull` for each key, and return these."""
         pulls = self.destination.single_pulls(self.asked.split(), self.priority, is_split=True)
         return self.operation.split(self, pulls)
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
+        """Copy each key's slice of `frame` to its array. Raise ProtocolError first if the frame's size is wrong."""
         if frame_bytes(frame) != self.size:
             raise refused(value, f"its bucket of {self.keys} keys has {frame_bytes(frame)} bytes, expected {self.size}")
 
@@ -208,7 +233,10 @@ Target: TypeAlias = Destination | BucketDestination
 
 
 def pull_parts(destinations: Sequence[Target], priority: int) -> list[Pull]:
-    """Request the values of keys at the version that contains all pushes of this worker."""
+    """Return the `Pull` parts that fill `destinations`, and update the keys' `pulled_round`.
+
+    Each part requests the version of the value that contains all pushes of this worker.
+    """
     parts: list[Pull] = []
     for destination in destinations:
         parts += destination.pulls(priority)
@@ -218,6 +246,7 @@ def pull_parts(destinations: Sequence[Target], priority: int) -> list[Pull]:
 
 
 def finish_all(destinations: Sequence[Destination]) -> list[Any]:
+    """Finish all `destinations` with one batch of writes, and return the result of each."""
     writes = Writes()
     results = [destination.finish(writes) for destination in destinations]
     writes.flush()
@@ -225,10 +254,11 @@ def finish_all(destinations: Sequence[Destination]) -> list[Any]:
 
 
 def avoid_overlap(destinations: Sequence[Destination], values: Mapping[DistKey, Any]) -> None:
-    """Pull into new arrays first if the pushed array or the `out` of one key overlaps that of another in memory.
+    """Detach all `destinations` from the caller's memory if the arrays of different keys overlap.
 
-    Values are encoded while others are pulled already. The same memory for the value and the out of one key is no
-    trouble: a chunk is pulled after it was pushed.
+    `values` has the pushed array of each key. Some values are still being encoded while others are already pulled, so a
+    pull could overwrite them. The value and the out of one key may be the same memory, because a chunk is pulled after
+    it was pushed.
     """
     arrays = [*values.items(), *((pulled.key, pulled.flat) for pulled in destinations)]
     spans = sorted({(*_span(array), id(key)) for key, array in arrays if isinstance(array, np.ndarray) and array.size})
@@ -238,13 +268,13 @@ def avoid_overlap(destinations: Sequence[Destination], values: Mapping[DistKey, 
 
 
 def _span(flat: NDArray) -> tuple[int, int]:
-    """Return the first address of an array, and the one after its last."""
+    """Return the start address of a flat array, and the address just past its end."""
     start = int(flat.__array_interface__["data"][0])
     return start, start + int(flat.nbytes)
 
 
 def _memory_of(out: Any, key: DistKey) -> NDArray | None:
-    """Return a flat view of a host array's memory, or None if there is no such view."""
+    """Return a flat view of `out` if it is contiguous, aligned host memory in native byte order, or else None."""
     memory = memory_of(out, key.key)
     if memory is None:
         return None

@@ -27,7 +27,11 @@ _FLOAT32 = np.dtype(np.float32)
 
 
 class GpuEncoding:
-    """With `on_device`, the store has been asked to compute on the GPU. Any other prefers the GPU while that works."""
+    """Selects the CuPy gradients of a push that can be encoded with `2bit` on their GPUs, and batches them.
+
+    With `on_device`, the store's type asks for computing on the GPU. Any other store prefers the GPU until that fails
+    once, and then encodes on the host.
+    """
 
     def __init__(self, on_device: bool) -> None:
         self._on_device = on_device
@@ -35,14 +39,21 @@ class GpuEncoding:
         self._room = _ResidualRoom()
 
     def batch(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch | None:
-        """Sum and check the next round's gradients that a batch can take. It changes nothing."""
+        """Sum and validate the next round's CuPy `2bit` gradients on their GPUs, and return them as one batch.
+
+        Each item of `gradients` is a key, its arrays (one for each device) and its codec parameters. No encoder state
+        changes. None means that no gradient is suitable or that the GPU failed, so the caller prepares the keys one by
+        one.
+        """
         suitable = [one for one in gradients if type(one[2]) is TwoBitParams and on_one_or_more_gpus(one[1])]
         if not suitable or self._has_left or not (self._on_device or prefers_devices()):
             return None
+
         try:
             return self._checked(suitable)
-        except Exception as error:  # CuPy has many ways to say that memory or a part of CUDA is missing
-            if self._on_device:  # the keys are tried one by one, which raises what cannot be helped
+        except Exception as error:  # CuPy has many exception types for missing memory or a missing part of CUDA.
+            # The caller then tries the keys one by one, which raises the error if it persists.
+            if self._on_device:
                 return None
             self._has_left = True
             log.warning(
@@ -56,16 +67,24 @@ class GpuEncoding:
             return None
 
     def _checked(self, gradients: Sequence[tuple[DistKey, Sequence[Any], Params]]) -> TwoBitBatch:
+        """Build the batch of the gradients that have a batch codec: sum each key's arrays, and convert them to float32.
+
+        Raises:
+            NotSupportedError: One of the GPUs cannot run the kernels.
+            MemoryError: The residuals would take too much GPU memory. This is not checked with `on_device`.
+        """
         from kvstore.compression.batched.cupy_twobit import Gradient, TwoBitBatch, batch_codec
         from kvstore.compression.kernels.cuda import device
 
         codecs = {key: batch_codec(key.encoder, params, key.round + 1) for key, _, params in gradients}
         chosen = [(key, arrays, codec) for key, arrays, _ in gradients if (codec := codecs[key]) is not None]
+
         for number in {array.device.id for _, arrays, _ in chosen for array in arrays}:
             if problem := device.why_no_kernels(number):
                 raise NotSupportedError(problem)
         if not self._on_device:
             self._room.reserve([(key, arrays) for key, arrays, _ in chosen])
+
         lists = {key: [flattened(a, key.key, key.dtype, on_device=True) for a in arrays] for key, arrays, _ in chosen}
         several = [key for key in lists if len(lists[key]) > 1]
         sums = dict(zip(several, summed([lists[key] for key in several], [key.dtype for key in several]), strict=True))
@@ -86,10 +105,10 @@ class _ResidualRoom:
         self._held = Counter[int]()
         """The bytes of all residuals, by GPU."""
         self._most_copied = Counter[int]()
-        """The most bytes of float32 copies that a call has needed, by GPU."""
+        """The peak bytes of float32 copies that any one call has needed, by GPU."""
 
     def reserve(self, gradients: Sequence[tuple[DistKey, Sequence[Any]]]) -> None:
-        """Count the residuals that this call puts on a GPU, and raise MemoryError if they exceed the limit.
+        """Count the residuals that these gradients add to each GPU. Raise MemoryError if they exceed the limit.
 
         Gradients of another dtype get float32 copies, all at once, which must fit beside the residuals. A call that
         needs no more than earlier ones is not checked, because the script may use the other half.
@@ -120,5 +139,6 @@ class _ResidualRoom:
                     f"{what} need {needed / 1e6:.1f} MB, over half of the {available / 1e6:.1f} MB that are free "
                     f"without them on GPU {number}"
                 )
+
         self._held += new
         self._most_copied |= copies

@@ -1,7 +1,8 @@
 """`StoreGroup`: the workers of a distributed store as a `Group`.
 
-An all-gather is one round trip to the scheduler, which decides whom to wait for (`server/scheduler/collective.py`).
-Transfers pass through the servers' mailboxes (`server/shard/mailbox.py`).
+An all-gather is one round trip to the scheduler, which decides which ranks to wait for
+(`server/scheduler/collective.py`). Transfers pass through the servers' mailboxes (`server/shard/mailbox.py`). The bytes
+of one transfer are a *parcel*, which is cut into *pieces* that are spread over the servers.
 """
 
 from __future__ import annotations
@@ -29,15 +30,20 @@ from kvstore.shared_types import Role
 from kvstore.values.dtypes import NDArray
 
 PIECE_BYTES = 2**20
+"""The size of the pieces into which a parcel is cut."""
 POSTED_PIECES = 16
-"""`post` reports its progress after so many pieces."""
+"""The number of pieces that `post` uploads between two progress reports."""
 POLL_SECONDS = 0.05
+"""The interval at which `fetch` polls for the sender's progress report."""
 FETCH_PATIENCE = 60.0
-"""Seconds for which `fetch` waits for the sender's next report, at most half of the store's timeout."""
+"""Seconds that `fetch` waits for the sender's next report. It is capped at half of the store's timeout."""
 
 
 class StoreGroup(Group):
-    """`KVStore.group`, or the result of `KVStore.group_at_round`."""
+    """A `Group` of all workers of a store, whose collectives run through the scheduler and the servers.
+
+    `KVStore.group` and `KVStore.group_at_round` return one.
+    """
 
     member = "worker"
 
@@ -49,7 +55,7 @@ class StoreGroup(Group):
         locked: Callable[[], contextlib.AbstractContextManager[None]],
         admits_joiners: bool,
     ) -> None:
-        """`locked` takes the store's lock. `admits_joiners`: workers may join the running job."""
+        """`locked` returns a context that holds the store's lock. `admits_joiners` says if workers may join later."""
         self.rank = rank
         self.size = config.num_workers
         self._calls = calls
@@ -63,12 +69,14 @@ class StoreGroup(Group):
         """The number of all-gathers so far, by topic and round. It pairs up the calls of different ranks."""
 
     def at_round(self, round: int | None, deadline: float | None) -> StoreGroup:
-        group = copy.copy(self)  # shares the turns
+        """Return a copy of this group whose collectives belong to `round`, and have the given `deadline`."""
+        group = copy.copy(self)  # The copy shares `_turns`.
         group._round = round
         group._deadline = deadline
         return group
 
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
+        """Send `text` to the scheduler, and block until it answers with the texts of the ranks, by rank."""
         with self._locked():
             self._turns[topic, self._round] += 1
             message = AllGather(
@@ -82,6 +90,7 @@ class StoreGroup(Group):
                 timeout=UNTIL_DEADLINE,
             )
             ((answer, frames),) = self._calls.run(f"agreement on {topic}", [Request(SCHEDULER, message)])
+
         answer = cast(AllGathered, answer)
         gathered = Gathered({rank: bytes(frames[index]) for rank, index in answer.ranks})
         gathered.is_late = answer.is_late
@@ -90,15 +99,19 @@ class StoreGroup(Group):
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
-        """The senders take turns, so that the servers hold only one parcel at a time.
+        """Send each sender's bytes to `receivers` through the servers, and return the received bytes by sender.
+
+        `sizes` has the byte count of each sender, and `data` this worker's bytes if it is a sender. The senders take
+        turns, so that the servers hold only one parcel at a time.
 
         Raises:
-            PeerLostError: a sender was lost before the servers had all of its bytes.
+            PeerLostError: A sender was lost before the servers had all of its bytes.
         """
         # A worker that is still joining may ask after the others have moved on, so the parcel has to stay.
         keeps_parcel = self._admits_joiners and self._round is not None
         sent_topic = f"{topic}, sent"
         received = {}
+
         with self._locked():
             for sender, size in sizes.items():
                 turn = self._turns[sent_topic, self._round] + 1
@@ -107,9 +120,12 @@ class StoreGroup(Group):
                 if data is not None and is_sender:
                     with self._calls.showing(f"sending {topic}", size):
                         self._calls.run_in_waves(f"sending {topic}", self._put_requests(parcel, data))
+
+                # The receivers wait here until the upload is complete.
                 if not self.all_gather(is_sender, sent_topic).get(sender):
                     text = f"worker {sender} was lost while it sent {topic}"
                     raise PeerLostError(text, role=Role.WORKER.value, rank=sender)
+
                 if self.rank in receivers:
                     received[sender] = self._download(parcel, size, topic)
                 if not keeps_parcel:
@@ -119,9 +135,15 @@ class StoreGroup(Group):
         return received
 
     def post(self, parcel: str, content: Callable[[], NDArray]) -> None:
-        """Leave bytes on the servers for `fetch`, until a parcel of another round arrives. It waits for no worker."""
-        self._report(parcel, -1, 0)  # making the content takes time too
+        """Upload the bytes that `content` returns to the servers, where other workers can `fetch` them.
+
+        This waits for no other worker, and reports its progress on the way. The bytes stay until a parcel of another
+        round arrives.
+        """
+        # Report before making the content, which takes time too.
+        self._report(parcel, -1, 0)
         data = content()
+
         requests = self._put_requests(parcel, data)
         with self._locked(), self._calls.showing(f"sending {parcel}", len(data)):
             for start in range(0, len(data), POSTED_PIECES * PIECE_BYTES):
@@ -129,10 +151,15 @@ class StoreGroup(Group):
                 self._report(parcel, len(data), min(len(data), start + POSTED_PIECES * PIECE_BYTES))
 
     def fetch(self, parcel: str, is_sender_present: Callable[[], bool]) -> NDArray | None:
-        """Return the bytes of another worker's `post`. None: that worker has gone, or makes no progress with it."""
+        """Wait until another worker has posted `parcel`, then download and return its bytes.
+
+        Return None if the sender has gone or stopped making progress, or if a later parcel has replaced this one.
+        """
         message = GetPiece(sequence=0, rank=self.rank, parcel=f"{parcel}, progress", piece=0, optional=True)
         last_report = b""
         deadline = time.monotonic() + self._patience
+
+        # Poll the sender's progress report until the upload is complete. Each new report restarts the timeout.
         while True:
             may_come = is_sender_present() and time.monotonic() < deadline
             with self._locked():
@@ -147,26 +174,34 @@ class StoreGroup(Group):
             elif not may_come:
                 return None
             time.sleep(POLL_SECONDS)
-        with self._locked(), contextlib.suppress(ServerError):  # a later parcel has taken its place
+
+        # A ServerError means that a later parcel has replaced this one.
+        with self._locked(), contextlib.suppress(ServerError):
             return self._download(parcel, size, parcel)
         return None
 
     def _report(self, parcel: str, size: int, arrived: int) -> None:
+        """Publish that `arrived` of the parcel's `size` bytes are uploaded, as a small parcel that `fetch` polls.
+
+        `size` is -1 while it is unknown.
+        """
         report = np.frombuffer(msgspec.json.encode((size, arrived)), np.uint8)
         with self._locked():
             self._calls.run_in_waves(f"sending {parcel}", self._put_requests(f"{parcel}, progress", report))
 
     def _pieces(self, size: int) -> Iterator[tuple[int, str, slice]]:
-        """Yield the number, the server and the bytes of each piece of a parcel."""
+        """Yield the index, the server's address and the byte range of each piece of a parcel of `size` bytes."""
         for piece, start in enumerate(range(0, size, PIECE_BYTES)):
             yield piece, server_address(piece % self._num_servers), slice(start, min(start + PIECE_BYTES, size))
 
     def _put_requests(self, parcel: str, data: NDArray) -> Iterator[Request]:
+        """Yield a `PutPiece` request for each piece of `data`, addressed to the server that holds this piece."""
         for piece, server, part in self._pieces(len(data)):
             message = PutPiece(sequence=0, rank=self.rank, parcel=parcel, piece=piece, round=self._round)
             yield Request(server, message, [data[part].tobytes()], size=part.stop - part.start)
 
     def _download(self, parcel: str, size: int, topic: str) -> NDArray:
+        """Download all pieces of a parcel of `size` bytes into a new uint8 array. `topic` names it in messages."""
         pieces = list(self._pieces(size))
         requests = (
             Request(
@@ -174,6 +209,7 @@ class StoreGroup(Group):
             )
             for piece, server, part in pieces
         )
+
         data = np.empty(size, np.uint8)
         with self._calls.showing(f"receiving {topic}", size):
             answers = self._calls.in_waves(f"receiving {topic}", requests)
@@ -182,5 +218,6 @@ class StoreGroup(Group):
         return data
 
     def _drop(self, parcel: str) -> None:
+        """Delete a parcel on all servers, and wait for their answers."""
         message = DropParcel(sequence=0, rank=self.rank, parcel=parcel)
         self._calls.run(f"freeing {parcel}", to_all_servers(self._num_servers, message))

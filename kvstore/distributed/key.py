@@ -1,4 +1,4 @@
-"""A worker's view of one key: what it looks like, where its chunks are, how far this worker is, what it has counted."""
+"""A worker's record of one key: its shape, the servers of its chunks, its round numbers and its statistics."""
 
 from __future__ import annotations
 
@@ -29,19 +29,26 @@ from kvstore.values.update_terms import UpdateTerms
 
 @dataclass(eq=False, slots=True, weakref_slot=True)
 class DistKey:
-    """One key of one worker.
+    """The state that one worker keeps for one key of a distributed store.
 
-    `elements` is its size. `round` counts the pushes of this worker, `epoch` the assignments (init, broadcast) that it
-    took part in. `first` is the server that holds the first chunk; with `on_one_server` it holds the others too.
-
-    `pulled_round` is the round of the latest pull. This worker has raised the errors of all aborted rounds up to
-    `aborts_raised_until` (`exchange` has an example). With `has_aborted_residual`, the encoder still holds a part of
-    the gradient of such a round.
-
-    `entered` is False while servers do not wait for this worker's pushes yet (`startup/assign`); it then pulls
-    the values as they are. `sent_as` counts the pushed bytes by codec. `staleness` is as in `Config`, with -1 for no
-    bound. With `extrapolated`, servers scale a sum up to make up for missing workers. With a `lossless` context,
-    this worker asks for lossless pulls where the compression allows them.
+    Attributes:
+        template: The key's shape and dtype, and the kind of array that it was initialized with.
+        first: The server that holds the first chunk. Later chunks go to the following servers in turn.
+        on_one_server: Whether server `first` holds all chunks.
+        staleness: The staleness bound as in `Config`, or -1 for no bound.
+        round: The number of this worker's pushes.
+        epoch: The number of assignments (init, broadcast) that this worker took part in.
+        pulled_round: The round of the latest pull.
+        aborts_raised_until: This worker has raised the errors of all aborted rounds up to this one. `exchange` has an
+            example.
+        has_aborted_residual: Whether the encoder still holds a part of the gradient of an aborted round.
+        entered: False while the servers do not wait for this worker's pushes yet (`startup/assign`). Its pulls then get
+            the current values, without waiting for a round.
+        extrapolated: Whether the servers scale a sum up to compensate for missing workers.
+        lossless: If set, this worker asks for lossless pulls where the compression allows them.
+        left_out: How often, and when last, the servers left this worker's push out of a round as faulty.
+        sent_as: The pushed bytes, by codec.
+        elements: The number of elements of the whole key.
     """
 
     key: Key
@@ -66,9 +73,9 @@ class DistKey:
     trainable: bool = True
     """False for a key that holds the sum of its last round: no optimizer or codec applies to it."""
     contribution: Contribution | None = None
-    """What its latest push was a part of."""
+    """The `Contribution` that the key's latest push belonged to, if any."""
     terms: UpdateTerms | None = None
-    """Those of the push that is being made."""
+    """The optimizer's update count and gradient scale, which are sent with the current push."""
     left_out: LeftOut | None = None
     counters: Counters = field(default_factory=Counters)
     sent_as: Counter[str] = field(default_factory=Counter)
@@ -87,11 +94,14 @@ class DistKey:
         self._parts = [slice(*chunk_range(chunk, self.elements, self.chunk_elements)) for chunk in self.chunks]
         self.nbytes = self.elements * self.dtype.itemsize
         self.is_small = len(self.chunks) == 1 and not self.template.row_sparse
-        """Whether it is dense, and has a single chunk."""
+        """Whether the key is dense and has a single chunk."""
         self.encoder = self.new_encoder()
 
     def params(self, policy: CompressionPolicy | None) -> Params:
-        """Return the parameters of its pushes under this setting."""
+        """Return the codec parameters for this key's pushes under `policy`, which are cached.
+
+        The result is `RAW` without a policy, and for a key that is not trainable.
+        """
         if policy is None:
             return RAW
         if self._params[0] is not policy:
@@ -99,7 +109,7 @@ class DistKey:
         return self._params[1]
 
     def new_encoder(self) -> KeyEncoder:
-        """Return an encoder for this key that has seen nothing yet."""
+        """Return a new encoder for this key, with no residual or other codec state."""
         return KeyEncoder(
             self.key,
             self.elements,
@@ -111,7 +121,7 @@ class DistKey:
         )
 
     def succeed(self, old: DistKey) -> None:
-        """Continue the counts of the key that this one redefines."""
+        """Take over the round number and statistics of `old`, the key that this one redefines, and advance the epoch."""
         # The epoch counts assignments. A replacement that has not entered the rounds yet assigns nothing.
         self.epoch = old.epoch + old.entered
         self.round = old.round
@@ -120,17 +130,22 @@ class DistKey:
         self.encoder.earlier = old.encoder.earlier
 
     def place(self, first: int, on_one_server: bool) -> None:
-        """Note where rank 0 has put the key."""
+        """Record the placement that rank 0 has chosen for the key's chunks."""
         self.first = first
         self.on_one_server = on_one_server
 
     def follow(self, policy: CompressionPolicy | None) -> None:
-        """Choose the receiver for the pulls of this setting. One that still suits keeps its copy of the value."""
+        """Set `receiver` to the kind that `policy` calls for: uncompressed, compressed or lossless pulls.
+
+        A receiver that is already of the right kind is kept, along with its copy of the value.
+        """
         policy = policy if self.trainable else None
         codec = None if policy is None else policy.pull_codec_for(self.key, self.elements, self.dtype)
         if codec is not None and not codec.compresses(self.template.shape):
             self.receiver = Receiver()
-            self.receiver.credit = HeldCopy.credit  # it must not hold up the compressed pulls that are queued behind it
+
+            # These uncompressed pulls must not hold up the compressed pulls that are queued behind them.
+            self.receiver.credit = HeldCopy.credit
         elif codec is not None:
             if not isinstance(self.receiver, HeldCopy):
                 self.receiver = HeldCopy(self.key, self.elements, self.dtype, self.chunk_elements)
@@ -144,12 +159,13 @@ class DistKey:
             self.receiver = Receiver()
 
     def _has_lossless_pulls(self, policy: CompressionPolicy | None) -> bool:
+        """Return whether the key qualifies for lossless pulls: it is dense, synchronous, and suitably compressed."""
         is_dense_and_sync = self.sync and not self.template.row_sparse
         return is_dense_and_sync and suits_lossless_pulls(self.params(policy), self.elements, self.dtype)
 
     @property
     def rounds_in_all(self) -> int:
-        """The rounds that it has had in this training: those before this job, or that a `load` brought, count too."""
+        """The key's rounds in the whole training run, including those before this job or restored by `load`."""
         return self.round + self.encoder.earlier
 
     @property
@@ -157,7 +173,7 @@ class DistKey:
         return self.template.dtype
 
     def part(self, chunk: int) -> slice:
-        """Return where the chunk's elements are in the flat key."""
+        """Return the slice of the flattened key that a chunk covers."""
         return self._parts[chunk]
 
     def chunk_bytes(self, chunk: int) -> int:
@@ -166,27 +182,27 @@ class DistKey:
 
     @property
     def raw_pulled_bytes(self) -> int:
-        """What its pulls would have taken uncompressed."""
+        """The bytes that the key's pulls so far would have taken without compression."""
         return self.counters.pulls * self.nbytes
 
     @property
     def held_together(self) -> list[int]:
-        """The sizes in bytes of the pieces that are placed on servers: the entire key, or each chunk."""
+        """The sizes in bytes of the units that are placed on servers: the entire key, or each chunk."""
         if self.on_one_server:
             return [self.nbytes]
         return [self.chunk_bytes(chunk) for chunk in self.chunks]
 
     def server(self, chunk: int) -> int:
-        """Return the server that holds a chunk."""
+        """Return the rank of the server that holds a chunk."""
         return (self.first + (0 if self.on_one_server else chunk)) % self.num_servers
 
     @property
     def servers(self) -> set[int]:
-        """All servers that hold a part of it."""
+        """The ranks of all servers that hold a chunk of this key."""
         return {self.server(chunk) for chunk in self.chunks[: self.num_servers]}
 
     def entry(self) -> KeyEntry:
-        """Return what servers receive of this key when it is assigned or declared."""
+        """Return the description of this key that the servers receive when it is assigned or declared."""
         return KeyEntry(
             key=self.key,
             shape=self.template.shape,
@@ -206,7 +222,7 @@ class DistKey:
 
     @property
     def reported(self) -> int:
-        """The last round whose abort a pull need not report."""
+        """The last round whose abort the next pull need not report: its `report_aborts_after`."""
         # Earlier pulls have reported the aborted rounds up to theirs. A pull of the current round may have failed for
         # another reason, such as a timeout, so that round is reported again.
         reported = self.pulled_round if self.pulled_round < self.round else self.round - 1
@@ -217,26 +233,29 @@ class DistKey:
         return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, self.reported)
 
     def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:
-        """Return the flat sum of the arrays of several devices, in their order and the key's dtype.
+        """Return the flat sum of `arrays`, one for each device, added in their order and in the key's dtype.
 
-        One array is taken as it is, without a copy. With `on_device`, CuPy arrays stay on their device.
+        A single array is only flattened, without a copy. With `on_device`, CuPy arrays stay on their device.
         """
         if len(arrays) == 1 and isinstance(arrays[0], LazyDifference):
             return arrays[0]
+
         flats = [flattened(array, self.key, self.dtype, on_device) for array in arrays]
         if len(flats) == 1:
             return flats[0]
-        with current(flats[0]), np.errstate(over="ignore"):  # half precision overflows here as it would on one device
+
+        # Half precision overflows here as it would on one device.
+        with current(flats[0]), np.errstate(over="ignore"):
             return sum_in_order(flats, self.dtype).astype(self.dtype, copy=False)
 
     def prepare(self, flat: Any, params: Params) -> Prepared:
-        """Check the gradient of the next round, on its device; see `KeyEncoder.prepare`."""
+        """Validate the next round's gradient on its device, and return it ready to encode (`KeyEncoder.prepare`)."""
         with current(flat):
             return self.encoder.prepare(flat, params, self.round + 1)
 
 
 def listed(keys: Sequence[DistKey]) -> str:
-    """Name keys in a message: "key 'w'", "5 keys ('a', 'b', 'c', ...)"."""
+    """Return a phrase that names `keys` in a message: "key 'w'", or "5 keys ('a', 'b', 'c', ...)"."""
     if len(keys) == 1:
         return f"key {keys[0].key!r}"
     names = ", ".join(repr(key.key) for key in keys[:3])
@@ -244,8 +263,12 @@ def listed(keys: Sequence[DistKey]) -> str:
 
 
 def collect(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:
-    """Return what `KVStore.stats` does. The servers' shares follow from the placement of chunks."""
+    """Return the result of `KVStore.stats` for `keys`, with the pushed bytes of each server under "servers".
+
+    A server's bytes are not measured, but follow from its share of each key's elements.
+    """
     stats = stats_of((key.key, key.counters, [key.encoder.sent]) for key in keys)
+
     servers = {server: {"raw_bytes": 0.0, "sent_bytes": 0.0} for server in range(num_servers)}
     for key in keys:
         for chunk in key.chunks:
@@ -253,5 +276,6 @@ def collect(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:
             share = (part.stop - part.start) / max(key.elements, 1)
             for name, count in servers[key.server(chunk)].items():
                 servers[key.server(chunk)][name] = count + getattr(key.counters, name) * share
+
     rounded = {server: {name: round(count) for name, count in counts.items()} for server, counts in servers.items()}
     return stats | {"servers": rounded}

@@ -1,7 +1,11 @@
 """A worker's side of lossless pulls, which `server/shard/lossless.py` describes.
 
-This module decides what to ask for and what to keep. `short_answers.py` does the arithmetic, and `pull_costs.py` says
-what that arithmetic is worth.
+In place of a chunk's value, a server may send a *short answer*: the round's gradient in a compact, exact form. The
+worker computes the value from it, if necessary by repeating the optimizer's update on its own *copy* of the chunk. A
+*plain* answer is the uncompressed value.
+
+This module decides which form to request and which data to keep. `short_answers.py` does the arithmetic, and
+`pull_costs.py` measures whether that arithmetic pays.
 """
 
 from __future__ import annotations
@@ -40,33 +44,40 @@ from kvstore.values.dtypes import DType, NDArray, accumulator, is_float
 log = logging.getLogger("kvstore")
 
 LEAST_ELEMENTS = 256
-"""For smaller keys, the description of a short form takes about as many bytes as the form saves."""
+"""The smallest key with lossless pulls. Below that, a short form's header takes about as many bytes as it saves."""
 STATE_EVERY = 16
-"""A chunk's optimizer state is fetched at most once in so many pulls. A worker whose copy is often outdated, as by
-`set_value`, would otherwise receive several times the bytes of uncompressed pulls. The pause doubles while that goes
-on."""
+"""The minimum number of pulls from one fetch of a chunk's optimizer state to the next.
+
+A worker whose copy is often outdated, as by `set_value`, would otherwise receive several times the bytes of
+uncompressed pulls. The pause doubles for as long as copies become outdated early.
+"""
 USEFUL_UPDATES = 4
-"""A copy has paid for its transfer after this many rounds, since it has at most four arrays."""
+"""The number of updates after which a copy has paid for its transfer, since it has at most four arrays."""
 PLAIN_ROUNDS = 4
+"""The number of consecutive rounds without a short answer after which a key pauses its lossless pulls."""
 REST_ROUNDS = 32
-"""After `PLAIN_ROUNDS` without a short answer, a key asks for none in so many rounds. Its server then prepares none,
-which would take up to a tenth of a round that is limited by the CPU."""
+"""The length of that pause, in rounds.
+
+Meanwhile the server prepares no short answers, which would take up to a tenth of a CPU-bound round.
+"""
 
 
 def remote_servers(config: Config, servers: Sequence[str]) -> frozenset[int]:
-    """Return the ranks of the servers that a worker reaches over a network. A `rate_limit` makes all of them so."""
+    """Return the ranks of the servers that this worker reaches over a network. With a `rate_limit`, return all."""
     is_limited = config.rate_limit is not None
     return frozenset(rank for rank, server in enumerate(servers) if is_limited or is_on_another_host(server, config))
 
 
 @dataclass(eq=False)
 class LosslessContext:
-    """What the lossless pulls of all keys of one worker share.
+    """The settings, measurements and memory that the lossless pulls of all keys of one worker share.
 
     Attributes:
-        servers: the ranks of the servers that are asked for them. Within a host, a plain copy is faster.
-        costs: the worker's measurements; None to take the shortest form whatever it costs.
-        codec_lock: held while a third-party codec encodes or decodes. Its author may have assumed one thread.
+        servers: The ranks of the servers that are asked for lossless pulls. Within a host, a plain copy is faster.
+        costs: The worker's measurements, or None to take the shortest form whatever it costs.
+        memory: Limits the bytes of the copies and pushes that are kept.
+        codec_lock: Held while a third-party codec encodes or decodes, since its author may have assumed one thread.
+        has_warned: Whether a failed lossless pull has been logged.
     """
 
     servers: Collection[int]
@@ -78,7 +89,10 @@ class LosslessContext:
 
     @classmethod
     def of(cls, config: Config, remote: Collection[int]) -> LosslessContext | None:
-        """Return the context of a worker with these `remote_servers`, or None if it takes no lossless pulls."""
+        """Return the context for a worker whose remote servers are `remote`.
+
+        Return None if there are no remote servers, or if `config` turns lossless pulls off.
+        """
         if not (config.lossless_pulls and remote):
             return None
         is_measured = parse_timings(config.timings).step is None
@@ -91,7 +105,10 @@ def suits_lossless_pulls(params: Params, elements: int, dtype: DType) -> bool:
 
 
 class _OwnPush(NamedTuple):
-    """This worker's push of a chunk, kept until its pull is answered. Without room for it, `reservation` is None."""
+    """This worker's push of a chunk, kept until the pull is answered, so that the server need not send it back.
+
+    If the push is uncompressed or does not fit into memory, `frame` is empty and `reservation` is None.
+    """
 
     entry: PushEntry
     frame: Frame
@@ -100,9 +117,10 @@ class _OwnPush(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class _Copy:
-    """A chunk's master `weights` as its server had them at one `version`, after so many repeated `updates`.
+    """A worker's copy of a chunk's master weights and optimizer state, as the server had them at `version`.
 
-    `state` has the optimizer's state, and the running sum of a codec that accumulates.
+    `state` also has the running sum of a codec that accumulates. `updates` counts the updates that the worker has
+    repeated on this copy since it was downloaded.
     """
 
     version: int
@@ -113,18 +131,18 @@ class _Copy:
 
 
 class _MissingError(Exception):
-    """An answer builds on something that this worker has given up since it asked."""
+    """Raised when an answer builds on a copy, push or sum that this worker has dropped since it asked."""
 
 
 class LosslessReceiver(Receiver):
-    """Asks for the lossless pulls of one key, and computes its values from the answers.
+    """Requests the lossless pulls of one key, and computes the key's values from the answers.
 
     It keeps a copy only of chunks that need one, and only while their answers are short. If an answer fails a check,
-    the chunk is pulled again, and the key is uncompressed from then on: the cause, such as a server that rounds
-    differently, is likely to stay.
+    the chunk is pulled again, and the key's pulls are uncompressed from then on: the cause, such as a server that
+    rounds differently, is likely to persist.
 
-    The thread that pushes calls `note_push`, `for_pull` and `gain_outside_bucket`. All other methods run in the
-    background thread.
+    The pushing thread calls `note_push`, `for_pull` and `gain_outside_bucket`. All other methods run in the background
+    thread.
     """
 
     credit = 4
@@ -149,19 +167,19 @@ class LosslessReceiver(Receiver):
         self._own_pushes: dict[int, _OwnPush] = {}
         self._copies: dict[int, _Copy] = {}
         self._answered_rounds: dict[int, int] = {}
-        """By chunk, the round of the latest pull that was answered; -1 while the first one is on its way."""
+        """By chunk, the round of the latest answered pull, or -1 while the first pull is in flight."""
         self._pulls_until_state: dict[int, int] = {}
         self._next_pauses: dict[int, int] = {}
         self._sum_of_key: tuple[int, NDArray] | None = None
-        """A round and its sum, while the chunks of a key that is pushed whole arrive."""
+        """A round number and the round's decoded sum, kept while the chunks of a key that is pushed whole arrive."""
 
         self._gain = math.inf, 0
-        """The bytes that a lossless pull of a chunk has saved, less its price, and the round in which it did."""
+        """The bytes that the latest lossless pull of a chunk saved, minus its price, and the round of that pull."""
         self._plain_since: int | None = None
         self._rest_until = 0
 
     def follow(self, params: Params) -> None:
-        """Note the parameters of the key's pushes."""
+        """Adopt new codec parameters for the key's pushes, and forget whether lossless pulls have paid so far."""
         self._kind = repr(params), self._chunk_size.bit_length()
         self.codec_lock = None if is_built_in(params) else self._context.codec_lock
         self._gain = math.inf, 0
@@ -169,24 +187,36 @@ class LosslessReceiver(Receiver):
         self._rest_until = 0
 
     def _range(self, chunk: int) -> tuple[int, int]:
+        """Return the start and stop of a chunk's elements in the flattened key."""
         return chunk_range(chunk, self._elements, self._chunk_elements)
 
     # --- the thread that pushes ---------------------------------------------------------------------------------------
 
     def note_push(self, server: int, entry: PushEntry, frame: Frame) -> None:
+        """Keep this worker's push until the chunk is pulled, because a short answer may omit it.
+
+        Nothing is kept while lossless pulls are paused or have failed, or if `server` is not asked for them.
+        """
         if self._has_failed or entry.round < self._rest_until or server not in self._context.servers:
             return
+
         reservation = None if entry.codec == "none" else self._context.memory.reserve(frame_bytes(frame))
         own = _OwnPush(entry, b"" if reservation is None else frame, reservation)
         for chunk in range(self._chunks) if entry.whole else (entry.chunk,):
             self._own_pushes[chunk] = own
 
     def for_pull(self, server: int, chunk: int) -> Receiver:
+        """Return the receiver of one pull: a lossless one that holds the chunk's last push, if `server` is remote."""
         if server not in self._context.servers:
             return _PlainPull(self)
         return _LosslessPull(self, self._own_pushes.pop(chunk, None))
 
     def gain_outside_bucket(self, server: int, round: int) -> float:
+        """Return the net bytes that the latest lossless pull saved, as the gain of pulling this key separately.
+
+        The result is 0 if no lossless pull is possible. It is infinite if there is no measurement from the last
+        `REST_ROUNDS` rounds, so that lossless pulls are tried again.
+        """
         if self._has_failed or server not in self._context.servers:
             return 0.0
         gain, found_in = self._gain
@@ -195,18 +225,28 @@ class LosslessReceiver(Receiver):
     # --- asking -------------------------------------------------------------------------------------------------------
 
     def ask_lossless(self, entry: ChunkEntry, own: _OwnPush | None, takes_pushes: bool) -> ChunkEntry:
-        """Return the entry of a pull with this worker's terms. `own` is its latest push of the chunk."""
+        """Return the entry to send for a pull, with the terms on which this worker accepts a short answer.
+
+        The entry asks for the plain value instead if the link has to be timed, if no short answer can pay, or if
+        lossless pulls are paused, have failed or cannot be computed exactly here.
+
+        Args:
+            entry: The entry of an ordinary pull of the chunk.
+            own: This worker's latest push of the chunk, if it was kept.
+            takes_pushes: Whether the answer may consist of the other workers' payloads.
+        """
         memory = self._context.memory
         costs = self._context.costs
         start, stop = self._range(entry.chunk)
         prices = Prices() if costs is None else costs.prices(self._kind, stop - start, entry.round)
 
         plain = structs.replace(entry, held=-1, lossless=None)
-        if prices is None:  # the copy is given up only to time the link, and may be fetched again at once
+        if prices is None:  # The copy is dropped only to time the link, so it may be fetched again at once.
             self._pulls_until_state.pop(entry.chunk, None)
             return plain
 
-        cannot_pay = sum(prices) >= (stop - start) * self._dtype.itemsize  # not even if the answer were empty
+        # With such prices, even an empty answer would cost as much as the plain value.
+        cannot_pay = sum(prices) >= (stop - start) * self._dtype.itemsize
         if cannot_pay or entry.round < self._rest_until or self._has_failed or not has_standard_arithmetic():
             self._gain = (0 if costs is None else -costs.handling_price()), entry.round
             return plain
@@ -216,6 +256,7 @@ class LosslessReceiver(Receiver):
             self._copies.pop(entry.chunk, None)
         copy = self._copies.get(entry.chunk)
 
+        # Count the chunk-sized arrays that a copy may have, within the spare memory and one frame.
         fitting = min(room / ((stop - start) * self._wide.itemsize), self._max_arrays)
         arrays = max(int(fitting), 0)
         if not arrays and copy is None:
@@ -227,6 +268,8 @@ class LosslessReceiver(Receiver):
         self._answered_rounds.setdefault(entry.chunk, -1)
         if not is_in_step or self._pulls_until_state.get(entry.chunk):
             arrays = min(arrays, int(self._wide == self._dtype))
+
+        # Payloads of a whole key are summed in an array of the whole key's size, which needs room.
         if own is not None and own.entry.whole and room < self._elements * self._wide.itemsize:
             takes_pushes = False
 
@@ -239,13 +282,22 @@ class LosslessReceiver(Receiver):
     def fill_lossless(
         self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8], own: _OwnPush | None
     ) -> None:
-        """Write the chunk that has arrived. Raises PullAgainError or ProtocolError before anything is written."""
+        """Write a chunk's value to `target` from an answer of any form: plain, unchanged, a copy, or a short answer.
+
+        `own` is this worker's push of the chunk, which a short answer may omit. If a short answer fails, lossless pulls
+        are turned off for this key.
+
+        Raises:
+            PullAgainError: The answer is unusable, so the chunk must be pulled again. Nothing was written.
+            ProtocolError: A plain answer is malformed. Nothing was written.
+        """
         chunk = value.asked.chunk
         entry = value.lossless
         self.late |= value.late
         self._answered_rounds[chunk] = value.asked.round
         if self._pulls_until_state.get(chunk):
             self._pulls_until_state[chunk] -= 1
+
         if value.asked.lossless is None:
             self.fill(value, frame, target)
             self._note_plain_answer(value, own)
@@ -267,7 +319,7 @@ class LosslessReceiver(Receiver):
                 weights = self._compute(value, entry, frame, own)
         except _MissingError:
             raise PullAgainError from None
-        except Exception as error:  # a third-party codec may fail here in any way, although it worked on the server
+        except Exception as error:  # A third-party codec may fail here in any way, although it worked on the server.
             self._give_up(error)
             raise PullAgainError from error
         finally:
@@ -278,6 +330,7 @@ class LosslessReceiver(Receiver):
             target.view(self._dtype)[:] = weights
 
     def _give_up(self, error: Exception) -> None:
+        """Turn off lossless pulls for this key after `error`, and free its memory. Warn once for each worker."""
         if not self._context.has_warned:
             self._context.has_warned = True
             advice = ". If your codec's decoder is random or keeps state, give its class decodes_on_workers = False"
@@ -288,12 +341,14 @@ class LosslessReceiver(Receiver):
                 error,
                 "" if self.codec_lock is None else advice,
             )
+
         self._has_failed = True
         self._copies.clear()
         self._own_pushes.clear()
         self._sum_of_key = None
 
     def _note_plain_answer(self, value: ValueEntry, own: _OwnPush | None) -> None:
+        """Drop the chunk's copy after a plain answer, and pause lossless pulls after `PLAIN_ROUNDS` such rounds."""
         chunk = value.asked.chunk
         self._copies.pop(chunk, None)
         self._sum_of_key = None
@@ -309,7 +364,11 @@ class LosslessReceiver(Receiver):
             self._rest_until = number + 1 + REST_ROUNDS
 
     def _keep(self, value: ValueEntry, names: Sequence[str], frame: Frame) -> NDArray:
-        """Keep the copy of a chunk that a frame holds, if there is room, and return its weights."""
+        """Return the weights in an answer of the form "copy", and keep the copy if there is memory for it.
+
+        `frame` has the weights, followed by the state arrays that `names` lists. Raise ProtocolError if its size is
+        wrong.
+        """
         chunk = value.asked.chunk
         start, stop = self._range(chunk)
         expected = (1 + len(names)) * (stop - start) * self._wide.itemsize
@@ -317,6 +376,7 @@ class LosslessReceiver(Receiver):
             raise refused(value, f"it has {frame_bytes(frame)} bytes, expected {expected}")
         arrays = np.frombuffer(frame, self._wide).reshape(1 + len(names), stop - start)
 
+        # A copy that is larger than the plain value starts a pause, which is twice as long the next time.
         if expected > (stop - start) * self._dtype.itemsize:
             pause = self._next_pauses.get(chunk, STATE_EVERY)
             self._pulls_until_state[chunk] = pause - 1
@@ -331,7 +391,15 @@ class LosslessReceiver(Receiver):
 
     @np.errstate(all="ignore")
     def _compute(self, value: ValueEntry, entry: LosslessEntry, frame: Frame, own: _OwnPush | None) -> NDArray:
-        """Return the master weights that a short answer leads to, and bring the chunk's copy to their version."""
+        """Compute a chunk's master weights from a short answer, and advance the chunk's copy to their version.
+
+        This decodes the round's sum, rescales it, repeats the optimizer's update if there is one, and verifies the
+        server's checksum.
+
+        Raises:
+            _MissingError: The answer builds on a copy or a push that this worker no longer has.
+            ProtocolError: The answer is inconsistent, or the checksum differs.
+        """
         chunk = value.asked.chunk
         clock = self._context.clock
 
@@ -351,6 +419,7 @@ class LosslessReceiver(Receiver):
                 raise refused(value, "it has increments, but this worker lacks their sum")
             increments = np.add(increments, total)
             total[:] = increments
+
         weights: NDArray = rescaled(total, entry.divisor, entry.factor)
         if entry.update is None:
             state = {}
@@ -372,7 +441,10 @@ class LosslessReceiver(Receiver):
         return weights
 
     def _sum(self, value: ValueEntry, entry: LosslessEntry, frame: Frame, own: _OwnPush | None) -> tuple[NDArray, bool]:
-        """Return the sum that a short answer stands for, as an array to overwrite, and whether it is an increment."""
+        """Decode the chunk's gradient sum from a short answer of the form "levels", "sparse" or "pushes".
+
+        Return an array that the caller may overwrite, and whether it is an increment of an accumulating codec.
+        """
         start, stop = self._range(value.asked.chunk)
         if entry.form == "levels":
             return sum_of_levels(value, entry.count, frame, stop - start), False
@@ -386,6 +458,7 @@ class LosslessReceiver(Receiver):
         if not forwarded.whole:
             return self._sum_pushes(value, entry, frame, own, stop - start)
 
+        # The payloads of a whole key come with its first chunk. Later chunks take their slice of that sum.
         if value.asked.chunk == 0:
             self._sum_of_key = forwarded.round, self._sum_pushes(value, entry, frame, own, self._elements)[0]
         if self._sum_of_key is None or self._sum_of_key[0] != forwarded.round:
@@ -395,7 +468,10 @@ class LosslessReceiver(Receiver):
     def _sum_pushes(
         self, value: ValueEntry, entry: LosslessEntry, frame: Frame, own: _OwnPush | None, elements: int
     ) -> tuple[NDArray, bool]:
-        """Decode the pushes in a frame and this worker's own, which have so many `elements` each."""
+        """Decode and sum the pushes in `frame`, together with this worker's `own` if the server omitted it.
+
+        Each push has `elements` elements. Return the sum, and whether it is an increment of an accumulating codec.
+        """
         assert entry.forwarded is not None
         pushes = list(read_pushes(frame))
         if entry.forwarded.lacks_own:
@@ -421,6 +497,7 @@ class LosslessReceiver(Receiver):
     def _note_short_answer(
         self, value: ValueEntry, entry: LosslessEntry, size: int, decode_seconds: float, other_seconds: float
     ) -> None:
+        """Record the net bytes that a short answer of `size` bytes saved, and the CPU time that it took."""
         terms = value.asked.lossless
         costs = self._context.costs
         assert terms is not None
@@ -435,7 +512,7 @@ class LosslessReceiver(Receiver):
 
         if entry.forwarded is None or not entry.forwarded.whole:
             costs.note_work(self._kind, stop - start, decodes, decode_seconds, other_seconds)
-        elif value.asked.chunk == 0:  # it has decoded the whole key, and is charged for its own share
+        elif value.asked.chunk == 0:  # This answer decoded the whole key, but is charged only for its own share.
             share = (stop - start) / self._elements
             costs.note_work(self._kind, stop - start, decodes, share * decode_seconds, other_seconds)
             costs.link.note_work((1 - share) * decode_seconds)
@@ -444,7 +521,7 @@ class LosslessReceiver(Receiver):
 
 
 class _PlainPull(Receiver):
-    """Takes one uncompressed chunk of a key whose other chunks may have lossless pulls."""
+    """The receiver of one uncompressed chunk from a nearby server, for a key that otherwise has lossless pulls."""
 
     credit = LosslessReceiver.credit
 
@@ -456,7 +533,10 @@ class _PlainPull(Receiver):
 
 
 class _LosslessPull(Receiver):
-    """One lossless pull of a chunk. It holds the worker's `own` push, which later pushes would otherwise replace."""
+    """The receiver of one lossless pull of a chunk, which delegates to the key's `LosslessReceiver`.
+
+    It holds the worker's `own` push of the chunk, which later pushes would otherwise replace.
+    """
 
     credit = LosslessReceiver.credit
     times_link = True
@@ -470,9 +550,10 @@ class _LosslessPull(Receiver):
         return self._receiver.ask_lossless(entry, self._own, self._takes_pushes)
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
+        """Write the chunk to `target`. If the answer is unusable, the next request refuses forwarded pushes."""
         try:
             self._receiver.fill_lossless(value, frame, target, self._own)
         except PullAgainError:
-            self._takes_pushes = False  # the same answer would come again
+            self._takes_pushes = False  # The same answer would come again.
             raise
         self._own = None

@@ -1,8 +1,10 @@
-"""What a caller waits for: an operation, and the parts that it is made of. `session` describes how they are used.
+"""`Operation`, which tracks one call in flight, and its parts: `Push`, `Pull` and `Request`.
 
-A round of small keys has thousands of parts in flight. They, the operations and their callbacks are structs that the
-garbage collector does not track, or else its full collections would take a fifth of the round. So an operation breaks
-its reference cycles itself when it ends.
+`session` describes how the background thread uses them.
+
+A round of small keys has thousands of parts in flight. The parts, the operations and their callbacks are structs that
+the garbage collector does not track, or else its full collections would take a fifth of the round. So an operation
+breaks its reference cycles itself when it ends.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from kvstore.values.counters import Counters
 Answer: TypeAlias = tuple[Any, Sequence[Frame]]
 """The message that a request was answered with, and its frames."""
 UNTIL_DEADLINE = math.inf
-"""The `timeout` of a request that may wait on the other side for as long as its operation lasts."""
+"""The `timeout` of a request whose recipient may wait for as long as the operation lasts."""
 _UNSUBMITTED: Any = None
 _P = TypeVar("_P", "Push", "Pull")
 
@@ -40,11 +42,18 @@ def nothing(*_: object) -> None:
 
 
 class Operation(msgspec.Struct, eq=False, gc=False):
-    """Something that a caller waits for. `what` names it in errors ("pull of 'w'"); times are monotonic seconds.
+    """One call in flight: it counts the unanswered parts, and resolves the caller's `handle` after the last one.
 
-    It belongs to the worker's thread from the first part that is handed over until it is done. So does the caller's
-    memory where pulled values go. The caller waits for its `handle`. `parts` counts the pushes, pulls and requests that
-    are not done yet.
+    This is the last of the four layers of a push: `Traffic` validates the call, `Rounds` numbers and encodes its round,
+    and `Calls` creates the operation and submits its parts. From the first submitted part until it is done, the
+    operation belongs to the background thread. So does the caller's memory that receives pulled values.
+
+    Attributes:
+        what: Names the operation in errors, as in "pull of 'w'".
+        deadline: When the operation times out. All times are in monotonic seconds.
+        parts: The number of pushes, pulls and requests that are not done yet.
+        all_parts: The number of parts, including those that are done.
+        timeout: The seconds from `started` to the first deadline. Progress restarts this period.
     """
 
     what: str
@@ -52,16 +61,16 @@ class Operation(msgspec.Struct, eq=False, gc=False):
     parts: int
     started: float = 0.0
     finish: Callable[[], Any] = nothing
-    """Makes the result once all parts are done."""
+    """Called when all parts are done. It returns the handle's result."""
     failed: Callable[[KVStoreError], None] = nothing
     """Receives the error that ends the operation, before the caller does."""
     on_acknowledged: Callable[[int], None] = nothing
-    """Receives the size in bytes of pushed chunks that the server has, or that are given up."""
+    """Receives the size in bytes of pushed chunks that a server has acknowledged, or that will never be sent."""
     extends: bool = True
     """Whether progress moves the deadline."""
     error: KVStoreError | None = None
     done: bool = False
-    """Nothing is waited for any more, and nothing is written to the caller's memory."""
+    """Whether the operation has ended. After that, nothing is awaited or written to the caller's memory."""
     acknowledged_at: float | None = None
     """When a server last acknowledged one of its pushes."""
     has_values: bool = False
@@ -72,18 +81,19 @@ class Operation(msgspec.Struct, eq=False, gc=False):
     handle: Handle = _UNSUBMITTED
 
     def __post_init__(self) -> None:
-        self.timeout, self.all_parts = self.deadline - self.started, self.parts
+        self.timeout = self.deadline - self.started
+        self.all_parts = self.parts
         self.handle = Handle(self.what)
         if not self.parts:
             self.part_done()
 
     def extend(self, progressed_at: float) -> None:
-        """Let the timeout run from the time of some progress."""
+        """Restart the timeout at `progressed_at`, if the operation `extends` and this makes the deadline later."""
         if self.extends and progressed_at + self.timeout > self.deadline:
             self.deadline = progressed_at + self.timeout
 
     def split(self, bucket: Push | Pull, parts: list[_P]) -> list[_P]:
-        """Count the parts of single keys in place of their bucket, and return them."""
+        """Replace the part `bucket` by the `parts` of its single keys in this operation, and return `parts`."""
         self.parts += len(parts) - 1
         self.all_parts += len(parts) - 1
         for part in parts:
@@ -92,7 +102,7 @@ class Operation(msgspec.Struct, eq=False, gc=False):
         return parts
 
     def note_value(self, size: int, now: float) -> None:
-        """Note that a pulled value of so many bytes has arrived."""
+        """Count a pulled value of `size` bytes, and update the handle's `push_seconds` and `idle_seconds`."""
         if self.acknowledged_at is not None:
             self.handle.push_seconds = self.acknowledged_at - self.started
             if not self.has_values:
@@ -101,20 +111,25 @@ class Operation(msgspec.Struct, eq=False, gc=False):
         self.pulled_bytes += size
 
     def fail(self, error: KVStoreError) -> None:
-        """End with an error, unless it has ended. Its pushes are still delivered, since their rounds are counted."""
+        """Fail the operation and its handle with `error`, unless it has already ended.
+
+        Its pushes are still delivered, since their rounds are counted.
+        """
         if not self.done:
-            self.done, self.error = True, error.fresh()
+            self.done = True
+            self.error = error.fresh()
             self.failed(error)
             self._release_call()
             self.handle.fail(error)
 
     def part_done(self, count: int = 1) -> None:
+        """Count parts as done. After the last one, call `finish` and resolve the handle with its result or error."""
         self.parts -= count
         if self.parts <= 0 and not self.done:
             self.done = True
             try:
                 result = self.finish()
-            except Exception as error:  # of writing into the caller's arrays: it surfaces where the caller waits
+            except Exception as error:  # Writing to the caller's arrays failed. The caller's wait raises the error.
                 self._release_call()
                 self.handle.fail(error)
             else:
@@ -122,50 +137,50 @@ class Operation(msgspec.Struct, eq=False, gc=False):
                 self.handle.resolve(result)
 
     def _release_call(self) -> None:
-        """Drop what refers to the caller's arrays, and the handle's reference to this operation, which is a cycle."""
+        """Drop the references to the caller's arrays, and break the reference cycle with the handle."""
         self.finish = nothing
         self.handle.interrupted = None
 
     def release(self, *parts: Part) -> None:
-        """Give back the room that pushes took: the server has them, or they will never be sent."""
+        """Free the queue space of the pushes among `parts`, which were acknowledged or will never be sent."""
         self.on_acknowledged(sum(map(pushed_bytes, parts)))
 
     def refuse(self, parts: Iterable[Part], error: KVStoreError) -> None:
-        """End with an error because no thread is there to take these parts."""
+        """Fail the operation and free the queue space of `parts`, because no background thread will take them."""
         self.fail(error)
         self.release(*parts)
 
 
 class Push(msgspec.Struct, eq=False, gc=False):
-    """An encoded chunk, or a bucket of small keys, on its way to a server."""
+    """The part of an operation that sends one encoded chunk, or one bucket of small keys, to a server."""
 
     server: int
     entry: PushEntry
     frame: Frame
     priority: int = 0
     stands_for: int = 1
-    """How many chunks it pushes at once, from the entry's on."""
+    """The number of chunks that this push covers, starting at the entry's chunk."""
     operation: Operation = _UNSUBMITTED
-    """What waits for its acknowledgement; set when it is submitted."""
+    """The operation that waits for the acknowledgement. It is set when the push is submitted."""
     size: int = 0
-    """That of the frame."""
+    """The size of `frame` in bytes."""
     departure: Departure = _UNSUBMITTED
     keys: int = 1
-    """How many keys its entry names."""
+    """The number of keys that the entry names, which is above 1 for a bucket."""
 
     def __post_init__(self) -> None:
         self.size = frame_bytes(self.frame)
 
     def split(self) -> list[Push]:
-        """Return a part for each key of its bucket."""
+        """Replace this bucket's push in its operation by a separate `Push` for each key, and return these."""
         pushes = [Push(self.server, entry, frame, self.priority) for entry, frame in self.entry.split(self.frame)]
         return self.operation.split(self, pushes)
 
 
 class Pull(msgspec.Struct, eq=False, gc=False):
-    """A chunk that is fetched from a server into `target`, a flat uint8 view of where it goes.
+    """The part of an operation that fetches one chunk from a server into `target`, a flat uint8 view.
 
-    `receiver`, `counters` and `contribution` are those of the key.
+    `receiver`, `counters` and `contribution` belong to the chunk's key.
     """
 
     server: int
@@ -176,9 +191,9 @@ class Pull(msgspec.Struct, eq=False, gc=False):
     counters: Counters = msgspec.field(default_factory=Counters)
     contribution: Contribution | None = None
     frames: Sequence[Frame] = ()
-    """What is sent with the entry: the row numbers of a `RowQuery`."""
+    """The frames that are sent with the entry: the row numbers of a `RowQuery`."""
     operation: Operation = _UNSUBMITTED
-    """What waits for the value; set when it is submitted."""
+    """The operation that waits for the value. It is set when the pull is submitted."""
     departure: Departure = _UNSUBMITTED
     keys: int = 1
 
@@ -187,19 +202,24 @@ class Pull(msgspec.Struct, eq=False, gc=False):
         return self.target.size
 
     def ask(self) -> ChunkEntry:
-        """Return the entry to send, which the answer will repeat."""
+        """Let the receiver add its terms to `entry`, and return that entry for sending. The answer will echo it."""
         self.entry = self.receiver.ask(self.entry)
         return self.entry
 
     def gather(self, value: ValueEntry, frame: Frame) -> bool:
-        """Return whether the answer is complete with this value. A subclass keeps the pieces of a longer one."""
+        """Return whether `value` completes the answer, which it always does here.
+
+        A subclass whose answer comes in several pieces collects them in this method.
+        """
         return True
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
-        """Write the value to its target.
+        """Decode the received value into `target`, and count its bytes.
+
+        If the server left this worker's push out of the round, mark the `contribution` as left out.
 
         Raises:
-            ProtocolError, PayloadError, PullAgainError: it does not fit; nothing was written.
+            ProtocolError, PayloadError, PullAgainError: The value does not fit the request. Nothing was written.
         """
         self.counters.pulled_bytes += frame_bytes(frame)
         self.receiver.fill(value, frame, self.target)
@@ -209,18 +229,24 @@ class Pull(msgspec.Struct, eq=False, gc=False):
 
 @dataclass(eq=False, slots=True)
 class Request:
-    """Any message but a push or pull. When it is sent, it gets a number, and its `timeout` is cut to the time left."""
+    """The part of an operation that sends any message other than a push or a pull, and stores its `answer`.
+
+    `to` is the address of a server or the scheduler.
+    """
 
     to: str
     message: Message
     frames: Sequence[Frame] = ()
     answer: Answer | None = None
     size: int = 0
-    """The bytes of the keys' values that it deals with, however many are sent for them."""
+    """The uncompressed bytes of the values that this request covers, however many bytes are actually sent."""
     operation: Operation = field(init=False)
 
     def send(self, sequence: int, now: float) -> Send:
-        """Return what to send. It may be sent several times, with the same number."""
+        """Return the outgoing message, numbered `sequence` and with its `timeout` cut to the operation's time left.
+
+        A request may be sent several times, with the same number.
+        """
         changes: dict[str, float] = {"sequence": sequence}
         if (timeout := getattr(self.message, "timeout", None)) is not None:
             changes["timeout"] = min(timeout, receiver_timeout(self.operation.deadline - now))
@@ -231,12 +257,15 @@ Part: TypeAlias = Push | Pull | Request
 
 
 def receiver_timeout(left: float) -> float:
-    """Return how long the receiver may wait. It has to give up first, since only its answer can name who is missing."""
+    """Return how many seconds the recipient of a request may wait, if the sender has `left` seconds.
+
+    The recipient has to time out first, since only its answer can name the ranks that are missing.
+    """
     return max(left, 0.0) * 0.9
 
 
 def pushed_bytes(part: Part) -> int:
-    """Return the size of an encoded chunk, and 0 for other parts."""
+    """Return the payload size in bytes of a `Push`, and 0 for other parts."""
     return part.size if isinstance(part, Push) else 0
 
 

@@ -19,12 +19,12 @@ from kvstore.values.keys import KeyTable, mirrored, outs_of
 
 
 class Outputs(msgspec.Struct, gc=False):
-    """Where the values of one call go.
+    """The destinations of all values that one call pulls, and the function that builds the call's result.
 
     Attributes:
-        destinations: those of the buckets, and those in `single`.
-        finish: fills the arrays that were not written directly, and returns the call's result.
-        single: the destinations of the keys that are in no bucket, or whose `out` is no plain host array.
+        destinations: The destinations of the buckets, and all of `single`.
+        finish: Fills the arrays that were not written directly, and returns the call's result.
+        single: The destinations of the keys that are in no bucket, or whose `out` is not a plain host array.
     """
 
     keys: Sequence[DistKey]
@@ -46,10 +46,20 @@ def outputs_of_pull(
     what: str,
     pushed: Mapping[Key, Sequence[Any]],
 ) -> Outputs:
-    """Validate the `out` of a `pull`, or of a `pushpull` that has `pushed` these values outside of buckets."""
+    """Validate the `out` argument of a `pull` or `pushpull`, and return the destinations of the call's keys.
+
+    Args:
+        table: All keys of the store.
+        plan: The call's keys and buckets.
+        names: The keys as the caller spelled them. The result has the same structure.
+        out: The caller's arrays, or None to pull into new ones.
+        what: Names the call in errors.
+        pushed: The arrays that a `pushpull` has pushed outside of buckets, by key.
+    """
     arrays = plan.new_arrays() if out is None else outs_of(names, plan.names, out, what)
 
-    # A value that is no plain array may decide what is pulled. After a `MachineSum`, for example, that may be nothing.
+    # A pushed value that is not a plain array may decide what is pulled. After a `MachineSum`, for example, that may be
+    # nothing.
     views, others = plan.divide(
         [None if name in pushed else one for name, one in zip(plan.names, arrays, strict=True)] if pushed else arrays
     )
@@ -66,14 +76,14 @@ def outputs_of_pull(
 
 
 def outputs_of_rows(table: KeyTable[DistKey], names: Keys, out: Array, row_ids: Array) -> Outputs:
-    """Validate the arguments of a `row_sparse_pull`."""
+    """Validate the arguments of a `row_sparse_pull`, and return the destinations of the chosen rows."""
     chosen = [ChosenRows(cast(RowKey, key), outs, ids) for key, outs, ids in table.with_row_ids(names, out, row_ids)]
     finish = partial(_finish, names, out, lambda: chosen, range(len(chosen)), chosen)
     return Outputs([rows.key for rows in chosen], chosen, finish, chosen)
 
 
 def _count_pulls(keys: Sequence[DistKey], result: Any) -> Any:
-    """Count a pull of these keys, whose values are in place already, and return the result."""
+    """Count a pull for each of `keys`, whose values are already in place, and return `result` unchanged."""
     for key in keys:
         key.counters.pulls += 1
     return result
@@ -82,6 +92,10 @@ def _count_pulls(keys: Sequence[DistKey], result: Any) -> Any:
 def _finish(
     names: Keys, out: Array, finish_buckets: Callable[[], Any], positions: Sequence[int], single: Sequence[Destination]
 ) -> Any:
-    """`finish_buckets` returns a result for each key of the call. Those at the `positions` are replaced."""
+    """Finish the buckets and the `single` destinations of a pull, and return the call's result.
+
+    The result is `out`, or without `out` the new arrays in the structure of `names`. `finish_buckets` returns a result
+    for each key of the call, and the results of `single` replace those at `positions`.
+    """
     results = dict(enumerate(finish_buckets())) | dict(zip(positions, finish_all(single), strict=True))
     return mirrored(names, [*results.values()]) if out is None else out

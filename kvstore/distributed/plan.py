@@ -1,7 +1,7 @@
 """Divides the keys of a call into buckets, and caches that plan for later calls with the same keys.
 
-A small key costs far more in bookkeeping than in bytes. So the small keys of a call that lie on one server, and are
-encoded alike, form *buckets*. A bucket is queued, sent, summed and answered as a unit.
+A small key costs far more in bookkeeping than in bytes. So the small keys of a call that are on one server, and have
+the same encoding, form *buckets*. A bucket is queued, sent, summed and answered as a unit.
 
 A bucket is only a compact way to write its keys' own pushes or pulls. All state stays with the single keys, so a worker
 or a server can split a bucket at any time. They do so whenever ranks group their keys differently.
@@ -28,18 +28,21 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.keys import KeyTable, keys_of, known
 
 MAX_BUCKET_BYTES = 1 << 20
-"""The uncompressed size of a bucket. Larger ones save little more time, and delay the first result on a slow link."""
+"""The maximum uncompressed size of a bucket.
+
+Larger buckets save little more time, and delay the first result on a slow link.
+"""
 CACHED_PLANS_PER_KEY = 4
 """The cache is emptied when its plans hold this many times as many keys as the store has."""
 
 
 class Bucket:
-    """Small dense keys of one call, with the same server, dtype and compression parameters.
+    """A group of small dense keys of one call, with the same server, dtype and compression parameters.
 
     Attributes:
-        templates: the shape and dtype of each key, by its position in the call.
-        names: the name of each key.
-        encoder: encodes all keys in one pass, if their codec allows that.
+        templates: The shape and dtype of each key, by its position in the call.
+        names: The name of each key.
+        encoder: Encodes all keys in one pass, if their codec allows that.
     """
 
     def __init__(self, members: Sequence[tuple[int, DistKey]], policy: CompressionPolicy | None) -> None:
@@ -54,7 +57,11 @@ class Bucket:
         """The round until which the keys are pulled in one frame, because lossless pulls gained them nothing."""
 
     def is_pulled_by_key(self) -> bool:
-        """Return whether each key needs an answer of its own, or the keys are expected to gain from that."""
+        """Return whether the keys are to be pulled separately in this round, rather than in one frame.
+
+        Asynchronous keys and compressed pulls always are. Keys with lossless pulls are if that is expected to save
+        bytes. Otherwise they stay together until a later review.
+        """
         first = self.keys[0]
         if not first.sync or type(first.receiver) is Receiver:
             return not first.sync
@@ -67,7 +74,7 @@ class Bucket:
 
 
 class Plan:
-    """The `keys` of a call in its order, their `names`, and the `buckets` that the small ones form."""
+    """The grouping of one call's keys: `keys` and `names` in the call's order, and the `buckets` of the small keys."""
 
     def __init__(self, keys: list[DistKey], policy: CompressionPolicy | None, max_bytes: int) -> None:
         self.keys = keys
@@ -75,18 +82,18 @@ class Plan:
 
         self._unbucketed = [position for position, key in enumerate(keys) if not _fits_bucket(key)]
 
-        # The keys are sorted, so that ranks agree on the buckets even if they list the keys in different orders.
-        # Each counts with a least size, which keeps a bucket within `MAX_ENTRIES` keys.
+        # The keys are sorted, so that ranks agree on the buckets even if they list the keys in different orders. Each
+        # key counts with a minimum size, which keeps a bucket within `MAX_ENTRIES` keys.
         small = sorted((pair for pair in enumerate(keys) if _fits_bucket(pair[1])), key=lambda pair: str(pair[1].key))
         sized = [((at, key), _kind(key, policy), max(key.nbytes, max_bytes // MAX_ENTRIES + 1)) for at, key in small]
         self.buckets = [Bucket(members, policy) for members in group_by_size(sized, max_bytes)]
 
     def divide(self, arrays: Sequence[Any] | None) -> tuple[dict[Bucket, list[NDArray]], list[int]]:
-        """Return flat views of the arrays of each bucket, and the positions of all other keys.
+        """Return flat views of the arrays of each bucket, and the positions of all other keys in the call.
 
         `arrays` has the value or the `out` of each key. A bucket gets views only if each of its arrays is contiguous
-        host memory of the key's shape and dtype. Anything else has to be validated, and perhaps converted, by itself.
-        With None, no bucket gets views.
+        host memory of the key's shape and dtype. Any other array has to be validated, and perhaps converted,
+        separately. If `arrays` is None, no bucket gets views.
         """
         if arrays is None:
             return {}, list(range(len(self.keys)))
@@ -124,22 +131,23 @@ def _kind(key: DistKey, policy: CompressionPolicy | None) -> tuple[object, ...]:
 
 
 class PlanCache:
-    """The plans of a store's recent calls. Callers hold the store's lock."""
+    """Caches the plans of a store's recent calls by their key names. Callers hold the store's lock."""
 
     def __init__(self, config: Config, keys: KeyTable[DistKey], rank: int) -> None:
         self._keys = keys
         self._rank = rank
         self._plans: dict[tuple[Key, ...], Plan] = {}
         self._cached_keys = 0
-        # A trace has the times of single keys, so each key is then a bucket of its own.
+
+        # A trace records the times of single keys, so each key is then a bucket of its own.
         self._max_bytes = 0 if config.trace else min(MAX_BUCKET_BYTES, config.message_bytes, config.credit_bytes)
 
     def get(self, names: tuple[Key, ...], policy: CompressionPolicy | None, what: str) -> Plan:
-        """Return the plan for these keys. `what` names the call in errors.
+        """Return the cached plan for the keys `names`, or validate them and make one. `what` names the call in errors.
 
         Raises:
-            ParameterError: a name is no valid key, or occurs twice.
-            KeyNotInitializedError: the store has no such key.
+            ParameterError: A name is not a valid key, or occurs twice.
+            KeyNotInitializedError: The store has no such key.
         """
         plan = self._plans.get(names)
         if plan is None:

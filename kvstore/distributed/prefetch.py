@@ -1,16 +1,17 @@
-"""Spares a loop of blocking pulls its round trips, by fetching the values of its next keys ahead of time.
+"""Saves the round trips of a loop of blocking pulls, by fetching the values of its next keys ahead of time.
 
 A script may push all its keys, and then pull them one by one. On a synchronous store, the value of a key after a round
-does not depend on when it is fetched. So a pull also fetches the small keys that shared its last run, if they are due.
+does not depend on when it is fetched. So a pull also fetches the small keys that shared its last run, if they have been
+pushed since their last pull.
 
 A *run* is a series of blocking pulls of single keys, in any order. It ends at any other call, except at a push of keys
 that are not prefetched. These rules keep prefetching invisible:
 
-- A prefetched value is used only within its run, and `set_value` tells all workers to end theirs. So a read never goes
+- A prefetched value is used only within its run, and `set_value` makes all workers end theirs. So a read never goes
   back to an older value.
 - A key whose prefetched value was not used is not prefetched for `PAUSE_ROUNDS`. So a loop does not download more than
-  it pulls, except in the one round in which it changes its habit.
-- A pull prefetches only what the link delivers in a tenth of the timeout, so no pull times out behind that.
+  it pulls, except in the one round in which its pattern changes.
+- A pull prefetches only as many bytes as the link delivers in a tenth of the timeout, so no pull times out behind them.
 - A prefetch that has failed is repeated as an ordinary pull, with the usual deadline and errors.
 """
 
@@ -36,24 +37,34 @@ from kvstore.shared_types import Frame, Key
 log = logging.getLogger("kvstore")
 
 MANY_KEYS = 64
-"""A script that waits for so many different keys in turn is told the faster way."""
+"""The number of different keys that a script may push and wait for one at a time before it gets a warning."""
 MAX_PREFETCH_BYTES = 1 << 20
-"""What is prefetched at once. That is the size of a chunk, so it delays other pulls no more than a large key does."""
+"""The most bytes that are prefetched at once.
+
+That is the size of a chunk, so a prefetch delays other pulls no more than a large key does.
+"""
 PAUSE_ROUNDS = 100
-"""After a prefetch in vain. It bounds the waste at a hundredth, and yet one odd step does not slow a job for good."""
+"""The rounds for which a key is not prefetched after an unused prefetch.
+
+This bounds the waste at a hundredth, and yet one unusual step does not slow a job permanently.
+"""
 
 
 class Prefetch(Pull, kw_only=True):
-    """The pull of a key that the script has not asked for yet. Many share an operation, so each has its own handle."""
+    """The pull of a key that the script has not asked for yet.
+
+    Many prefetches share one operation, so each has a handle of its own, `arrival`.
+    """
 
     arrival: Handle
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
+        """Write the value to `target`, and resolve `arrival`."""
         Pull.take(self, value, frame)
         self.arrival.resolve(None)
 
     def wait(self, calls: Calls) -> bool:
-        """Wait for the value, and return whether it has arrived."""
+        """Block until the prefetch ends, and return whether the value arrived. Errors are not raised."""
         started = time.perf_counter()
         with contextlib.suppress(KVStoreError):
             calls.wait(self.arrival)
@@ -71,18 +82,21 @@ class Prefetcher:
         self._timeout = timeout
 
         self._candidates: dict[Key, Iterator[Key]] = {}
-        """By key, the keys of its last run. These share one iterator, so that each is considered only once."""
+        """By key, the keys of its last run. The keys of a run share one iterator, so each is considered only once."""
         self._paused_until: dict[Key, int] = {}
         self._overwrites = 0
 
         self._run: list[Key] = []
         self._touched: set[DistKey] = set()
-        """The keys that were pushed or pulled lately. A pull of one of them means that the loop begins anew."""
+        """The keys that were pushed or pulled recently. A pull of one of them means that the loop starts over."""
         self._started: dict[DistKey, Prefetch] = {}
         self._handles: list[Handle] = []
 
     def note_pull(self, key: DistKey) -> Prefetch | None:
-        """Note a blocking pull of one key, and return its prefetch if there is one."""
+        """Add a blocking pull of `key` to the run, and return its prefetch for the current round, or None.
+
+        The run ends first if the key was recently pushed or pulled, or if a value has been overwritten.
+        """
         overwrites = self._thread.state_machine.overwrites
         if key in self._touched or overwrites != self._overwrites:
             self.end_run()
@@ -96,13 +110,17 @@ class Prefetcher:
         return prefetch if prefetch and prefetch.entry.round == key.round else None
 
     def note_push(self, keys: Sequence[DistKey]) -> None:
+        """Record a push of `keys`, and end the run if one of them is being prefetched."""
         if self._started and not self._started.keys().isdisjoint(keys):
             self.end_run()
         self._touched.update(keys)
 
     def start(self, pulled: DistKey, seconds: float, priority: int) -> None:
-        """Prefetch keys from the last run of the key whose pull has just taken so many seconds."""
-        if self._run[-1:] != [pulled.key]:  # another thread has made a call meanwhile
+        """Start prefetching the small keys that shared a run with `pulled`, whose pull has just taken `seconds`.
+
+        That duration gives the link's rate, which limits how many bytes are prefetched.
+        """
+        if self._run[-1:] != [pulled.key]:  # Another thread has made a call meanwhile.
             return
 
         room = min(pulled.nbytes * self._timeout / 10 / max(seconds, 1e-6), MAX_PREFETCH_BYTES)
@@ -111,9 +129,11 @@ class Prefetcher:
             is_due = key.pulled_round < key.round and self._paused_until.get(key.key, 0) <= key.round
             if not (is_due and key.is_small) or key in self._touched or key in self._started:
                 continue
+
             room -= key.nbytes
-            if room < 0:  # the pull of this key will prefetch the next ones
+            if room < 0:  # The pull of this key will prefetch the next ones.
                 break
+
             target = np.empty(key.nbytes, np.uint8)
             receiver = key.receiver.for_pull(key.server(0), 0)
             pulls[key] = Prefetch(
@@ -126,38 +146,47 @@ class Prefetcher:
             self._handles.append(self._calls.start(f"pull of {listed([*pulls])}", [*pulls.values()], failed=failed))
 
     def end_run(self) -> None:
-        """Drop all that was prefetched, and remember which keys were pulled together."""
+        """Discard all unused prefetches, pause prefetching for their keys, and remember the keys of this run."""
         if self._started:
             self._paused_until |= {key.key: key.round + PAUSE_ROUNDS for key in self._started}
             self._started.clear()
             for handle in self._handles:
-                handle.give_up()  # an unanswered pull would hold back the key's next push
+                handle.give_up()  # An unanswered pull would hold back the key's next push.
         self._handles.clear()
         self._candidates |= dict.fromkeys(self._run, iter(self._run))
         self._run = []
 
 
 def _fail(arrivals: Sequence[Handle], error: KVStoreError) -> None:
+    """Fail the handles of all prefetches of an operation with `error`."""
     for arrival in arrivals:
         arrival.fail(error)
 
 
 class InTurnAdvice:
-    """Tells a script that waits for each of many keys right after its push the faster way, once and on rank 0."""
+    """Detects a script that waits for each of many keys right after its push, and suggests a faster way.
+
+    The warning is logged once, on rank 0.
+    """
 
     def __init__(self) -> None:
         self._last_pushed: DistKey | None = None
         self._waited_for: set[Key] = set()
 
     def note_push(self, keys: Sequence[DistKey]) -> None:
+        """Remember the pushed key if it is the only one of the call and this is rank 0."""
         self._last_pushed = keys[0] if len(keys) == 1 and keys[0].rank == 0 else None
 
     def note_wait(self, key: DistKey | None) -> None:
-        """Note a blocking call that pulls one key."""
+        """Record a blocking pull, and warn once `MANY_KEYS` different keys were awaited right after their push.
+
+        `key` is None if the call has several keys.
+        """
         is_in_turn = key is self._last_pushed
         self._last_pushed = None
         if key is None or not is_in_turn or len(self._waited_for) >= MANY_KEYS:
             return
+
         self._waited_for.add(key.key)
         if len(self._waited_for) == MANY_KEYS:
             log.warning(

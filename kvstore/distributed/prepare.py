@@ -34,7 +34,10 @@ from kvstore.values.magnitude import LeftOut
 
 
 class _Gradient(NamedTuple):
-    """The `arrays` of one key, one for each device. They hold the gradients of so many `workers`."""
+    """The gradient of one key before encoding: its `arrays`, one for each device, and its codec parameters.
+
+    `workers` is the number of workers whose gradients are summed in it, which is above 1 only for a `MachineSum`.
+    """
 
     key: DistKey
     arrays: Sequence[Any]
@@ -43,7 +46,11 @@ class _Gradient(NamedTuple):
 
 
 class Preparer:
-    """`on_device`: as for `DistKey.reduce`. `limit`: as for `check_whole`."""
+    """Turns the gradients of a call that are not in buckets into validated `KeyPush` objects.
+
+    With `on_device`, CuPy arrays are summed on their device. `limit` is the largest payload that a message can carry,
+    in bytes.
+    """
 
     def __init__(self, on_device: bool, limit: int) -> None:
         self._on_device = on_device
@@ -53,13 +60,21 @@ class Preparer:
     def prepare_round(
         self, gradients: Sequence[tuple[DistKey, Sequence[Any]]], policy: CompressionPolicy | None
     ) -> list[KeyPush]:
-        """Sum over devices and check everything. Errors: as `KeyEncoder.prepare` and `check_whole`."""
+        """Sum each key's arrays over its devices, validate the sums, and return a push for each key, in order.
+
+        If the call is a contribution that is not finite, its keys get a `WithheldPush` without a payload.
+
+        Raises:
+            NonFiniteError: A gradient has NaN or Inf. `KeyEncoder.prepare` may raise other errors too.
+            ConfigError: A key cannot be pushed whole, as its codec requires (`check_whole`).
+        """
         dense = {key: arrays for key, arrays in gradients if not key.template.row_sparse}
         contribution = _note_contribution(dense, policy)
         if contribution is not None and contribution.error is not None:
             exempt = {key: arrays for key, arrays in dense.items() if key.contribution is None}
             pushes = self._dense_pushes(exempt, policy)
             return [pushes.get(key) or WithheldPush(key, contribution.error) for key, _ in gradients]
+
         pushes = {key: RowPush(key, arrays[0]) for key, arrays in gradients if isinstance(key, RowKey)}
         if dense:
             pushes |= self._dense_pushes(dense, policy)
@@ -68,8 +83,13 @@ class Preparer:
     def _dense_pushes(
         self, dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None
     ) -> dict[DistKey, KeyPush]:
+        """Validate the gradients of dense keys, and return the push of each key.
+
+        CuPy gradients that can be batched on their GPU are also encoded here, after all checks have passed.
+        """
         gradients, pushes = _classified(dense, policy)
         batch = self._gpu.batch([(key, arrays, params) for key, arrays, params, _ in gradients])
+
         try:
             encoded = self._prepare_gradients(gradients, {} if batch is None else batch.prepared)
         except NonFiniteError as error:
@@ -77,12 +97,16 @@ class Preparer:
                 raise
             text = f"{error}. This gradient is the sum over all workers of that rank's machine"
             raise NonFiniteError(text, **error.facts) from None
+
         check_whole(zip([gradient.key for gradient in gradients], encoded, strict=True), self._limit)
         if policy is not None:
-            policy.watch.look(encoded)  # warns of ill-suited settings
-        if batch is not None:  # it changes residuals, so it comes after all that may refuse the call
+            policy.watch.look(encoded)  # This warns of ill-suited settings.
+
+        # Encoding changes residuals, so it comes after all checks that may refuse the call.
+        if batch is not None:
             done = batch.encode()
             encoded = [done.get(prepared.encoder, prepared) for prepared in encoded]
+
         for gradient, prepared in zip(gradients, encoded, strict=True):
             value = dense[gradient.key][0]
             if isinstance(value, PseudoGradient | DevicePseudoGradient):
@@ -96,9 +120,10 @@ class Preparer:
     def _prepare_gradients(
         self, gradients: Sequence[_Gradient], checked: Mapping[KeyEncoder, Prepared]
     ) -> list[Prepared]:
-        """Check the next round's gradients, and encode those that can be on their PyTorch device. Changes nothing.
+        """Validate the next round's gradients, and return them in order, ready to encode. No encoder state changes.
 
-        The pushes in `checked` need neither.
+        PyTorch tensors are already encoded on their device where possible, and are otherwise copied to the host. The
+        gradients in `checked` have been prepared by a GPU batch, and are passed through.
         """
         tensors = [
             (key.encoder, arrays[0], params, key.round + 1)
@@ -108,12 +133,13 @@ class Preparer:
         done: dict[Key, Prepared] = {encoder.key: prepared for encoder, prepared in checked.items()}
         on_host: dict[Key, Sequence[Any]] = {}
         if tensors:
-            from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # imports PyTorch
+            from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # This imports PyTorch.
             from kvstore.compression.batched.transfers import to_host
 
             done |= prepare_on_device([Gradient(*arguments) for arguments in tensors])
             rest = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in done}
             on_host = {name: [tensor] for name, tensor in zip(rest, to_host([*rest.values()]), strict=True)}
+
         left = [gradient for gradient in gradients if gradient.key.key not in done]
         on_host |= self._downloaded([gradient for gradient in left if any(map(is_cupy, gradient.arrays))])
         for key, arrays, params, _ in left:
@@ -121,19 +147,23 @@ class Preparer:
         return [done[gradient.key.key] for gradient in gradients]
 
     def _downloaded(self, gradients: Sequence[_Gradient]) -> dict[Key, Sequence[Any]]:
-        """Copy CuPy gradients to the host together. With `on_device` only uncompressed ones, after their sum."""
+        """Copy CuPy gradients to the host in one batch, and return the host arrays by key.
+
+        With `on_device`, only uncompressed gradients are copied, after they have been summed on the GPU.
+        """
         lists = {gradient.key: gradient.arrays for gradient in gradients}
         if self._on_device:
             lists = {key: arrays for key, arrays, params, _ in gradients if _is_plain_sum(key, arrays, params)}
             several = [key for key, arrays in lists.items() if len(arrays) > 1]
             flats = [[flattened(array, key.key, key.dtype, on_device=True) for array in lists[key]] for key in several]
-            with suppress(MemoryError):  # the host adds them instead
+            with suppress(MemoryError):  # Without GPU memory, the host adds them instead.
                 sums = summed(flats, [key.dtype for key in several]) if several else []
                 lists |= {key: [total] for key, total in zip(several, sums, strict=True)}
         return {key.key: arrays for key, arrays in zip(lists, downloaded([*lists.values()]), strict=True)}
 
 
 def _is_plain_sum(key: DistKey, arrays: Sequence[Any], params: Params) -> bool:
+    """Return whether `arrays` are GPU floats that are pushed as their uncompressed sum, with no residual to add."""
     is_raw = params == RAW and key.encoder.residual is None and is_float(key.dtype)
     return is_raw and on_one_or_more_gpus(arrays) and (len(arrays) == 1 or all(map(can_compute, arrays)))
 
@@ -141,7 +171,10 @@ def _is_plain_sum(key: DistKey, arrays: Sequence[Any], params: Params) -> bool:
 def _classified(
     dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None
 ) -> tuple[list[_Gradient], dict[DistKey, KeyPush]]:
-    """Return the gradients that are to be encoded, and the pushes of the keys that have none."""
+    """Split dense values into the gradients to encode, and an `EmptyPush` for each `MachineSum` without workers.
+
+    The codec parameters are adjusted to a pseudo-gradient's `bits`, and to the number of workers in a `MachineSum`.
+    """
     empty: dict[DistKey, KeyPush] = {}
     gradients: list[_Gradient] = []
     for key, arrays in dense.items():
@@ -161,12 +194,17 @@ def _classified(
 
 
 def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None) -> Contribution | None:
-    """Give the keys the contribution that their call is, if any. Servers cannot do without an accumulating push."""
+    """Set each key's `contribution` to that of the call's pseudo-gradients, and return it, or None.
+
+    Keys with an `Exempt` value get None. So do all keys if a codec accumulates, because the servers cannot leave out
+    the push of such a codec.
+    """
     values = (arrays[0] for arrays in dense.values())
     pseudo_gradients = (value for value in values if isinstance(value, PseudoGradient | DevicePseudoGradient))
     contribution = next((value.contribution for value in pseudo_gradients), None)
     if contribution and policy and any(make_codec(params).accumulates for params in policy.all_params()):
         contribution = None
+
     for key, arrays in dense.items():
         key.contribution = None if isinstance(arrays[0], Exempt) else contribution
     if contribution is not None:
@@ -175,6 +213,10 @@ def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: Compressi
 
 
 def _discard(keys: Iterable[DistKey], norm: float) -> None:
+    """Clear the unsent error of `keys` after their push was left out of a round, and record that in `left_out`.
+
+    `norm` is the norm of the pseudo-gradient that was left out.
+    """
     for key in keys:
         key.encoder.forget_unsent()
         times = 1
@@ -184,7 +226,10 @@ def _discard(keys: Iterable[DistKey], norm: float) -> None:
 
 
 def _for_sum(params: Params, workers: int) -> Params:
-    """Scale the settings that are in units of one worker's gradient, so that a sum may send as much as its parts."""
+    """Return `params` with the `2bit` threshold or the `dgc` clip multiplied by `workers`.
+
+    These settings are in units of one worker's gradient, and a sum must be able to send as much as its parts would.
+    """
     if isinstance(params, TwoBitParams) and params.threshold != "auto":
         return structs.replace(params, threshold=params.threshold * workers)
     if isinstance(params, DgcParams):
@@ -196,7 +241,7 @@ def _for_sum(params: Params, workers: int) -> Params:
 
 
 def check_placement(policy: CompressionPolicy, keys: Iterable[DistKey]) -> None:
-    """Raise ConfigError if a setting would encode whole a key that lies on several servers, or cannot pull a key."""
+    """Raise ConfigError if `policy` would encode a key whole that is sharded across servers, or cannot pull a key."""
     for key in (key for key in keys if key.trainable and not key.template.row_sparse and is_float(key.dtype)):
         codec = policy.whole_codec(key.key, key.elements, key.dtype, key.chunk_elements)
         if codec is not None and len(key.servers) > 1:
@@ -204,11 +249,11 @@ def check_placement(policy: CompressionPolicy, keys: Iterable[DistKey]) -> None:
 
 
 def check_whole(pushes: Iterable[tuple[DistKey, Prepared]], limit: int) -> None:
-    """Raise ConfigError for a push of a whole key that lies on several servers, or that no message can carry.
+    """Raise ConfigError if a key is to be encoded whole, but is sharded across servers or too large for a message.
 
     Args:
-        pushes: keys and what they are to be encoded as.
-        limit: bytes of the largest payload that a message takes.
+        pushes: Each key with its prepared gradient.
+        limit: The largest payload that a message can carry, in bytes.
     """
     for key, prepared in pushes:
         codec = prepared.codec
@@ -228,6 +273,7 @@ def check_whole(pushes: Iterable[tuple[DistKey, Prepared]], limit: int) -> None:
 
 
 def _spread(key: DistKey, codec: Codec) -> ConfigError:
+    """Return the error for a key that is sharded across servers although `codec` encodes whole keys."""
     return ConfigError(
         f"compression {codec.params.type!r} encodes whole keys, but key {key.key!r} is already sharded across "
         f"{len(key.servers)} servers: call set_gradient_compression before init, or choose another codec for this key "

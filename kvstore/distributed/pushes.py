@@ -31,12 +31,13 @@ from kvstore.values.magnitude import Magnitude
 from kvstore.values.work import Work
 
 BATCH_BYTES = 4 << 20
-"""What the sending thread gets at once: large enough to fuse small keys, small enough to overlap.
+"""The bytes that are handed to the background thread at once.
 
-A compressed chunk counts with at least a third of its uncompressed size, which stands for the time to encode it.
+A batch is large enough to fuse small keys, and small enough to overlap encoding with sending. A compressed chunk counts
+with at least a third of its uncompressed size, which accounts for the time to encode it.
 """
 LONGEST_REASON = 500
-"""Characters of the reason for an aborted round that are sent with each chunk."""
+"""The maximum length in characters of the reason for an aborted round, which is sent with each chunk."""
 
 Produced: TypeAlias = tuple[Sequence[Part], int]
 """Parts that are ready to be sent, and the bytes that they count toward a batch."""
@@ -44,9 +45,12 @@ _NO_VALUES = np.empty(0)
 
 
 class KeyPush(ABC):
-    """The next round of a `key`, or of a bucket that begins with it, validated but not encoded yet.
+    """The next round's gradient of one key or one bucket, validated but not yet encoded.
 
-    It has so many `parts`, not counting pulls. `flat` has the values that it reads while it is encoded.
+    Attributes:
+        key: The key, or the first key of the bucket.
+        parts: The number of `Push` parts that `produce` yields. Pulls are not counted.
+        flat: The values that are read during encoding.
     """
 
     def __init__(self, key: DistKey, parts: int, flat: Any = _NO_VALUES) -> None:
@@ -59,11 +63,17 @@ class KeyPush(ABC):
 
     @abstractmethod
     def produce(self, destination: Any, priority: int, trace: Trace | None) -> Iterator[Produced]:
-        """Yield the pushes as they are encoded. `destination` is where this key's result goes, if it is pulled."""
+        """Encode the gradient, and yield its parts as they become ready, with the bytes that they add to a batch.
+
+        `destination` receives this key's result in a `pushpull`, and is None otherwise.
+        """
 
 
 class DensePush(KeyPush):
-    """A dense gradient, or the sum of the gradients of so many `workers` of one machine."""
+    """The push of one dense key's gradient, or of the summed gradients of several `workers` of one machine.
+
+    `chunk_norms`, `work` and `bits` are those of a `PseudoGradient`, and are sent with the chunks.
+    """
 
     def __init__(
         self,
@@ -75,8 +85,11 @@ class DensePush(KeyPush):
         bits: int | None = None,
     ) -> None:
         flat = prepared.flat
-        if prepared.done is not None and is_cupy(flat):  # its sample is fingerprinted, which needs no more launches
+
+        # For a gradient that was encoded on its GPU, the sample is fingerprinted, which needs no more kernel launches.
+        if prepared.done is not None and is_cupy(flat):
             flat = prepared.done.samples[0] if prepared.done.samples else _NO_VALUES
+
         super().__init__(key, prepared.parts, flat)
         self.prepared = prepared
         self._workers = workers
@@ -85,6 +98,10 @@ class DensePush(KeyPush):
         self._bits = bits
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
+        """Encode the gradient chunk by chunk, and yield each chunk's `Push`, followed by its pulls in a `pushpull`.
+
+        This also updates the key's statistics and the trace.
+        """
         key = self.key
         prepared = self.prepared
         if prepared.done is not None:
@@ -111,17 +128,21 @@ class DensePush(KeyPush):
             push = self._part(chunk, priority)
             key.receiver.note_push(push.server, push.entry, push.frame)
             parts: list[Part] = [push]
-            if destination is not None:  # a chunk's result can arrive while later chunks are still being encoded
+
+            # A chunk's result can arrive while later chunks are still being encoded.
+            if destination is not None:
                 parts += [destination.pull(chunk.index + index, priority) for index in range(push.stands_for)]
             yield parts, max(size, chunk.raw_nbytes // 3)
             started = time.perf_counter()
+
         if destination is not None:
             key.pulled_round = self.round
 
     def _part(self, chunk: EncodedChunk, priority: int) -> Push:
+        """Wrap an encoded chunk in a `Push` with its message entry, addressed to the chunk's server."""
         key = self.key
         norms = self._chunk_norms if chunk.whole else self._chunk_norms[chunk.index : chunk.index + 1]
-        entry = PushEntry(  # keywords would take several times as long
+        entry = PushEntry(  # Keyword arguments would take several times as long.
             key.key,
             chunk.index,
             self.round,
@@ -141,19 +162,26 @@ class DensePush(KeyPush):
 
 
 class BucketPush(KeyPush):
-    """A bucket whose gradients are copied into one array, and encoded in one pass: uncompressed or with `2bit`."""
+    """The push of a bucket, whose gradients are concatenated and encoded in one pass: uncompressed or with `2bit`."""
 
     def __init__(self, bucket: Bucket, prepared: PreparedBucket) -> None:
         super().__init__(bucket.keys[0], parts=1)
-        self.pulled = bucket  # it follows all gradients that are not copied, so its `out` may overlap any of them
+
+        # This push follows all gradients that are not copied, so its `out` may overlap any of them.
+        self.pulled = bucket
+
         self.prepared = prepared
         self._bucket = bucket
 
     @classmethod
     def of(cls, bucket: Bucket, flats: Sequence[NDArray]) -> BucketPush | None:
-        """Copy and check the gradients of a bucket. Return None if its keys have to be encoded one by one."""
+        """Concatenate and validate a bucket's gradients, and return their push.
+
+        Return None if the keys have to be encoded one by one, for example because of their codec or different `terms`.
+        """
         if not bucket.encoder.is_supported:
             return None
+
         terms = bucket.keys[0].terms
         rounds = [key.round + 1 for key in bucket.keys if key.terms is terms]
         flat = flats[0].copy() if len(flats) == 1 else np.concatenate(flats)
@@ -161,11 +189,12 @@ class BucketPush(KeyPush):
         return None if prepared is None else cls(bucket, prepared)
 
     def produce(self, destination: Any, priority: int, trace: Trace | None) -> Iterator[Produced]:
+        """Encode the whole bucket, update its keys' statistics, and yield a single `Push`."""
         bucket = self._bucket
         started = time.perf_counter()
         payload = bucket.encoder.encode(self.prepared)
         seconds_per_key = (time.perf_counter() - started) / len(bucket.keys)
-        if trace is not None:  # each key is then a bucket of its own
+        if trace is not None:  # With a trace, each key is a bucket of its own.
             trace.add(ENCODE, self.key.key, self.round, started)
 
         for key, size in zip(bucket.keys, payload.sizes, strict=True):
@@ -182,6 +211,8 @@ class BucketPush(KeyPush):
             pushed = PushBucket(bucket.names, list(self.prepared.rounds), payload.sizes, payload.thresholds)
             entry = PushEntry(self.key.key, 0, self.round, payload.codec, terms=self.key.terms, bucket=pushed)
         push = Push(bucket.server, entry, frame_of(payload.data), priority, keys=len(bucket.keys))
+
+        # A lossless pull of a single key may build on that key's part of the payload.
         if bucket.is_pulled_by_key():
             for key, own in zip(bucket.keys, entry.split(push.frame), strict=True):
                 key.receiver.note_push(bucket.server, *own)
@@ -189,7 +220,10 @@ class BucketPush(KeyPush):
 
 
 class EmptyPush(KeyPush):
-    """The push of a worker whose gradient is part of another worker's `MachineSum`. `momentum` is the codec's."""
+    """The push of a worker whose gradient is part of another worker's `MachineSum`. It has no payload.
+
+    `momentum` is the momentum factor of the key's codec.
+    """
 
     def __init__(self, key: DistKey, value: MachineSum, momentum: float) -> None:
         super().__init__(key, len(key.chunks))
@@ -197,16 +231,18 @@ class EmptyPush(KeyPush):
         self._momentum = momentum
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
+        """Hand the key's residual to the caller, and yield an empty `Push` with `workers=0` for each chunk."""
         key = self.key
         self._hand_over_residual()
         entries = [PushEntry(key.key, chunk, self.round, "none", workers=0, terms=key.terms) for chunk in key.chunks]
         yield [Push(key.server(entry.chunk), entry, b"", priority) for entry in entries], 0
 
     def _hand_over_residual(self) -> None:
-        """Move the key's error feedback to the caller, since no push of this worker would send it."""
+        """Move the encoder's residual and momentum to the `MachineSum`, since no push of this worker would send them."""
         state = self.key.encoder.state()
         self.key.encoder.reset()
-        # The momentum would have added m + m² + ... times itself to later pushes.
+
+        # With factor m, the momentum would have added m + m^2 + ... times itself to later pushes.
         factors = {"residual": 1.0, "momentum": self._momentum / (1 - self._momentum)}
         unsent = [state[name] * factor for name, factor in factors.items() if name in state]
         if unsent:
@@ -214,7 +250,7 @@ class EmptyPush(KeyPush):
 
 
 class WithheldPush(KeyPush):
-    """The push of a `Contribution` that is not finite: its chunks have `error` in place of a payload."""
+    """The push of a `Contribution` that is not finite. Each chunk carries `error` in place of a payload."""
 
     def __init__(self, key: DistKey, error: NonFiniteError) -> None:
         super().__init__(key, len(key.chunks))
@@ -225,7 +261,10 @@ class WithheldPush(KeyPush):
 
 
 def _each_holding(lock: threading.Lock, chunks: Iterator[EncodedChunk]) -> Iterator[EncodedChunk]:
-    """Encode each chunk while holding `lock`. It is free in between, so that the other thread never waits for long."""
+    """Yield the chunks, holding `lock` while each one is encoded.
+
+    The lock is free in between, so that the background thread never waits for long.
+    """
     while True:
         with lock:
             chunk = next(chunks, None)
@@ -235,7 +274,10 @@ def _each_holding(lock: threading.Lock, chunks: Iterator[EncodedChunk]) -> Itera
 
 
 def frame_of(data: Any) -> Frame:
-    """Return a payload's bytes as a frame. A short one is copied, since the garbage collector would track a view."""
+    """Return a payload as a frame: a memoryview if it is long, and a copy in `bytes` if it is short.
+
+    Short payloads are copied because the garbage collector would track a view.
+    """
     view = memoryview(data)
     return view if view.nbytes > LARGEST_MEAN else view.tobytes()
 
@@ -247,11 +289,11 @@ def push_parts(
     trace: Trace | None = None,
     starts_small: bool = False,
 ) -> Iterator[list[Part]]:
-    """Encode gradients, and request the new values where `destinations` are given; yields batches of parts.
+    """Encode `pushes`, and yield their parts in batches of about `BATCH_BYTES`, with the pulls of `destinations`.
 
-    The keys must have counted the round. If a codec fails, the chunks that it encoded before are still sent, because
-    residuals and the state of codecs count them as sent. With `starts_small`, batches double up to their full size, so
-    that the link does not wait for the first.
+    The keys' round numbers must already have advanced. If a codec fails, the chunks that it encoded before are still
+    yielded, because residuals and codec state count them as sent. With `starts_small`, batches double up to their full
+    size, so that the link does not wait long for the first.
     """
     unsent: dict[object, Target] = (
         {destination.key: destination for destination in destinations} if destinations else {}
@@ -259,6 +301,7 @@ def push_parts(
     batch: list[Part] = []
     batch_bytes = 0
     limit = BATCH_BYTES // 4 if starts_small else BATCH_BYTES
+
     try:
         for push in pushes:
             destination = unsent.pop(push.pulled, None)
@@ -270,26 +313,30 @@ def push_parts(
                     batch = []
                     batch_bytes = 0
                     limit = min(2 * limit, BATCH_BYTES)
-            if destination is not None and not isinstance(push, DensePush):  # that pulls each chunk after its push
+
+            # A `DensePush` has already pulled each chunk after its push.
+            if destination is not None and not isinstance(push, DensePush):
                 batch += pull_parts([destination], priority)
-    except GeneratorExit:  # the consumer of the batches has failed
+    except GeneratorExit:  # The consumer of the batches has failed.
         raise
     except BaseException:
         yield batch
         raise
+
     yield [*batch, *pull_parts([*unsent.values()], priority)] if unsent else batch
 
 
 def refusals(
     keys: Iterable[DistKey], priority: int, error: KVStoreError, magnitude: Magnitude | None = None
 ) -> list[Push]:
-    """Return parts that give the servers the reason why the last counted round of `keys` is not pushed.
+    """Return an empty `Push` for each chunk of `keys`, which carries `error` as the reason for not pushing.
 
-    Servers ignore them for chunks that were pushed before. They abort the round, unless a non-finite `magnitude` lets
-    it complete without this worker.
+    The parts belong to each key's last counted round. Servers ignore them for chunks that were already pushed. They
+    abort the round, unless a non-finite `magnitude` lets it complete without this worker.
     """
     name, text, facts = to_wire(error)
     failure = Failure(name, text[:LONGEST_REASON], facts)
+
     parts = []
     for key in keys:
         for chunk in key.chunks:
@@ -299,6 +346,7 @@ def refusals(
 
 
 def _magnitude_of(key: DistKey) -> Magnitude | None:
+    """Return the magnitude of the contribution that the key's push belongs to, or None if there is none."""
     if key.contribution is None:
         return None
     return key.contribution.magnitude
