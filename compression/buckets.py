@@ -1,11 +1,12 @@
 """Keeps a codec's buckets whole, although keys are encoded chunk by chunk.
 
-A bucket is a run of elements of the flat key that share a scale or a rotation (`Codec.bucket_elements`). Where a chunk
-would end inside one, the key is pushed as a single payload, as with a codec whose unit is the key. Pulls have no such
-form, so they are refused.
+A bucket is a run of elements of the flat key that share a scale or a rotation (`Codec.bucket_elements`). If a chunk
+would end inside a bucket, the key is pushed as a single payload, as with a codec whose unit is the key. Pulls are
+always sent in chunks, so such a setting is refused for pulls.
 
-A built-in default size is the exception, because a job must not be refused for a size that nobody chose. It divides the
-default chunks. With another `chunk_elements`, the last bucket of each chunk is shorter, and a warning says so.
+A built-in codec's default bucket size is the exception, because a job must not be refused for a size that the user did
+not choose. That size divides the default chunks. With another `chunk_elements`, the last bucket of each chunk is
+shorter, and a warning is logged.
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ log = logging.getLogger("kvstore")
 
 
 def is_encoded_whole(codec: Codec, elements: int, length: int) -> bool:
-    """Return whether a key of so many `elements`, in chunks of this `length`, is encoded as one payload."""
+    """Return whether `codec` encodes a key as one payload instead of chunk by chunk.
+
+    That is so if the codec's unit is the key, or if the chunks would cut its buckets. A built-in codec's default
+    buckets may be cut, with a warning. `elements` is the size of the key, and `length` the size of its chunks.
+    """
     if codec.unit == "key":
         return True
     if elements <= length or length % codec.bucket_elements == 0:
@@ -32,9 +37,13 @@ def is_encoded_whole(codec: Codec, elements: int, length: int) -> bool:
 
 @cache
 def _gives_way(codec: Codec) -> bool:
-    """Return whether chunks may cut this codec's buckets, and if so, warn of it once."""
+    """Return whether chunks may cut this codec's buckets, and if so, log a warning once per codec.
+
+    Only a built-in codec with its default bucket size allows that.
+    """
     if not is_built_in(codec.params) or codec.bucket_elements != codec_named(codec.params.type).bucket_elements:
         return False
+
     log.warning(
         "compression: chunk_elements is no multiple of %d, the default %s of %s, so each chunk ends with a shorter "
         "one. Set KVSTORE_CHUNK_ELEMENTS to a multiple of it",
@@ -46,7 +55,7 @@ def _gives_way(codec: Codec) -> bool:
 
 
 def check_pulls(codec: Codec, key: Key, elements: int, chunk_elements: int) -> None:
-    """Raise ParameterError if this key's chunks, in which values are pulled, would cut the buckets of `codec`."""
+    """Raise ParameterError if the chunks in which a key is pulled would cut the buckets of the pull codec."""
     length = chunk_length(elements, chunk_elements)
     if codec.unit == "chunk" and is_encoded_whole(codec, elements, length):
         allowed = f"a divisor of {length} for pulls, because key {key!r} is pulled in chunks of that many elements"
@@ -56,7 +65,10 @@ def check_pulls(codec: Codec, key: Key, elements: int, chunk_elements: int) -> N
 
 
 def whole_reason(codec: Codec) -> str:
-    """Return what a message about a key that is encoded whole adds if the buckets are the cause."""
+    """Return a sentence for error messages that explains why a key is encoded whole, and how to avoid that.
+
+    The text begins with ". ", so that it can be appended. It is empty if the codec always encodes whole keys.
+    """
     if codec.unit == "key":
         return ""
     name = _parameter(codec)
@@ -68,4 +80,5 @@ def whole_reason(codec: Codec) -> str:
 
 
 def _parameter(codec: Codec) -> str:
+    """Return the name of the codec's parameter that sets its bucket size: "block" or "bucket_size"."""
     return "block" if "block" in codec.params.__struct_fields__ else "bucket_size"

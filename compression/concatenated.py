@@ -1,13 +1,13 @@
-"""Encodes and sums a *bucket* of small float32 keys in one pass, with the bits that `encoder` gives for each key.
+"""Encodes and sums a *bucket* of small float32 keys in one pass. The result is bit-identical to encoding key by key.
 
     bucket = BucketEncoder(encoders, params)
     prepared = bucket.prepare(np.concatenate(gradients), rounds)    # None: encode key by key instead
     payload = bucket.encode(prepared)
     total = sum_payloads([payload, ...], elements)                  # on a server, after `is_valid`
 
-This covers the codecs whose work on a small key is less than the calls around it: none at all, and `2bit`. A bucket
-keeps nothing between pushes. Residuals and statistics stay in each key's `KeyEncoder`, so a key may be in another
-bucket, or alone, at its next push.
+This covers uncompressed and `2bit` pushes, where the Python calls around a small key cost more than its encoding. A
+bucket keeps no state between pushes. Residuals and statistics stay in each key's `KeyEncoder`, so a key may be in
+another bucket, or alone, at its next push.
 """
 
 from __future__ import annotations
@@ -40,13 +40,14 @@ _WIRE_FLOAT32 = np.dtype("<f4")
 
 
 class BucketPayload(msgspec.Struct, frozen=True, gc=False):
-    """The pushes of a bucket's keys.
+    """The encoded gradients of all keys of a bucket, in one buffer.
 
     Attributes:
         codec: "none" or "2bit".
-        data: the keys' ordinary payloads, one after the other. A uint8 array when made; any bytes-like when received.
-        sizes: the bytes of each key's payload.
-        thresholds: for "2bit", that of each key's payload; empty for "none".
+        data: The keys' ordinary payloads, concatenated. A uint8 array at the sender, and any bytes-like object at the
+            receiver.
+        sizes: The size of each key's payload, in bytes.
+        thresholds: For "2bit", the threshold of each key's payload. Empty for "none".
     """
 
     codec: str
@@ -56,13 +57,14 @@ class BucketPayload(msgspec.Struct, frozen=True, gc=False):
 
 
 class PreparedBucket(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """Gradients that `BucketEncoder.prepare` found fit to be encoded together.
+    """A bucket's gradients that `BucketEncoder.prepare` has validated, ready to be encoded together.
 
     Attributes:
-        flat: the keys' gradients, one after the other.
-        rounds: the number of each key's push.
-        distinct_rounds: the same numbers without repeats. There is usually only one.
-        bound: no element of any key's gradient + residual is larger; 0 if the keys have no residuals.
+        bucket: The encoder that validated them.
+        flat: The keys' gradients, concatenated.
+        rounds: The round number of each key's push.
+        distinct_rounds: The same numbers without repeats. There is usually only one.
+        bound: An upper bound on |gradient + residual| over all keys, or 0 if the keys have no residuals.
     """
 
     bucket: BucketEncoder
@@ -72,7 +74,7 @@ class PreparedBucket(msgspec.Struct, frozen=True, eq=False, gc=False):
     bound: float
 
     def watched(self) -> Iterable[Prepared]:
-        """Return the single keys' pushes for `SentWatch.look`; none in the rounds that it ignores."""
+        """Return a `Prepared` for each key, for `SentWatch.look`. Return none if it ignores all of these rounds."""
         if not any(map(is_watched, self.distinct_rounds)):
             return ()
         codec = self.bucket.codec
@@ -83,7 +85,7 @@ class PreparedBucket(msgspec.Struct, frozen=True, eq=False, gc=False):
         ]
 
     def gradients(self) -> list[NDArray[np.float32]]:
-        """Return each key's part of `flat`."""
+        """Return each key's gradient as a view of `flat`."""
         flat = self.flat
         elements = self.bucket.elements
         return [flat[stop - n : stop] for n, stop in zip(elements, accumulate(elements), strict=True)]
@@ -96,16 +98,19 @@ def is_compressed(encoder: KeyEncoder, params: Params) -> bool:
 
 
 class BucketEncoder:
-    """Does the work of several keys' encoders in one pass. Not for use by several threads at once.
+    """Encodes the gradients of several small keys in one pass, and updates their `KeyEncoder`s. Not thread-safe.
 
     Args:
-        encoders: at least one. Their keys have one chunk each, the same dtype, and the same `is_compressed`.
-        params: those of all the keys.
+        encoders: The encoders of at least one key. The keys have one chunk each, the same dtype, and the same
+            `is_compressed`.
+        params: The compression parameters, which all keys share.
 
     Attributes:
-        elements: the size of each key.
-        codec: the codec of the keys with more than one element, even if it declines them; None if there is none.
-        two_bit: that codec, if it is `2bit`. Otherwise the keys are sent uncompressed, or not as a bucket.
+        elements: The number of elements of each key.
+        codec: The codec of the keys with more than one element, even if it declines to compress them. None if there is
+            no codec.
+        two_bit: That codec, if it is `2bit`. Otherwise the keys are sent uncompressed, or not as a bucket.
+        is_supported: Whether the dtype and the parameters allow encoding as a bucket. If not, `prepare` returns None.
     """
 
     def __init__(self, encoders: Sequence[KeyEncoder], params: Params) -> None:
@@ -113,7 +118,7 @@ class BucketEncoder:
         self.elements = [encoder.n for encoder in encoders]
         self._shape = (sum(self.elements),)
 
-        # Single numbers have neither a codec nor momentum.
+        # Keys with a single element have neither a codec nor momentum.
         has_arrays = max(self.elements) > 1
         self.codec = make_codec(params) if has_arrays and params.type != _RAW else None
         self.two_bit = self.codec if type(self.codec) is TwoBit else None
@@ -128,7 +133,7 @@ class BucketEncoder:
         self._sizes = _payload_sizes(_RAW if self.two_bit is None else _TWO_BIT, self.elements)
 
     def _supports(self, codec: Codec) -> bool:
-        """Return whether the codec is `2bit` with error feedback, or else sends these keys exactly as they are."""
+        """Return whether the codec is `2bit` with error feedback, or sends these keys uncompressed and unchanged."""
         if codec is self.two_bit:
             return feedback_enabled(codec)
         changes_values = feedback_enabled(codec) or codec.largest_norm != math.inf
@@ -136,14 +141,15 @@ class BucketEncoder:
         return is_plain and not is_compressed(self.encoders[0], codec.params)
 
     def prepare(self, flat: NDArray[Any], rounds: Sequence[int]) -> PreparedBucket | None:
-        """Check the keys' gradients and state. Changes nothing.
+        """Validate the keys' gradients and state for `encode`, without changing anything.
 
         Args:
-            flat: the gradients, one after the other, in an array that the bucket may keep and send.
-            rounds: the number of each key's push, the first being 1.
+            flat: The concatenated gradients, in an array that the bucket may keep and send.
+            rounds: The round number of each key's push, counted from 1.
 
         Returns:
-            None if these pushes need `KeyEncoder.prepare`, which also raises the errors for wrong values.
+            The validated gradients, or None if each key must go through `KeyEncoder.prepare` instead, as during warm-up
+            or with NaN. That method also raises the errors for invalid values.
         """
         if not self.is_supported or type(flat) is not np.ndarray:
             return None
@@ -152,16 +158,20 @@ class BucketEncoder:
         if self._warmup_rounds and min(self._training_rounds(rounds)) <= self._warmup_rounds:
             return None
 
-        # One bound serves all keys. If it is too loose to rule out an overflow, their own encoders renew it.
+        # One bound serves all keys. If it is too loose to rule out an overflow, the keys' own encoders recompute it.
         bound = self._residual_bound()
         if self.codec is not None:
             bound += kernels_for("dense", flat).max_abs(flat)
-        if not bound <= FLOAT32_MAX:  # also for NaN
+        if not bound <= FLOAT32_MAX:  # This is also true for NaN.
             return None
         return PreparedBucket(self, flat, rounds, set(rounds), 0.0 if self.two_bit is None else bound)
 
     def _residual_bound(self) -> float:
-        """Return a bound on the elements of all residuals; infinity if a key has state that a bucket cannot handle."""
+        """Return an upper bound on the magnitude of all keys' residuals.
+
+        Return infinity if a key has state that a bucket cannot handle: codec state, momentum, a residual on a device,
+        or any residual if the codec is not `2bit`.
+        """
         usable = None if self.two_bit is None else np.ndarray
         bound = 0.0
         for encoder in self.encoders:
@@ -174,14 +184,14 @@ class BucketEncoder:
         return bound
 
     def _training_rounds(self, rounds: Sequence[int]) -> list[int]:
-        """Return the number of each key's push in the whole training, which may have begun before a checkpoint."""
+        """Return each key's round number in the whole training, including the rounds before a loaded checkpoint."""
         return [encoder.earlier + round for encoder, round in zip(self.encoders, rounds, strict=True)]
 
     def encode(self, prepared: PreparedBucket) -> BucketPayload:
-        """Encode all keys, and update their encoders as `KeyEncoder.encode_single` does.
+        """Encode all keys into one payload, and update their residuals and statistics as `KeyEncoder` would.
 
         Args:
-            prepared: from `prepare` of this bucket, with no other push of its keys in between.
+            prepared: The result of this bucket's `prepare`. None of its keys may have been pushed since.
         """
         if self.two_bit is None:
             data = np.ascontiguousarray(prepared.flat, _WIRE_FLOAT32).view(np.uint8)
@@ -196,6 +206,7 @@ class BucketEncoder:
         return payload
 
     def _quantise(self, prepared: PreparedBucket, codec: TwoBit) -> BucketPayload:
+        """Return the 2-bit payload of all keys, and update their residuals in place. Missing residuals start at 0."""
         residuals = []
         for encoder in self.encoders:
             if encoder.residual is None:
@@ -203,6 +214,7 @@ class BucketEncoder:
             encoder.bound = prepared.bound
             residuals.append(encoder.residual)
 
+        # A threshold of 0 makes the kernel choose each key's threshold, for which it needs the round numbers.
         fixed = 0.0 if codec.params.threshold == "auto" else codec.params.threshold
         rounds = () if fixed else self._training_rounds(prepared.rounds)
         kernels = kernels_for("concatenated", prepared.flat)
@@ -213,50 +225,61 @@ class BucketEncoder:
 def count_shares(
     payload: BucketPayload, elements: Sequence[int], rounds: Sequence[int], statistics: Iterable[SentShare]
 ) -> None:
-    """Tell each key's `statistics` how much of the key a valid payload sends, if they sample the key's round."""
+    """Record in each key's `statistics` the fraction of its elements that a valid payload sends.
+
+    Keys whose round is not sampled (`is_counted`) are skipped. An uncompressed key counts as fully sent.
+    """
     if not any(map(is_counted, set(rounds))):
         return
+
     shares = [1.0] * len(elements)
     if payload.codec == _TWO_BIT:
         shares = shares_of_codes(np.frombuffer(payload.data, np.uint8), payload.sizes, elements)
+
     for sent, n, share, round in zip(statistics, elements, shares, rounds, strict=True):
         if is_counted(round) and n:
             sent.count_share(n, share, round)
 
 
 def joined_payload(codec: str, frames: Sequence[Any], metas: Sequence[Mapping[str, Any]]) -> BucketPayload:
-    """Return the received payloads of single keys as that of a bucket. It still has to pass `is_valid`."""
+    """Concatenate the received payloads of single keys into a `BucketPayload`, which must still pass `is_valid`."""
     thresholds = [meta.get("threshold", math.nan) for meta in metas] if codec == _TWO_BIT else []
     return BucketPayload(codec, b"".join(frames), [memoryview(frame).nbytes for frame in frames], thresholds)
 
 
 def _payload_sizes(codec: str, elements: Sequence[int]) -> list[int]:
-    """Return the bytes of each key's payload."""
+    """Return the size in bytes of each key's payload with the codec "none" (float32) or "2bit"."""
     if codec == _RAW:
         return [4 * n for n in elements]
-    return [(n + 15) // 16 * 4 for n in elements]  # `packed_size`, without a call for each key
+    return [(n + 15) // 16 * 4 for n in elements]  # This inlines `packed_size`, to save a call for each key.
 
 
 def is_valid(payload: BucketPayload, elements: Sequence[int]) -> bool:
-    """Return whether a received payload is one of float32 keys of these sizes, so that `sum_payloads` cannot fail."""
+    """Return whether a received payload is well formed for float32 keys of these sizes.
+
+    This checks the codec's name, the sizes and the thresholds, so that `sum_payloads` cannot fail.
+    """
     if payload.codec not in (_RAW, _TWO_BIT) or payload.sizes != _payload_sizes(payload.codec, elements):
         return False
     if len(payload.thresholds) != (len(elements) if payload.codec == _TWO_BIT else 0):
         return False
+
     try:
         data = memoryview(payload.data)
         in_range = all(SMALLEST <= threshold <= FLOAT32_MAX for threshold in set(payload.thresholds))
-    except TypeError:  # the data is not bytes, or a threshold is not a number
+    except TypeError:  # The data is not bytes, or a threshold is not a number.
         return False
     return in_range and data.c_contiguous and data.nbytes == sum(payload.sizes)
 
 
 def sum_payloads(payloads: Sequence[BucketPayload], elements: Sequence[int]) -> NDArray[np.float32]:
-    """Return the keys' sums, one after the other, in a new array. Each has the bits of a sum of single pushes.
+    """Decode and sum the workers' payloads of one bucket. Return the keys' sums, concatenated in a new array.
+
+    The result is bit-identical to summing key by key.
 
     Args:
-        payloads: at least one, in rank order. They are valid and have the same codec.
-        elements: the size of each key.
+        payloads: At least one payload, in rank order. All have passed `is_valid`, and have the same codec.
+        elements: The number of elements of each key.
     """
     total: NDArray[np.float32]
     if payloads[0].codec == _TWO_BIT:

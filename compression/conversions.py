@@ -23,13 +23,13 @@ def as_float32(x: Array) -> Array:
 
 @cache
 def largest(dtype: np.dtype[Any]) -> float:
-    """The largest finite value of a floating point type."""
+    """Return the largest finite value of a floating-point dtype, including bfloat16."""
     finfo: Any = ml_dtypes.finfo
     return float(finfo(dtype).max)
 
 
 def saturated(x: Array, dtype: np.dtype[Any]) -> Array:
-    """Convert x to a type that may be narrower, so that finite values stay finite."""
+    """Return a copy of `x` in `dtype`, with finite values clamped to its range. NaN and infinity are kept."""
     if dtype.itemsize < x.dtype.itemsize:
         most = largest(dtype)
         x = np.where(np.isfinite(x), x.clip(-most, most), x)
@@ -51,10 +51,11 @@ def is_cupy(value: object) -> bool:
 
 
 def on_host(value: Any) -> Array:
-    """Return an array or a number as an array in host memory. A PyTorch tensor becomes float32.
+    """Return an array, tensor or number as a NumPy array in host memory. A PyTorch tensor becomes float32.
 
     A CuPy array is copied on the current stream of its own device, and so after the work that writes it. CuPy's `get`,
-    `asnumpy`, `tolist` and `float` take the stream of the current device, so use them only if that is the array's.
+    `asnumpy`, `tolist` and `float` use the stream of the current device, so call them only if that is the array's
+    device.
     """
     if type(value) is np.ndarray:
         return value
@@ -67,16 +68,16 @@ def on_host(value: Any) -> Array:
 
 
 def moved_to(like: Array, array: Array) -> Array:
-    """Return the array in the memory in which `like` lies: that of the host, or of a CUDA device."""
+    """Return `array` on the device of `like`, the host or a CUDA device. It is not copied if it is already there."""
     if isinstance(like, np.ndarray):
         return on_host(array)
-    from kvstore.compression.kernels.cuda.device import moved  # `like` proves that CuPy is loaded
+    from kvstore.compression.kernels.cuda.device import moved  # `like` is a CuPy array, so CuPy is installed.
 
     return moved(array if type(array) is type(like) else on_host(array), like.device.id)
 
 
 def empty_bytes(n: int, like: Array) -> Array:
-    """A new array of n bytes where `like` lies."""
+    """Return an uninitialized uint8 array of `n` elements on the device of `like`."""
     if isinstance(like, np.ndarray):
         return np.empty(n, np.uint8)
     with like.device:
@@ -84,6 +85,6 @@ def empty_bytes(n: int, like: Array) -> Array:
 
 
 def norm(x: Array, step: int) -> float:
-    """The l2 norm of a flat array, summed as float64, `step` elements at a time."""
+    """Return the L2 norm of a flat array. Squares are summed in float64, `step` elements at a time."""
     squares = (float(np.square(x[start : start + step], dtype=np.float64).sum()) for start in range(0, x.size, step))
     return math.sqrt(sum(squares))

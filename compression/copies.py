@@ -1,8 +1,8 @@
-"""Copies of one array in several processes, kept equal bit for bit by encoded differences.
+"""Keeps the copies of one array in several processes bit-identical, by sending encoded differences.
 
-The owner of the array keeps a copy too. It encodes the difference between the array and that copy, and every process,
-the owner included, adds the decoded difference by `add_difference`. So the owner knows exactly what the others hold,
-and whatever an encoding leaves out is part of the next difference.
+The owner of the array keeps a copy too. It encodes the difference between the array and that copy. Every process,
+including the owner, then adds the decoded difference with `add_difference`. So the owner knows exactly which values the
+others hold, and the compression error becomes part of the next difference.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.plugins import checked
 
 WIDE = (np.float32, np.float64)
-"""Copies of these types are added to directly; narrower ones are converted to float32 and back."""
+"""The dtypes of copies to which a difference is added directly. Narrower copies are converted to float32 and back."""
 
 
 class Difference(NamedTuple):
-    """What was added to one chunk of a copy."""
+    """An encoded difference that was added to one chunk of a copy, with the codec's name and the chunk's context."""
 
     codec: str
     payload: Payload
@@ -31,9 +31,10 @@ class Difference(NamedTuple):
 
 
 class LazyDifference:
-    """`first - second` of two contiguous NumPy arrays, as a value to push that is never held in memory as a whole.
+    """The difference `first - second` of two contiguous NumPy arrays, computed only when it is sliced.
 
-    An encoder slices it chunk by chunk, as a flat array. To all other code it is an array by `__array__`.
+    An encoder slices it chunk by chunk as a flat array, so a push never holds the whole difference in memory. Other
+    code can convert it to an array of the original shape through `__array__`.
     """
 
     def __init__(self, first: Array, second: Array) -> None:
@@ -44,9 +45,11 @@ class LazyDifference:
         self._second = second.reshape(-1)
 
     def __getitem__(self, part: slice) -> Array:
+        """Compute a slice of the flattened difference, in the arrays' dtype."""
         return kernels_for("outer", self._first).subtract(self._first[part], self._second[part])
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
+        """Compute the whole difference, in the arrays' shape."""
         return np.asarray(self[:], dtype).reshape(self.shape)
 
     def evaluate(self) -> tuple[Array, float]:
@@ -56,46 +59,48 @@ class LazyDifference:
 
     @cached_property
     def norm(self) -> float:
-        """The l2 norm, up to rounding. It is infinite if squares overflow float32."""
+        """The L2 norm of the difference, up to rounding. It is infinite if a square overflows float32."""
         return math.sqrt(kernels_for("outer", self._first).squared_distance(self._first, self._second))
 
 
 def copy_past_caches(source: Array, target: Array) -> None:
-    """Copy a host array into another that will not be read soon; a large one bypasses the caches."""
+    """Copy a host array into a `target` that will not be read soon. A large copy bypasses the CPU's caches."""
     kernels_for("outer", target).copy(source, target)
 
 
 def encode_difference(difference: Array | LazyDifference, codec: Codec, ctx: Context) -> Payload | None:
-    """Encode what copies lack, or return None: the array then has to travel raw.
+    """Encode the difference between a chunk and its copies. Return None if the chunk must be sent uncompressed.
 
-    None is returned if the difference is not finite, if it exceeds the range of the codec or of the copies, or if its
-    encoding is not smaller than the array.
+    That is so if the difference has a single element, is not finite, or exceeds the range of the codec or of the
+    copies' dtype, and if the payload is not smaller than the uncompressed chunk.
 
     Args:
-        difference: 1-d, `ctx.n` elements, float32 or float64.
-        ctx: `dtype` is that of the copies.
+        difference: A 1-d float32 or float64 array of `ctx.n` elements.
+        ctx: The chunk's context, whose `dtype` is the dtype of the copies.
     """
     if isinstance(difference, LazyDifference):
         x, magnitude = difference.evaluate()
     else:
         x = as_float32(difference)
         magnitude = kernels_for("dense", x).max_abs(x)
-    in_range = magnitude <= min(codec.largest, largest(ctx.dtype))  # False for NaN
+
+    in_range = magnitude <= min(codec.largest, largest(ctx.dtype))  # This is False for NaN.
     if ctx.n < 2 or not in_range:
         return None
+
     payload = checked(codec, codec.encode(x, None, ctx)[0], ctx)
     return payload if payload.nbytes < ctx.n * ctx.dtype.itemsize else None
 
 
 def add_difference(copy: Array, codec: Codec, payload: Payload, ctx: Context, from_zero: bool = False) -> None:
-    """copy += the decoded difference, in place.
+    """Decode a difference and add it to `copy` in place.
 
     Args:
-        copy: 1-d, `ctx.n` elements of any floating point type.
-        from_zero: the payload is the difference to zeros, whatever the copy holds.
+        copy: A 1-d array of `ctx.n` elements of any floating-point dtype. A narrow dtype is added to in float32.
+        from_zero: Overwrite `copy` instead, because the payload encodes a difference from zeros.
 
     Raises:
-        PayloadError: the bytes break the codec's format; the copy is unchanged.
+        PayloadError: The bytes violate the codec's format. The copy is unchanged.
     """
     opened = codec.open(payload, ctx)
     wide: np.ndarray[Any, Any] = copy if copy.dtype in WIDE else kernels_for("outer", copy).widen(copy)

@@ -1,21 +1,24 @@
-"""Encodes one key's gradients chunk after chunk at one worker: checks, error feedback, fallbacks to raw.
+"""Encodes one key's gradients at one worker, chunk by chunk, with validation and error feedback.
 
     prepared = [encoder.prepare(gradient, params, round) for ...]   # all keys of a call: changes nothing
     for push in prepared:
         for chunk in push.encoder.encode(push):                     # chunk i+1 is encoded while i is on the wire
             send(chunk)
 
-A chunk travels raw, as gradient + residual in the key's dtype, and its residual becomes zero, where the policy
-says so (`none`, small keys), where the key is a single number, during the warm-up rounds, where the encoding would not
-be smaller than raw, and where it holds NaN or infinity under `on_nonfinite='propagate'`. A single number may be a loss
-or a counter: it has no momentum either, so that its sums are exact. In a store, a chunk is also sent uncompressed if
-its codec raises: to abort the round would cost all ranks their residuals.
+Some chunks are sent uncompressed, as gradient + residual in the key's dtype, and their residual becomes zero:
+
+- The policy says so (`none`, small keys), or the key is in its warm-up rounds.
+- The key has a single element. It may be a loss or a counter, so it has no momentum either, and its sums are exact.
+- The payload would not be smaller than the uncompressed chunk.
+- The chunk contains NaN or infinity, with `on_nonfinite='propagate'`.
+- In a store, the codec raises an exception. Aborting the round instead would cost all ranks their residuals.
 
 Error feedback: p = gradient + residual; send C(p); residual = p - C(p) (Seide et al. 2014; Karimireddy et al. 2019,
-arXiv:1901.09847). With `momentum` the gradient is replaced by u = m u + g first (momentum correction, Lin et al. 2018,
-arXiv:1712.01887); u is kept here, so the optimizer needs none.
+arXiv:1901.09847). With `momentum`, the gradient is first replaced by u = m u + g (momentum correction, Lin et al. 2018,
+arXiv:1712.01887). The encoder keeps u, so the optimizer needs no momentum.
 
-A codec of whole keys makes a single payload per key, and so does one whose buckets the chunks would cut (`buckets`).
+A codec whose unit is the key makes a single payload per key. So does a codec whose buckets the chunks would cut (see
+`buckets`).
 """
 
 from __future__ import annotations
@@ -56,15 +59,19 @@ from kvstore.validation import FLOAT32_MAX
 log = logging.getLogger("kvstore")
 
 _RAW = NoneCodec()
-_TOGETHER = 2 * MOST  # chunks that are encoded before the first of them is handed on
-_WHOLE = ("residual", "momentum")  # the saved arrays that cover the whole key
-_STATE = re.compile(r"state/[^/]+/[0-9]{1,18}/[^/]+")  # all others: state/codec/chunk's offset/field
+_TOGETHER = 2 * MOST
+"""The number of chunks that are encoded in parallel before the first of them is yielded."""
+_WHOLE = ("residual", "momentum")
+"""The names of the saved arrays that cover the whole key."""
+_STATE = re.compile(r"state/[^/]+/[0-9]{1,18}/[^/]+")
+"""Matches the names of all other saved arrays: state/<codec>/<chunk's offset>/<field>."""
 
 
 class EncodedChunk(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """One chunk, ready to be sent: elements `offset .. offset + n` of the flattened key.
+    """One encoded chunk, ready to be sent: elements `offset .. offset + n` of the flattened key.
 
-    `decoder` is the codec that made the payload, and `codec` is its name.
+    `decoder` is the codec that made the payload, and `codec` is its name. `raw_nbytes` is the chunk's uncompressed
+    size.
     """
 
     index: int
@@ -87,20 +94,23 @@ class EncodedChunk(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def nbytes(self) -> int:
-        """Bytes on the wire, header not counted."""
+        """The size of the payload in bytes, excluding the message header."""
         return self.payload.nbytes
 
     def add_to(self, out: Array, encoder: KeyEncoder, rank: int = 0, round: int = 1) -> None:
-        """Add the decoded chunk to its part of `out`, a flat array of the encoder's key. Raises PayloadError."""
+        """Decode the chunk and add it to its part of `out`, a flat array of the whole key. May raise PayloadError."""
         ctx = Context(encoder.key, self.n, self.index, self.offset, rank=rank, round=round, dtype=encoder.dtype)
         self.decoder.add(self.decoder.open(self.payload, ctx), out[self.offset : self.offset + self.n])
 
 
 class EncodedOnDevice(msgspec.Struct, frozen=True, eq=False):
-    """A key that `batched` has encoded on its device, of PyTorch or CuPy.
+    """The result of encoding one key on a PyTorch or CuPy device, in `compression.batched`.
 
-    payloads: the codec's name and the payload of each chunk. residual: the new one, on the device.
-    samples: the `weighed_sample` of the gradient and of the residual, where they exist. seconds: its share of the time.
+    Attributes:
+        payloads: The codec's name and the payload of each chunk.
+        residual: The new residual, on the device, or None.
+        samples: The `weighed_sample` of the gradient and of the residual, if they were taken.
+        seconds: This key's share of the batch's encoding time.
     """
 
     payloads: list[tuple[str, Payload]]
@@ -110,13 +120,20 @@ class EncodedOnDevice(msgspec.Struct, frozen=True, eq=False):
 
 
 class Prepared(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """A gradient that was found fit to be encoded, and how; made by `KeyEncoder.prepare`.
+    """A gradient that `KeyEncoder.prepare` has validated, with the decisions on how to encode it.
 
-    flat: 1-d contiguous, the key's dtype; the caller's own memory where that was contiguous. Or a `LazyDifference`.
-    codec: None where all of the key travels raw. feedback: the residual keeps what the codec leaves out.
-    nonfinite: the number of elements that are not finite (only with on_nonfinite='propagate').
-    bound: no element of gradient + residual, nor of the new momentum, is larger.
-    momentum: the factor m of the momentum correction. clip: the factor, at most 1, that clips the gradient's norm.
+    Attributes:
+        encoder: The key's encoder.
+        flat: The gradient as a contiguous 1-d array of the key's dtype, or a `LazyDifference`. It shares the caller's
+            memory if that was contiguous.
+        codec: The codec, or None if the whole key is sent uncompressed.
+        feedback: Whether the residual keeps the compression error.
+        round: The round number of this push, counted from 1.
+        nonfinite: The number of NaN or infinite elements. It is above 0 only with `on_nonfinite='propagate'`.
+        bound: An upper bound on the magnitude of gradient + residual, and of the new momentum.
+        momentum: The factor m of the momentum correction.
+        clip: The factor, at most 1, that clips the gradient's norm.
+        done: The finished payloads, if the key has already been encoded on its device.
     """
 
     encoder: KeyEncoder
@@ -132,23 +149,33 @@ class Prepared(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def whole_bytes(self) -> int:
-        """The most bytes that a key encoded whole takes."""
+        """An upper bound on the payload's size in bytes, if the key is encoded whole."""
         encoder = self.encoder
         raw = self.encoder.n * self.encoder.dtype.itemsize
         return raw if self.codec is None else min(self.codec.key_bytes(encoder.shape, encoder.dtype), raw)
 
     @property
     def parts(self) -> int:
-        """How many chunks `encode` makes."""
+        """The number of chunks that `KeyEncoder.encode` yields for this push."""
         return 1 if self.encoder.encodes_whole(self.codec) else len(self.encoder.chunk_starts)
 
 
 class KeyEncoder:
-    """What one worker keeps for one key: the residual, the momentum, and the state of the codec.
+    """Encodes one worker's gradients of one key, and keeps the key's residual, momentum and codec state.
 
-    residual, momentum: float32 arrays of the whole key, on the gradients' device; None where there is nothing to keep.
-    raw_on_error: the receiver takes any chunk uncompressed, so an exception of the codec need not fail the push.
-    A key of another shape gets a new encoder. Not for use by several threads at once.
+    A key whose shape changes gets a new encoder. Not thread-safe.
+
+    Args:
+        n: The number of elements of the key.
+        place: The index of this device among the devices that push the key. It varies the codec's random numbers.
+        chunk_elements: The maximum number of elements in a chunk.
+        raw_on_error: Send a chunk uncompressed if the codec raises. The receiver must accept any chunk in that form.
+
+    Attributes:
+        residual: The compression error that has yet to be sent, as a flat float32 array on the gradients' device, or
+            None.
+        momentum: The buffer u of the momentum correction, in the same form, or None.
+        sent: Statistics of the fraction of elements that the pushes send.
     """
 
     def __init__(
@@ -168,42 +195,48 @@ class KeyEncoder:
         self.n = n
         self.dtype = np.dtype(dtype)
         self.rank = rank
-        self.place = place  # the number of this device among those that push the key; it varies the random numbers
+        self.place = place
         self.chunk_elements = chunk_length(n, chunk_elements)
-        self.chunk_starts = range(0, max(n, 1), self.chunk_elements)  # an empty key has one empty chunk
+        self.chunk_starts = range(0, max(n, 1), self.chunk_elements)  # An empty key has one empty chunk.
+
         self.residual: Array | None = None
         self.momentum: Array | None = None
         self.bound = 0.0
-        """No element of residual or momentum is larger. This rules out an overflow without reading them."""
+        """An upper bound on |residual| and |momentum|, which rules out an overflow without reading them."""
         self.sent = SentShare()
         self.earlier = 0
-        """Added to `round`, it gives the push's number in the whole training. A `load` may make it negative."""
-        self._states: dict[int, Mapping[str, Any]] = {}  # the codec's state, by the chunk's offset
-        self._states_of = ""  # the type of the codec that they belong to
+        """The offset from `round` to the push's number in the whole training. A `load` may make it negative."""
+        self._states: dict[int, Mapping[str, Any]] = {}  # The codec's state, by the chunk's offset.
+        self._states_of = ""  # The name of the codec that owns `_states`.
         self._raw_on_error = raw_on_error
         self._has_warned = False
 
     def prepare(self, gradient: Array, params: Params, round: int = 1) -> Prepared:
-        """Check a gradient against the key and the policy. Reads it once; changes nothing.
+        """Validate a gradient and decide how to encode it. This reads the gradient once, and changes nothing.
 
         Args:
-            gradient: any shape, stride and order with the key's number of elements and dtype.
-            params: from `CompressionPolicy.params_for`.
-            round: number of this push of the key, the first being 1.
+            gradient: An array of any shape, strides and order, with the key's number of elements and dtype.
+            params: The key's parameters, from `CompressionPolicy.params_for`.
+            round: The round number of this push of the key, counted from 1.
 
         Raises:
-            ArrayError: another dtype or number of elements.
-            NonFiniteError: NaN or infinity (also: a float64 or a sum with the residual too large for float32).
+            ArrayError: The dtype or the number of elements is wrong.
+            NonFiniteError: With `on_nonfinite='refuse'`, the gradient has NaN or infinity, or it overflows float32 when
+                it is converted or added to the residual. An uncompressed push without momentum is not checked.
         """
         flat = self._flat(gradient)
         codec = self.codec_for(params, round)
         momentum = params.momentum if self.n > 1 else 0.0
+
+        # A lazy difference stays lazy if it is finite and needs no state. Its norm then bounds its elements.
         if isinstance(flat, LazyDifference):
             if self._keeps_nothing(codec, momentum) and math.isfinite(flat.norm):
                 return Prepared(self, flat, codec, False, round, 0, flat.norm)
             flat = flat[:]
+
         if codec is None and not momentum:
             return Prepared(self, flat, None, False, round, 0, 0.0)
+
         clip = self._clip(codec, flat)
         bound, count = self._largest(flat, momentum)
         if count and params.on_nonfinite == "refuse":
@@ -212,18 +245,24 @@ class KeyEncoder:
                 f"as float32; nothing was sent. Push finite values, or set on_nonfinite='propagate'"
             )
             raise NonFiniteError(text, key=self.key, rank=self.rank, count=count)
+
+        # A key that is encoded whole cannot send just its non-finite chunks uncompressed.
         if count and self.encodes_whole(codec):
             codec = None
         feedback = codec is not None and feedback_enabled(codec)
         return Prepared(self, flat, codec, feedback, round, count, bound, momentum, clip)
 
     def _keeps_nothing(self, codec: Codec | None, momentum: float) -> bool:
-        """Return whether chunks are encoded as they are, without residual, momentum or clipping."""
+        """Return whether a push needs no residual, momentum or clipping, so that its chunks are encoded unchanged."""
         plain = codec is None or (not feedback_enabled(codec) and codec.largest_norm == math.inf)
         return plain and not momentum and self.residual is None
 
     def codec_for(self, params: Params, round: int) -> Codec | None:
-        """Return the codec of a push; None if the whole key is sent uncompressed."""
+        """Return the codec for the push of this round, or None if the whole key is sent uncompressed.
+
+        The result is None for the type `none`, during warm-up, for a key of at most one element, and if a whole-key
+        codec might make the key larger.
+        """
         if params.type == "none" or self.earlier + round <= params.warmup_rounds or self.n <= 1:
             return None
         codec = make_codec(params)
@@ -235,35 +274,44 @@ class KeyEncoder:
         return codec is not None and is_encoded_whole(codec, self.n, self.chunk_elements)
 
     def contexts(self, codec: Codec | None, round: int) -> list[Context]:
-        """Return the context of each chunk of a push."""
+        """Return the `Context` of each chunk of a push. A key that is encoded whole has a single one."""
         length = self.n if self.encodes_whole(codec) else self.chunk_elements
         starts = range(0, max(self.n, 1), length)
         return [self._context(codec, round, index, at, min(length, self.n - at)) for index, at in enumerate(starts)]
 
     def _context(self, codec: Codec | None, round: int, chunk: int, offset: int, n: int) -> Context:
+        """Return the codec's `Context` for one chunk. Its rank is offset by `place`, and its seed is the codec's."""
         rank = self.rank + self.place
         seed = 0 if codec is None else codec.params.seed
         return Context(self.key, n, chunk, offset, rank, round, seed, self.dtype, self.shape, self.earlier)
 
     def encode(self, prepared: Prepared) -> Iterator[EncodedChunk]:
-        """Encode chunk after chunk, in order, into memory of its own.
+        """Encode a gradient and yield its chunks in order, updating the residual, momentum and statistics.
+
+        The payloads do not share memory with the gradient. If the key was already encoded on its device, those payloads
+        are yielded.
 
         Args:
-            prepared: from `prepare` of this encoder, with no other `encode` in between.
+            prepared: The result of this encoder's `prepare`, with no other `encode` in between.
         """
         done = prepared.done
         self._commit(prepared)
+
         contexts = self.contexts(prepared.codec, prepared.round)
         payloads = self._encode_chunks(prepared, contexts) if done is None else enumerate(done.payloads)
         for index, (name, payload) in payloads:
             yield self._counted(prepared, contexts[index], name, payload)
+
         if done is None:
             self._finish(prepared)
         elif done.samples:
             self.sent.weigh_samples(*done.samples)
 
     def encode_single(self, prepared: Prepared) -> EncodedChunk:
-        """As `encode`, for a NumPy array of one chunk. Generators would take longer than a small key's kernels."""
+        """Encode a NumPy gradient that has only one chunk, update the key's state, and return the chunk.
+
+        This is the fast path of `encode`, whose generators would take longer than a small key's kernels.
+        """
         self._commit(prepared)
         ctx = self._context(prepared.codec, prepared.round, 0, 0, self.n)
         chunk = self._counted(prepared, ctx, *self._encode_chunk(prepared, ctx))
@@ -271,6 +319,7 @@ class KeyEncoder:
         return chunk
 
     def _counted(self, prepared: Prepared, ctx: Context, name: str, payload: Payload) -> EncodedChunk:
+        """Record a chunk's payload in the `sent` statistics, and return it as an `EncodedChunk`."""
         decoder = _RAW if prepared.codec is None or name == "none" else prepared.codec
         self.sent.count(decoder, payload, ctx)
         raw_nbytes = ctx.n * self.dtype.itemsize
@@ -278,19 +327,30 @@ class KeyEncoder:
         return EncodedChunk(ctx.chunk, ctx.offset, ctx.n, decoder, payload, raw_nbytes, whole)
 
     def _finish(self, prepared: Prepared) -> None:
+        """Update the state after a push's last chunk: the residual's bound and the `sent` statistics.
+
+        Without error feedback, the residual is dropped.
+        """
         if not prepared.feedback:
-            self.residual = None  # all of it was sent
-        elif not isinstance(prepared.codec, FusedFeedback):  # its error may exceed its input, and so the bound
+            self.residual = None  # All of it was sent.
+
+        # The error of such a codec may exceed its input, and so the bound.
+        elif not isinstance(prepared.codec, FusedFeedback):
             self.bound = max(self.bound, kernels_for("dense", self.residual).max_abs(self.residual))
         self.sent.weigh(prepared.flat, self.residual, prepared.round)
 
     def _encode_chunks(self, prepared: Prepared, contexts: list[Context]) -> Iterator[tuple[int, tuple[str, Payload]]]:
-        """Yield each chunk's index, codec and payload. Before an error, yield all that the state counts as sent."""
+        """Encode the chunks of a push, and yield `(index, (codec name, payload))` for each, in order.
+
+        Compressed chunks on the host are encoded in parallel, `_TOGETHER` at a time. If one fails, the finished chunks
+        are yielded before the exception is re-raised, because the residual already counts them as sent.
+        """
         on_cores = prepared.codec is not None and isinstance(prepared.flat, np.ndarray | LazyDifference)
         run, step = (in_parallel, _TOGETHER) if on_cores else (in_order, 1)
         encoded: dict[int, tuple[str, Payload]] = {}
 
         def encode(ctx: Context) -> None:
+            """Encode one chunk, and store its codec name and payload in `encoded`."""
             encoded[ctx.chunk] = self._encode_chunk(prepared, ctx)
 
         for start in range(0, len(contexts), step):
@@ -303,22 +363,25 @@ class KeyEncoder:
             encoded.clear()
 
     def reset(self) -> None:
-        """Forget everything unsent, the momentum and the codec's state: the value was overwritten."""
+        """Discard the residual, the momentum and the codec's state, because the key's value was overwritten."""
         self.forget_unsent()
         self.forget_codec()
 
     def forget_unsent(self) -> None:
-        """Forget the residual and the momentum; the codec's state stays, which servers may count on."""
+        """Discard the residual and the momentum. The codec's state is kept, because servers may rely on it."""
         self.residual = None
         self.momentum = None
         self.bound = 0.0
 
     def forget_codec(self) -> None:
-        """Forget the codec's state; residual and momentum stay."""
+        """Discard the codec's state, but keep the residual and the momentum."""
         self._states.clear()
 
     def state(self) -> dict[str, Array]:
-        """Return what `save` keeps, as host arrays by name. It is empty if nothing is unsent."""
+        """Return the residual, the momentum and the codec's state as named host arrays, for a checkpoint.
+
+        A residual or momentum that is all zeros is omitted, so the result may be empty.
+        """
         parts = {"residual": self.residual, "momentum": self.momentum}
         on_the_host = {name: on_host(values) for name, values in parts.items() if values is not None}
         saved = {name: np.array(values) for name, values in on_the_host.items() if values.any()}
@@ -327,7 +390,12 @@ class KeyEncoder:
         return saved
 
     def load_state(self, saved: Mapping[str, Array]) -> None:
-        """Replace everything by what `state` returned; CheckpointError, and nothing is changed, if it does not fit."""
+        """Replace the residual, the momentum and the codec's state with a result of `state`.
+
+        Raises:
+            CheckpointError: An entry is unknown, or the residual or momentum has the wrong size or is not finite.
+                Nothing has been changed then.
+        """
         for name, values in saved.items():
             if name in _WHOLE and (values.size != self.n or not np.isfinite(values).all()):
                 text = (
@@ -337,51 +405,66 @@ class KeyEncoder:
                 raise CheckpointError(text, key=self.key)
             if name not in _WHOLE and not _STATE.fullmatch(name):
                 raise CheckpointError(f"key {self.key!r}: unknown entry {name!r} in the codec state", key=self.key)
+
         self.reset()
         arrays = {name: np.array(saved[name], np.float32).reshape(-1) for name in _WHOLE if name in saved}
         self.residual, self.momentum = map(arrays.get, _WHOLE)
         self.bound = max((float(np.abs(array).max(initial=0)) for array in arrays.values()), default=0.0)
+
         for name, value in saved.items():
             if name.startswith("state/"):
                 _, self._states_of, start, field = name.split("/", 3)
                 self._states[int(start)] = {**self._states.get(int(start), {}), field: np.array(value)}
 
     def _flat(self, gradient: Array) -> Array:
+        """Return the gradient as a contiguous 1-d array in native byte order, copying it only if necessary.
+
+        A `LazyDifference` is returned unchanged. Raises ArrayError if the size or the dtype differs from the key's.
+        """
         if type(gradient) is np.ndarray and gradient.size == self.n and gradient.dtype == self.dtype:
             return gradient.ravel()
+
         if gradient.size != self.n or gradient.dtype.newbyteorder("=") != self.dtype:
             text = (
                 f"key {self.key!r}: got {gradient.size} elements of {gradient.dtype}, but the key has {self.n} of "
                 f"{self.dtype}"
             )
             raise ArrayError(text, key=self.key, rank=self.rank)
+
         if isinstance(gradient, LazyDifference):
             return gradient
         return gradient.reshape(-1).astype(self.dtype, order="C", copy=False)
 
     def _clip(self, codec: Codec | None, flat: Array) -> float:
-        """Return the factor that limits the gradient's norm to what the codec asks for."""
+        """Return the factor, at most 1, that scales the gradient's L2 norm down to the codec's `largest_norm`."""
         limit = math.inf if codec is None else codec.largest_norm
         size = 0.0 if limit == math.inf else norm(flat, self.chunk_elements)
-        return limit / size if limit < size < math.inf else 1.0  # a non-finite gradient is not clipped
+        return limit / size if limit < size < math.inf else 1.0  # A non-finite gradient is not clipped.
 
     def _largest(self, flat: Array, momentum: float) -> tuple[float, int]:
-        """A bound on |momentum * u + gradient + residual|, and how many of its elements are not finite as float32."""
+        """Return an upper bound on |momentum * u + gradient + residual|, and the number of its non-finite elements.
+
+        The sum is taken in float32, and the bound covers only its finite elements.
+        """
         max_abs = kernels_for("dense", flat).max_abs
         if self.dtype == np.float32:
             largest = max_abs(flat)
-        else:  # converted piece by piece
+        else:  # Convert one chunk at a time.
             pieces = [max_abs(as_float32(flat[start : start + self.chunk_elements])) for start in self.chunk_starts]
             largest = math.nan if any(map(math.isnan, pieces)) else max(pieces)
-        bound = float(largest) + self.bound * (1 + momentum)  # self.bound covers both the residual and u
-        if bound <= FLOAT32_MAX:  # False for NaN
+
+        # Fast path: `self.bound` covers both the residual and u, so neither is read. The comparison fails for NaN.
+        bound = float(largest) + self.bound * (1 + momentum)
+        if bound <= FLOAT32_MAX:
             return bound, 0
-        total = self._total(flat, momentum, slice(None))  # the bound may be far too large: count exactly
+
+        # The bound may be far too large, so compute the sum and count exactly.
+        total = self._total(flat, momentum, slice(None))
         finite = np.isfinite(total)
         return float(np.abs(np.where(finite, total, 0)).max()), int(self.n - finite.sum())
 
     def _total(self, flat: Array, momentum: float, part: slice) -> Array:
-        """momentum * u + gradient + residual of some elements, as float32; nothing is changed."""
+        """Return momentum * u + gradient + residual for a slice of the key, as float32, without changing any state."""
         total = as_float32(flat[part])
         with np.errstate(over="ignore", invalid="ignore"):
             if momentum and self.momentum is not None:
@@ -389,32 +472,35 @@ class KeyEncoder:
             return total if self.residual is None else total + self._on_device_of(flat, self.residual)[part]
 
     def _on_device_of(self, flat: Array, array: Array | None) -> Array:
-        """Return the residual or the momentum on the gradient's device; zeros if there is none yet."""
+        """Return `array`, a residual or momentum, on the device of `flat`. Return float32 zeros if it is None."""
         return np.zeros_like(flat, np.float32) if array is None else moved_to(flat, array)
 
     def _commit(self, prepared: Prepared) -> None:
-        """Make residual, momentum and the codec's state ready for a push that can no longer be refused."""
+        """Set up the residual, the momentum and the codec's state for a push that can no longer be refused.
+
+        This allocates the buffers or moves them to the gradient's device, applies the codec's residual decay, and
+        discards the state of a previous codec.
+        """
         name = "" if prepared.codec is None else prepared.codec.params.type
         if name != self._states_of:
-            self._states.clear()  # they belong to the previous codec; residual and momentum are kept
+            self._states.clear()  # The residual and the momentum outlive a change of codec.
         self._states_of = name
+
         if prepared.done is not None:
             self.residual = prepared.done.residual
         elif prepared.feedback or self.residual is not None:
             self.residual = self._on_device_of(prepared.flat, self.residual)
             if prepared.codec is not None and prepared.codec.residual_decay != 1:
                 self.residual *= np.float32(prepared.codec.residual_decay)
+
         self.momentum = self._on_device_of(prepared.flat, self.momentum) if prepared.momentum else None
         self.bound = prepared.bound
 
     def _encode_chunk(self, prepared: Prepared, ctx: Context) -> tuple[str, Payload]:
-        """Encode one chunk in the first of these ways that applies.
+        """Apply clipping and momentum to one chunk, encode it, and return the codec's name and the payload.
 
-        it does not get smaller, or is not finite    raw: gradient + residual, and the residual is 0
-        the codec raises, with `raw_on_error`        the same
-        feedback, as a part of the codec's pass      `encode_feedback` updates the residual
-        feedback, by the general rule                `encode`; the residual is what was left out
-        no feedback                                  `encode`; a residual left by an earlier codec is sent along
+        The chunk's residual and momentum are updated in place. The chunk is sent uncompressed, with its residual added,
+        if it is not finite, if it would not get smaller, or if the codec raises and `raw_on_error` is set.
         """
         codec = prepared.codec
         part = slice(ctx.offset, ctx.offset + ctx.n)
@@ -423,6 +509,8 @@ class KeyEncoder:
         if ctx.n < self.n or type(x) is not np.ndarray:
             x = x[part]
             residual = None if residual is None else residual[part]
+
+        # A non-finite chunk is neither clipped nor added to the momentum.
         total = self._total(prepared.flat, prepared.momentum, part) if prepared.nonfinite else None
         finite = total is None or math.isfinite(kernels_for("dense", total).max_abs(total))
         if finite and prepared.clip != 1:
@@ -432,12 +520,14 @@ class KeyEncoder:
             u *= np.float32(prepared.momentum)
             u += as_float32(x)
             x = u
+
         if codec is None or not finite or not self._fits(prepared, codec, ctx.n):
             return self._raw(x, residual, ctx)
+
         try:
             return self._compressed(prepared, codec, x, residual, ctx)
         except Exception as error:
-            # Raw values cannot take the place of an increment, and those of a whole key may not fit into a message.
+            # Uncompressed values cannot replace an increment, and a whole uncompressed key may not fit into a message.
             has_raw_form = not codec.accumulates and ctx.n <= self.chunk_elements
             if isinstance(error, ConfigError) or not (self._raw_on_error and has_raw_form):
                 raise
@@ -445,15 +535,25 @@ class KeyEncoder:
                 self._has_warned = True
                 text = "key %r, rank %d: the codec %s raised %s. Chunks on which it fails are sent uncompressed"
                 log.warning(text, self.key, self.rank, codec.params.type, repr(error))
-        return self._raw(x, residual, ctx)  # outside the handler, whose traceback holds the codec's memory
+
+        # This is outside the handler, because the traceback keeps the codec's memory alive.
+        return self._raw(x, residual, ctx)
 
     def _compressed(
         self, prepared: Prepared, codec: Codec, x: Array, residual: Array | None, ctx: Context
     ) -> tuple[str, Payload]:
+        """Run the codec on the chunk `x`, and return the codec's name and the payload, in host memory.
+
+        With error feedback, `residual` is updated in place: by a `FusedFeedback` codec in the same pass, and otherwise
+        by decoding the payload. Without feedback, a residual left by an earlier codec is sent along and zeroed. The
+        chunk's codec state is stored. An unfused payload that is not smaller than the chunk is replaced by the
+        uncompressed chunk.
+        """
         part = slice(ctx.offset, ctx.offset + ctx.n)
         gradient = x
         if x.dtype != np.float32:
             gradient = kernels_for("outer", x).widen(x) if isinstance(x, np.ndarray) else as_float32(x)
+
         state = self._states.get(ctx.offset)
         if prepared.feedback and isinstance(codec, FusedFeedback):
             payload, state = codec.encode_feedback(gradient, residual, state, ctx)
@@ -464,6 +564,8 @@ class KeyEncoder:
             payload = checked(codec, payload, ctx)
             if payload.nbytes >= ctx.n * self.dtype.itemsize:
                 return self._raw(x, residual, ctx)
+
+            # The new residual is the input minus the decoded payload.
             if prepared.feedback:
                 sent = np.zeros_like(p)
                 codec.add(codec.open(payload, ctx), sent)
@@ -472,15 +574,17 @@ class KeyEncoder:
                     self.momentum[part][sent != 0] = 0
             elif residual is not None:
                 residual[:] = 0
+
         if state is not None:
             self._states[ctx.offset] = state
         is_on_host = type(payload.data) is np.ndarray
         return codec.params.type, payload if is_on_host else Payload(on_host(payload.data), payload.meta)
 
     def _fits(self, prepared: Prepared, codec: Codec, n: int) -> bool:
-        """Return False if n elements must travel raw, because the codec declines the key or might not make it smaller.
+        """Return whether the codec may encode a chunk of `n` elements. If not, the chunk is sent uncompressed.
 
-        The size matters only where encoding changes state and cannot be taken back. Elsewhere the payload's decides.
+        The codec may decline the key's shape. If encoding changes state irreversibly, `max_bytes` must also be below
+        the uncompressed size. For other codecs, the size of the actual payload decides later.
         """
         if not codec.compresses(self.shape):
             return False
@@ -488,7 +592,10 @@ class KeyEncoder:
         return not final or codec.max_bytes(n, self.dtype) < n * self.dtype.itemsize
 
     def _raw(self, x: Array, residual: Array | None, ctx: Context) -> tuple[str, Payload]:
-        """Send x + residual in the key's dtype; nothing stays unsent."""
+        """Return "none" and an uncompressed payload of `x + residual` in the key's dtype, and zero the residual.
+
+        The payload never shares memory with `x`. Finite values are clamped to the dtype's range.
+        """
         if residual is not None:
             with np.errstate(over="ignore", invalid="ignore"):
                 x = saturated((x if self.dtype == np.float64 else as_float32(x)) + residual, self.dtype)
@@ -497,5 +604,6 @@ class KeyEncoder:
             x = saturated(x, self.dtype)
         else:
             x = x.copy()
+
         payload, _ = _RAW.encode(on_host(x), None, ctx)
         return _RAW.params.type, payload

@@ -1,6 +1,7 @@
-"""The bytes that a third-party codec opens, which it may read as a uint8 array or as a bytes-like object.
+"""A uint8 array type for the payloads that third-party codecs open, which they may also index like `bytes`.
 
-The two differ in one thing that raises no error: NumPy computes with single bytes modulo 256, so `data[0] << 8` is 0.
+A plain array differs from `bytes` in one way that raises no error: NumPy computes with single bytes modulo 256, so
+`data[0] << 8` is 0. The elements of a `ByteArray` do not wrap around.
 """
 
 from __future__ import annotations
@@ -12,11 +13,14 @@ import numpy as np
 
 
 class Byte(np.uint8):
-    """A uint8 that computes with Python's integers, and with other bytes, as an `int` does."""
+    """A uint8 scalar whose arithmetic with Python integers and other `Byte`s gives an `int`, without wrapping."""
 
 
 def _as_for_int(name: str) -> Callable[..., Any]:
+    """Return an implementation of the operator method `name`, such as "__add__", for `Byte`."""
+
     def method(*operands: Any) -> Any:
+        """Apply `int`'s operator if all operands are `Byte`, `int` or `bool`, and `np.uint8`'s otherwise."""
         if all(type(operand) in (Byte, int, bool) for operand in operands):
             return getattr(int, name)(*map(int, operands))
         return getattr(np.uint8, name)(*operands)
@@ -37,5 +41,6 @@ class ByteArray(np.ndarray[Any, Any]):
         return Byte(item) if type(item) is np.uint8 else item
 
     def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool = False, /) -> Any:
+        """Return the result of a ufunc as a plain array, or as a scalar if it has no dimensions."""
         plain = np.asarray(array)
         return plain if plain.ndim else plain[()]

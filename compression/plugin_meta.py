@@ -1,6 +1,7 @@
-"""Turns the values of a third-party codec's `meta` that a message cannot carry into strings, and back.
+"""Serializes the values in a third-party codec's `meta` that a message header cannot carry, and restores them.
 
-Such a string is JSON. A value that JSON cannot represent exactly is a list that begins with the name of its type.
+Such a value becomes a JSON string. A value that JSON cannot represent exactly is written as a list that begins with the
+name of its type.
 """
 
 from __future__ import annotations
@@ -11,19 +12,28 @@ from typing import Any
 import numpy as np
 
 _NUMERIC = "biufc"
+"""The `dtype.kind` codes of the supported arrays: bool, signed and unsigned integer, float and complex."""
 
 
 def to_text(value: Any) -> str:
-    """Raises TypeError for a value of another type than those of `_tagged`."""
+    """Serialize a value as compact JSON with type tags. Raises TypeError if `_tagged` does not support its type."""
     return json.dumps(_tagged(value), separators=(",", ":"))
 
 
 def from_text(text: str) -> Any:
-    """The inverse of `to_text`. Raises TypeError, ValueError, OverflowError or RecursionError for other texts."""
+    """Restore a value that `to_text` has serialized.
+
+    Malformed text raises TypeError, ValueError, OverflowError or RecursionError.
+    """
     return _untagged(json.loads(text))
 
 
 def _tagged(value: Any) -> Any:
+    """Convert a value recursively to a form that JSON can hold, such as `["tuple", 1, 2]` for `(1, 2)`.
+
+    None, numbers and strings are unchanged. Bytes, lists, plain tuples, dicts, and numeric NumPy dtypes and arrays are
+    tagged with their type. Any other type raises TypeError.
+    """
     match value.item() if isinstance(value, np.generic) else value:
         case (None | int() | float() | str()) as plain:
             return plain
@@ -31,7 +41,7 @@ def _tagged(value: Any) -> Any:
             return ["bytes", value.hex()]
         case list():
             return ["list", *map(_tagged, value)]
-        case tuple() if not hasattr(value, "_fields"):  # a named tuple would lose its names
+        case tuple() if not hasattr(value, "_fields"):  # A named tuple would lose its names.
             return ["tuple", *map(_tagged, value)]
         case dict():
             return ["dict", *map(_tagged, value.items())]
@@ -43,6 +53,7 @@ def _tagged(value: Any) -> Any:
 
 
 def _untagged(value: Any) -> Any:
+    """Rebuild the value that `_tagged` has converted to a tagged list. Raises ValueError for an unknown tag."""
     match value:
         case None | int() | float() | str():
             return value

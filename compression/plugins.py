@@ -1,8 +1,8 @@
 """Makes the payloads of third-party codecs behave identically within one process and between processes.
 
-A payload is sent as bytes and a table of numbers and strings. `checked` brings it into that form as soon as it is
-encoded, whether or not it leaves the process, and `wrap_decoder` gives the codec back what it made. Built-in
-codecs skip both, because the conformance tests hold them to that form.
+A payload is sent as bytes and a table of numbers and strings. `checked` converts it to that form as soon as it is
+encoded, whether or not it leaves the process. `wrap_decoder` restores the original form before the codec reads it.
+Built-in codecs skip both steps, because the conformance tests ensure that their payloads already have that form.
 """
 
 from __future__ import annotations
@@ -29,9 +29,13 @@ _ARRAY = "gradkv.array"
 """The entry of `meta` with the dtype and shape of data that is not a flat uint8 array, such as 'float16 [2, 3]'."""
 _ARRAY_FORM = re.compile(r"([<>]?\w{1,20}) (\[[0-9, ]{0,200}\])")
 _AS_TEXT = "gradkv.text:"
-"""Precedes the name of an entry of `meta` whose value is a result of `to_text`."""
-_LEAST_INTEGER, _LARGEST_INTEGER = -(2**63), 2**64 - 1  # of msgpack
+"""The prefix of the name of a `meta` entry whose value was serialized by `to_text`."""
+
+# The range of msgpack's integers.
+_LEAST_INTEGER = -(2**63)
+_LARGEST_INTEGER = 2**64 - 1
 _too_large: set[Params] = set()
+"""The parameters of the codecs for which `_check_size` has already warned."""
 
 
 def is_built_in(params: Params) -> bool:
@@ -40,15 +44,20 @@ def is_built_in(params: Params) -> bool:
 
 
 def checked(codec: Codec, payload: Payload, ctx: Context) -> Payload:
-    """Return what `codec` has encoded in the form in which it is sent, converted without loss.
+    """Validate a third-party codec's payload, and convert it losslessly to the form in which it is sent.
+
+    That form is a flat uint8 array with a `meta` of numbers and strings. A built-in codec's payload is returned
+    unchanged.
 
     Raises:
-        ConfigError: it has no such form. That is a fault in the codec's code, so no chunk is sent uncompressed instead.
+        ConfigError: The payload cannot be converted. That is a bug in the codec, so the encoder does not fall back to
+            an uncompressed chunk.
     """
     if is_built_in(codec.params):
         return payload
     if not (isinstance(payload, Payload) and isinstance(payload.meta, Mapping)):
         raise _fault(codec, ctx, "payload", payload, "a Payload of an array and a dict")
+
     meta: dict[str, int | float | str] = {}
     for name, value in payload.meta.items():
         if not isinstance(name, str):
@@ -59,6 +68,8 @@ def checked(codec: Codec, payload: Payload, ctx: Context) -> Payload:
             allowed = "a number, str, bytes, None or NumPy array, or a list, tuple or dict of those"
             raise _fault(codec, ctx, f"meta[{name!r}]", value, allowed) from None
         meta[prefix + str.__str__(name)] = sent
+
+    # Record the data's dtype and shape, so that `_read` can restore them.
     if (data := _as_array(payload.data)) is None:
         raise _fault(codec, ctx, "data", payload.data, "an array of numbers, or bytes")
     if (data.dtype != np.uint8 or data.ndim != 1) and data.dtype.names is None:
@@ -68,8 +79,12 @@ def checked(codec: Codec, payload: Payload, ctx: Context) -> Payload:
 
 
 def _as_sent(value: Any) -> tuple[str, int | float | str]:
-    """Return the prefix of an entry's name, and its value in a message. Raises TypeError if it has no such form."""
-    if getattr(value, "ndim", None) == 0 and hasattr(value, "item"):  # a scalar of NumPy, CuPy or PyTorch
+    """Return a prefix for the name of a `meta` entry, and the entry's value in a form that msgpack can send.
+
+    Strings, floats and 64-bit integers get an empty prefix. Other values are serialized by `to_text`, which may raise
+    TypeError, and get the prefix `_AS_TEXT`.
+    """
+    if getattr(value, "ndim", None) == 0 and hasattr(value, "item"):  # A scalar of NumPy, CuPy or PyTorch.
         value = value.item()
     if isinstance(value, str):
         return "", str.__str__(value)
@@ -81,17 +96,18 @@ def _as_sent(value: Any) -> tuple[str, int | float | str]:
 
 
 def _as_array(data: Any) -> Array | None:
+    """Return a payload's data as an array of numbers, or None if that is impossible. `bytes` become uint8."""
     if isinstance(data, bytes):
         return np.frombuffer(data, np.uint8)
     try:
-        array = data if hasattr(data, "__array_function__") else np.asarray(data)  # CuPy's stay on their device
+        array = data if hasattr(data, "__array_function__") else np.asarray(data)  # CuPy arrays stay on the device.
     except (TypeError, ValueError):
         return None
     return None if array.dtype.hasobject or array.dtype.kind in "SU" else array
 
 
 def _check_size(codec: Codec, size: int, ctx: Context) -> None:
-    """Warn once if a payload exceeds `max_bytes`. It still decodes, but sizes are planned with that bound."""
+    """Warn once per codec if a payload exceeds `max_bytes`. It still decodes, but planning relies on that bound."""
     if size > (most := codec.max_bytes(ctx.n, ctx.dtype)) and codec.params not in _too_large:
         _too_large.add(codec.params)
         log.warning(
@@ -106,6 +122,7 @@ def _check_size(codec: Codec, size: int, ctx: Context) -> None:
 
 
 def _fault(codec: Codec, ctx: Context, field: str, given: object, allowed: str) -> ConfigError:
+    """Return the ConfigError for a codec whose payload has the value `given` in `field`, instead of `allowed`."""
     text = (
         f"the codec {codec.params.type!r} made an invalid {field} for key {ctx.key!r}: got {type(given).__name__} "
         f"{given!r:.60}, expected {allowed}"
@@ -114,7 +131,11 @@ def _fault(codec: Codec, ctx: Context, field: str, given: object, allowed: str) 
 
 
 def wrap_decoder(codec: Codec) -> Codec:
-    """Make the methods that read payloads get the encoder's array and seed, wherever the payload came from."""
+    """Patch a third-party codec's `open` and `share_sent` to get payloads as it made them, and return the codec.
+
+    The methods then see the original dtype, shape, `meta` and seed, wherever the payload came from. A built-in codec is
+    returned unchanged.
+    """
     if not is_built_in(codec.params):
         for name in ("open", "share_sent"):
             vars(codec)[name] = partial(_read, getattr(codec, name), codec.params.seed)
@@ -122,10 +143,15 @@ def wrap_decoder(codec: Codec) -> Codec:
 
 
 def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload, ctx: Context) -> Any:
+    """Undo the conversions of `checked`, and call a codec's `method` with that payload and with `seed` in `ctx`.
+
+    Plain bytes are passed as a `ByteArray`. Raises PayloadError if the original form cannot be restored.
+    """
     data = payload.data
     meta = dict(_as_made(name, value, ctx) for name, value in payload.meta.items())
     if not hasattr(data, "dtype"):
         data = np.frombuffer(data, np.uint8)
+
     if _ARRAY in meta:
         form = meta.pop(_ARRAY)
         try:
@@ -136,10 +162,12 @@ def _read(method: Callable[[Payload, Context], Any], seed: int, payload: Payload
             raise payload_error(ctx, f"the payload's {data.nbytes} bytes are no array of {form!r:.60}") from None
     elif type(data) is np.ndarray and data.dtype == np.uint8:
         data = data.view(ByteArray)
+
     return method(Payload(data, meta), structs.replace(ctx, seed=seed))
 
 
 def _as_made(name: str, value: Any, ctx: Context) -> tuple[str, Any]:
+    """Return the original name and value of a `meta` entry, undoing `_as_sent`. May raise PayloadError."""
     if not name.startswith(_AS_TEXT):
         return name, value
     name = name.removeprefix(_AS_TEXT)

@@ -1,4 +1,4 @@
-"""Which parameters compress which key: one setting for all, exceptions by name."""
+"""Chooses each key's compression parameters: one default for all keys, with exceptions by name pattern."""
 
 from __future__ import annotations
 
@@ -37,21 +37,29 @@ from kvstore.shared_types import Key
 from kvstore.terminal import inform
 
 FLOATS = frozenset({"float16", "bfloat16", "float32", "float64"})
-"""Dtypes that codecs take; all others travel raw."""
+"""The dtypes that codecs accept. Keys of all other dtypes are sent uncompressed."""
 
 RAW = NoneParams()
+"""The parameters of a key that is sent uncompressed."""
 AUTO: Mapping[str, object] = MappingProxyType({"type": "auto"})
-"""About two bits per element in both directions, for any optimizer."""
+"""The setting `auto`: about two bits per element in both directions, for any optimizer."""
 _ANY_SIZE = 2**62
-_ELEMENTS = 16384  # in the arrays of a warm-up: enough to reach every kernel
+"""A number of elements above any `min_elements`, to look up a key's codec regardless of its size."""
+_ELEMENTS = 16384
+"""The size of the arrays that `warm_up` encodes, which is enough to reach every kernel."""
 
 
 @dataclass(frozen=True, slots=True)
 class CompressionPolicy:
-    """One setting for all keys (`default`, raw if None) and patterns of which the first that matches wins.
+    """A store's compression setting: default parameters, and overrides for keys that match a pattern.
 
-    Patterns are those of a shell (`*.bias`, `embed.*`), case counts; an integer key is matched as its decimal
-    text. Two policies that mean the same compare equal. `watch` warns if the settings do not suit the gradients.
+    Two policies that mean the same compare equal.
+
+    Attributes:
+        default: The parameters of keys that match no pattern. None means uncompressed.
+        per_key: Pairs of a case-sensitive shell pattern (`*.bias`, `embed.*`) and parameters. The first match wins. An
+            integer key is matched as its decimal text.
+        watch: Warns if the settings do not suit the gradients.
     """
 
     default: Params | None = None
@@ -60,10 +68,15 @@ class CompressionPolicy:
 
     @classmethod
     def parse(cls, params: Setting | None, per_key: Mapping[str, Setting] | None = None) -> CompressionPolicy:
-        """Read the setting as a user writes it. The errors are those of `registry.parse_params`."""
+        """Build a policy from a user's default setting and per-pattern settings.
+
+        Raises ParameterError if `per_key` is not a mapping with non-empty string patterns, and the errors of
+        `registry.parse_params`.
+        """
         default = None if params is None else parse_params(params)
         if per_key is not None and not isinstance(per_key, Mapping):
             raise parameter_error("per_key", per_key, "a mapping such as {'*.bias': {'type': 'none'}}")
+
         rules = []
         for pattern, setting in (per_key or {}).items():
             if not isinstance(pattern, str) or not pattern:
@@ -72,8 +85,12 @@ class CompressionPolicy:
         return cls(default, tuple(rules))
 
     def params_for(self, key: Key, n_elements: int, dtype: np.dtype[Any]) -> Params:
-        """The parameters for one key, `RAW` where it travels raw; ParameterError if a pattern compresses integers."""
-        floating = dtype.type.__name__ in FLOATS  # `dtype.name` takes longer than all the rest
+        """Return a key's parameters: those of the first matching pattern, or else the default.
+
+        Keys below `min_elements` and keys that are not floating-point are left uncompressed. Raises ParameterError if a
+        pattern selects a codec for a key that is not floating-point.
+        """
+        floating = dtype.type.__name__ in FLOATS  # `dtype.name` would take longer than the rest of this method.
         for pattern, params in self.per_key:
             if fnmatchcase(str(key), pattern):
                 if not floating and params.type != "none":
@@ -82,14 +99,15 @@ class CompressionPolicy:
                     error.key = key
                     raise error
                 return self._unless_small(params, n_elements)
+
         if self.default is None or not floating:
             return RAW
         return self._unless_small(self.default, n_elements)
 
     def pull_codec_for(self, key: Key, n_elements: int, dtype: np.dtype[Any]) -> Codec | None:
-        """The codec by which servers send the values of one key back; None where they travel raw.
+        """Return the codec with which servers encode a key's pulled values, or None if they are sent uncompressed.
 
-        Integer keys, small keys, single numbers (a loss, a counter) and all whose `pull` is `none` travel raw.
+        Integer keys, small keys, single numbers (a loss, a counter) and keys whose `pull` is `none` are uncompressed.
         """
         pull = self.params_for(key, n_elements, dtype).pull
         if pull == "none" or n_elements < max(2, pull.min_elements):
@@ -97,7 +115,7 @@ class CompressionPolicy:
         return make_codec(pull)
 
     def check_asynchronous(self, store: str) -> None:
-        """Raise ParameterError if this setting does not suit an asynchronous store."""
+        """Raise ParameterError if any key has compressed pulls, which the asynchronous `store` cannot support."""
         if any(params.pull != "none" for params in self.all_params()):
             allowed = (
                 f"'none' on {store!r}: compressed pulls need all workers to hold the same value. "
@@ -106,9 +124,10 @@ class CompressionPolicy:
             raise parameter_error("pull", "a codec", allowed)
 
     def check_workers(self, workers: int, tolerates_loss: bool = False) -> None:
-        """Raise ParameterError if a codec does not suit the job.
+        """Raise ParameterError if a codec does not suit the number of workers, or the loss of a worker.
 
-        `tolerates_loss`: it continues without lost workers.
+        `tolerates_loss` says that the job continues without lost workers, which rules out codecs that accumulate state
+        on the servers. Codecs marked `one_worker` are refused if there are several workers.
         """
         for params in self.all_params():
             if tolerates_loss and codec_class(params.type).accumulates:
@@ -126,6 +145,8 @@ class CompressionPolicy:
         """
         if (pull := self.pull_codec_for(key, n_elements, dtype)) is not None:
             check_pulls(pull, key, n_elements, chunk_elements)
+
+        # A whole-key codec counts even if the key is below its `min_elements`.
         if (codec := make_codec(self.params_for(key, _ANY_SIZE, dtype))).unit == "key":
             return codec
         codec = make_codec(self.params_for(key, n_elements, dtype))
@@ -137,25 +158,32 @@ class CompressionPolicy:
 
     @staticmethod
     def _unless_small(params: Params, n_elements: int) -> Params:
+        """Return `params`, or uncompressed parameters with the same momentum if the key is below `min_elements`."""
         if n_elements >= params.min_elements:
             return params
-        # A small key travels raw but keeps the momentum, since the optimizer on the servers has none then.
+
+        # A small key keeps the momentum correction, since the servers' optimizer then has no momentum of its own.
         return RAW if not params.momentum else NoneParams(momentum=params.momentum, on_nonfinite=params.on_nonfinite)
 
 
 def with_bits(params: Params, bits: int | None) -> Params:
-    """Return the parameters of `AUTO` with so many bits. Those of other codecs are unchanged."""
+    """Return a copy of `auto`'s parameters with `bits` bits per element.
+
+    The parameters are returned unchanged for other codecs, or if `bits` is None.
+    """
     return structs.replace(params, bits=bits) if bits and isinstance(params, BalancedParams) else params
 
 
 def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:
-    """Compile what the setting's codecs run, or load it from the cache, so that no push has to wait for it.
+    """Compile the kernels of the policy's codecs, or load them from the cache, so that no push waits for that.
 
-    `announce`: log a line if a kernel is not in the cache. One process of a job should.
+    With `announce`, a notice is logged if a kernel is not in the cache. One process of each job should set it.
     """
     if policy is None:
         return
-    thread_count()  # refuses a wrong setting before the first push
+
+    # This refuses an invalid thread count before the first push.
+    thread_count()
     notice = partial(inform, "compiling compression kernels; this takes up to a minute on first use")
     with at_first_compilation(notice) if announce else nullcontext():
         for params in policy.all_params():
@@ -166,15 +194,19 @@ def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:
 
 @cache
 def _run_once(params: Params) -> None:
-    """Encode, decode and sum arrays of every kind that takes a path of its own through the kernels."""
+    """Compile a codec's kernels by encoding, decoding and summing test arrays, once for each `params`.
+
+    The arrays are chosen to take every path through the kernels.
+    """
     if params.type == "none" or codec_class(params.type).unit == "key":
-        return  # these are plain array arithmetic
+        return  # These codecs use plain array arithmetic.
+
     varied = np.sin(np.arange(_ELEMENTS))
     equal = np.ones(_ELEMENTS)
     sparse = np.eye(1, _ELEMENTS)[0]
     for values in (varied, equal, sparse, np.linspace(-1, 1, 512)):
         x = values.astype(np.float32)
-        threshold_for(x)  # `SentWatch` calls it for its warnings, with other codecs than 2bit too
+        threshold_for(x)  # `SentWatch` calls this for its warnings, whatever the codec.
         encoder = KeyEncoder("warm-up", x.size, x.dtype)
         for chunk in encoder.encode(encoder.prepare(x, params, params.warmup_rounds + 1)):
             codec = chunk.decoder
@@ -182,7 +214,8 @@ def _run_once(params: Params) -> None:
             codec.write(opened, np.empty(chunk.n, np.float32))
             codec.add_all([opened, opened], np.zeros(chunk.n, np.float32))
 
-    if params.type == "2bit":  # buckets of small keys have kernels of their own, the same for all parameters
+    # Buckets of small keys have their own kernels, which are the same for all parameters.
+    if params.type == "2bit":
         bucket = BucketEncoder([KeyEncoder("warm-up", x.size, x.dtype)], TwoBitParams())
         prepared = bucket.prepare(x, [1])
         assert prepared is not None
@@ -190,7 +223,7 @@ def _run_once(params: Params) -> None:
 
 
 def policy_to_json(policy: CompressionPolicy | None) -> str:
-    """Return the text that crosses the wire, which is equal for equal policies. None means no compression."""
+    """Serialize a policy as JSON for a message. Equal policies give equal text. None means no compression."""
     if policy is None:
         return "null"
     default = None if policy.default is None else params_to_strings(policy.default)
@@ -199,7 +232,10 @@ def policy_to_json(policy: CompressionPolicy | None) -> str:
 
 
 def policy_from_json(text: str) -> CompressionPolicy | None:
-    """The inverse of `policy_to_json`; ConfigError if it has not that form, or as `CompressionPolicy.parse`."""
+    """Parse a result of `policy_to_json`. None means no compression.
+
+    Raises ConfigError if the text is malformed, and the errors of `CompressionPolicy.parse`.
+    """
     try:
         data = json.loads(text)
         return None if data is None else CompressionPolicy.parse(data["params"], dict(data["per_key"]))

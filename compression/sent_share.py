@@ -1,7 +1,7 @@
-"""Counts how much of a gradient gets through its codec, and warns if that is almost nothing, or almost everything.
+"""Measures the fraction of a gradient's elements that a codec sends, and warns if it is almost none or almost all.
 
-A threshold, a clip or a range that does not suit the scale of the gradient breaks nothing: training merely learns
-little, or late. So every eighth push of a key is looked at.
+A threshold, clip or range that does not suit the gradient's scale causes no error: the model merely learns little, or
+late. So every eighth push of a key is sampled.
 """
 
 from __future__ import annotations
@@ -25,17 +25,25 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 EVERY = 8
-"""One in this many pushes is looked at."""
+"""The number of rounds between two sampled pushes of a key."""
 SAMPLE = 256
-"""The norms of a gradient and of its residual are estimated from this many elements."""
+"""The approximate number of elements from which the norms of a gradient and of its residual are estimated."""
 PATIENCE = 3
-"""A warning comes after this many looks in a row have found an unusual share."""
+"""The number of consecutive checks that must find an unusual share before a warning is logged."""
 LEAST_PART = 0.1
-"""The part of the model's elements that stalled keys must hold. A model trains well despite a few stalled biases."""
+"""The minimum fraction of the model's elements that stalled keys must hold to cause a warning.
+
+A model trains well despite a few stalled biases.
+"""
 
 
 class SentShare:
-    """The share of one key's elements that its pushes sent, the others being left out or zero."""
+    """Statistics of one key's pushes: the share of elements that were sent, rather than omitted or zero.
+
+    Attributes:
+        elements: The total number of elements in the sampled pushes.
+        sent: How many of these were sent, possibly estimated.
+    """
 
     def __init__(self) -> None:
         self.elements = 0
@@ -43,35 +51,43 @@ class SentShare:
         self.unsent = 0.0
         """The residual's norm divided by the gradient's, as `weigh` last estimated it."""
         self.only_zeros = False
-        """Whether the gradient was 0 then."""
-        self._before = (0, 0, 0.0)  # the round of the last sampled push, and `elements` and `sent` before it
+        """Whether the gradient's sample was all zeros at the last `weigh`."""
+
+        # The round of the last sampled push, and the values of `elements` and `sent` before it.
+        self._before = (0, 0, 0.0)
 
     def count(self, codec: Codec, payload: Payload, ctx: Context) -> None:
-        """Count what one chunk sends. Only rounds 1, 9, 17, ... are sampled."""
+        """Add one chunk's payload to the statistics, if its round is sampled (1, 9, 17, ...)."""
         if is_counted(ctx.round) and ctx.n:
             self.count_share(ctx.n, codec.share_sent(payload, ctx), ctx.round)
 
     def count_share(self, elements: int, share: float, round: int) -> None:
-        """Count a chunk that sends this share of its elements, in a round that `is_counted`."""
+        """Add a chunk of `elements` elements, of which the fraction `share` was sent. `round` must be `is_counted`."""
         if round != self._before[0]:
             self._before = (round, self.elements, self.sent)
         self.elements += elements
         self.sent += elements * share
 
     def count_raw(self, elements: int, round: int) -> None:
-        """Count elements that were sent uncompressed."""
+        """Count `elements` uncompressed elements as fully sent, if the round is sampled."""
         if is_counted(round):
             self.elements += elements
             self.sent += elements
 
     def weigh(self, gradient: Array, residual: Array | None, round: int) -> None:
-        """Compare what is unsent with the gradient, in the rounds that have a `weighed_sample`."""
+        """Estimate `unsent` and `only_zeros` from a strided sample of the flat gradient and residual.
+
+        This does nothing unless the round `is_weighed`.
+        """
         sample = weighed_sample(gradient.size, round)
         if sample is not None:
             self.weigh_samples(gradient[sample], None if residual is None else residual[sample])
 
     def weigh_samples(self, gradient: Array, residual: Array | None = None) -> None:
-        """As `weigh`, given the samples."""
+        """Set `unsent` to the ratio of the samples' norms, residual over gradient, and update `only_zeros`.
+
+        `unsent` becomes 0 if there is no residual, or if the gradient's norm is zero or not finite.
+        """
         size = _sample_norm(as_float32(on_host(gradient)))
         self.only_zeros = size == 0
         self.unsent = _sample_norm(residual) / size if residual is not None and 0 < size < math.inf else 0.0
@@ -83,17 +99,18 @@ class SentShare:
 
     @property
     def latest(self) -> float:
-        """The share that was sent in the last push that was looked at."""
+        """The share of elements sent in the last sampled push."""
         _, elements, sent = self._before
         return (self.sent - sent) / max(self.elements - elements, 1)
 
 
 def is_counted(round: int) -> bool:
+    """Return whether `SentShare` counts the elements sent in this round: 1, 9, 17, ..."""
     return round % EVERY == 1
 
 
 def is_watched(round: int) -> bool:
-    """Return whether `SentWatch.look` judges the pushes of this round."""
+    """Return whether `SentWatch.look` checks the pushes of this round: 8, 16, 24, ..."""
     return round % EVERY == 0
 
 
@@ -103,25 +120,37 @@ def is_weighed(round: int) -> bool:
 
 
 def _sample_norm(sample: Array) -> float:
+    """Return the L2 norm of a 1-d sample, computed in float64 on the host."""
     values = on_host(sample).astype(np.float64)
     return math.sqrt(values @ values)
 
 
 def weighed_sample(n: int, round: int) -> slice | None:
-    """Return which of n elements `SentShare.weigh` reads; None in the rounds in which it reads none."""
+    """Return the strided slice of about `SAMPLE` of `n` elements that `SentShare.weigh` reads in this round.
+
+    Return None unless the round `is_weighed`.
+    """
     if not is_weighed(round):
         return None
-    return slice(None, None, n // SAMPLE | 1)  # an odd stride, to avoid following a matrix's column
+
+    # The stride is odd, so that the sample does not follow one column of a matrix.
+    return slice(None, None, n // SAMPLE | 1)
 
 
 def share_of(keys: Iterable[SentShare]) -> float:
-    """Return the share that was sent of several keys together."""
+    """Return the share of elements sent over several keys together, weighted by their counted elements."""
     counted = [(key.sent, key.elements) for key in keys]
     return sum(sent for sent, _ in counted) / max(sum(elements for _, elements in counted), 1)
 
 
 class _Unfit(NamedTuple):
-    """A key that its codec does not suit: its size, the share that is sent, and the threshold that would suit 2bit."""
+    """The measurements of a key whose codec setting does not suit its gradient.
+
+    Attributes:
+        elements: The size of the key.
+        share: The share of elements that is sent.
+        threshold: The `2bit` threshold that would suit the gradient.
+    """
 
     elements: int
     share: float
@@ -129,20 +158,24 @@ class _Unfit(NamedTuple):
 
 
 class SentWatch:
-    """Warns of a setting that does not suit the gradients: once, whatever the number of keys and rounds.
+    """Warns if a codec's threshold, clip or range does not suit the gradients, at most once per setting.
 
-    It judges the model, whose keys may be pushed in separate calls: stalled ones must hold `LEAST_PART` of it.
-    One saturated key is enough, however small: its gradient arrives late, which can make training diverge.
+    It judges the whole model, whose keys may be pushed in separate calls. *Stalled* keys, which send almost nothing,
+    must hold `LEAST_PART` of the model's elements. One *saturated* key, which sends almost everything, is enough
+    however small it is: its gradient arrives late, which can make training diverge.
     """
 
     def __init__(self) -> None:
         self._warned: set[Params] = set()
-        self._looks: Counter[Key] = Counter()  # consecutive looks that found an unusual share
-        self._elements: dict[Key, int] = {}  # of every key that has a gradient, whatever its codec
+        self._looks: Counter[Key] = Counter()  # Consecutive checks that found an unusual share.
+        self._elements: dict[Key, int] = {}  # The size of each key with a gradient, whatever its codec.
         self._unfit: dict[Params, dict[Key, _Unfit]] = defaultdict(dict)
 
     def look(self, pushes: Iterable[Prepared]) -> None:
-        """In rounds 8, 16, ...: judge the keys by the push that `SentShare.count` looked at last."""
+        """Check the pushes of rounds 8, 16, ..., and log a warning if a setting does not suit their keys.
+
+        Each key is judged by its last sampled push (`SentShare.latest`). Only `Scaled` codecs are checked.
+        """
         suspects: dict[Params, Scaled] = {}
         for push in pushes:
             if not is_watched(push.round):
@@ -150,6 +183,7 @@ class SentWatch:
             codec = push.codec
             key = push.encoder.key
             self._elements[key] = 0 if push.encoder.sent.only_zeros else push.encoder.n
+
             if not isinstance(codec, Scaled) or codec.params in self._warned:
                 continue
             self._unfit[codec.params].pop(key, None)
@@ -157,6 +191,8 @@ class SentWatch:
                 self._unfit[codec.params][key] = unfit
                 self._elements[key] = unfit.elements
                 suspects[codec.params] = codec
+
+        # If the unsuited keys are only a small part of the model, warn about the saturated ones alone.
         for params, codec in suspects.items():
             keys = self._unfit[params]
             if sum(unfit.elements for unfit in keys.values()) < LEAST_PART * sum(self._elements.values()):
@@ -166,18 +202,28 @@ class SentWatch:
                 _warn(codec, keys)
 
     def _judge(self, push: Prepared, codec: Scaled) -> _Unfit | None:
-        # dgc, the codec that masks momentum, sends a set share. Judge it by how much its clipping leaves.
+        """Update the key's count of consecutive unusual shares, and return its measurements if a warning is due.
+
+        Return None before `PATIENCE` unusual shares in a row, for an all-zero gradient, and if the codec is already set
+        as the warning would advise.
+        """
+        # `dgc`, the codec that masks momentum, sends a fixed share. So it is judged by its clipping factor instead.
         share = push.clip if codec.masks_momentum else push.encoder.sent.latest
-        key, (least, most) = push.encoder.key, codec.usual_shares
+        key = push.encoder.key
+        (least, most) = codec.usual_shares
         self._looks[key] = 0 if least <= share <= most else self._looks[key] + 1
         if self._looks[key] < PATIENCE:
             return None
-        threshold = threshold_for(as_float32(on_host(push.flat)))  # 0 for a gradient of zeros
+
+        threshold = threshold_for(as_float32(on_host(push.flat)))  # This is 0 for an all-zero gradient.
         return _Unfit(push.encoder.n, share, threshold) if threshold and not codec.is_set_to(threshold) else None
 
 
 def _warn(codec: Scaled, unfit: Mapping[Key, _Unfit]) -> None:
-    """The largest key gives the figures, because it matters most."""
+    """Log that the codec saturates or sends too little of the `unfit` keys, with the codec's advice.
+
+    The figures are those of the largest key, because it matters most.
+    """
     key, (_, share, threshold) = max(unfit.items(), key=lambda item: item[1].elements)
     others = f" and {len(unfit) - 1} more" if len(unfit) > 1 else ""
     if share > codec.usual_shares[1]:
@@ -186,6 +232,7 @@ def _warn(codec: Scaled, unfit: Mapping[Key, _Unfit]) -> None:
     else:
         fault = "transmits only"
         result = "so training will barely progress"
+
     log.warning(
         "compression: %s %s %.3g %% of the gradient of key %r%s, %s. Its %s",
         codec.params.type,

@@ -1,8 +1,8 @@
-"""Finds third-party decoders that use a global random generator, and so must not run in a worker.
+"""Detects third-party decoders that use a global random generator, and so must not run in a worker.
 
 Research codecs often seed NumPy's or PyTorch's global generator to recompute a mask. On a server that does no harm. In
-a worker it would change the script's random numbers, and give all ranks the same ones. Codecs that were written before
-`Codec.decodes_on_workers` existed cannot say so, and their programs have to keep their results.
+a worker it would change the script's random numbers, and give all ranks the same ones. A codec may not declare this in
+`Codec.decodes_on_workers`, if it is older than that attribute, and programs that use it must keep their results.
 """
 
 from __future__ import annotations
@@ -21,15 +21,19 @@ from kvstore.compression.plugins import is_built_in, wrap_decoder
 log = logging.getLogger("kvstore")
 
 _verdicts: dict[Params, bool] = {}
+"""Whether each third-party codec that has been tested may decode on workers."""
 
 
 class _Generator(NamedTuple):
+    """The functions that save, restore and draw from one global random generator."""
+
     get_state: Callable[[], Any]
     set_state: Callable[[Any], object]
     draw: Callable[[], float]
 
 
 def _global_generators() -> list[_Generator]:
+    """Return the global generators of `random` and NumPy, and PyTorch's CPU generator if it is imported."""
     generators = [
         _Generator(random.getstate, random.setstate, random.random),
         _Generator(np.random.get_state, np.random.set_state, np.random.random),
@@ -40,9 +44,10 @@ def _global_generators() -> list[_Generator]:
 
 
 def _draws_around(action: Callable[[], object]) -> list[float]:
-    """Draw from each global generator, call `action`, and return the next draws. Leave the generators as they were.
+    """Call `action`, and return the next number of each global generator. All generators are then restored.
 
-    The first draw is for a decoder that ran just before, and would bring a generator to the very same state again.
+    One number is drawn from each before `action`. Otherwise a decoder that ran just before could seed a generator to
+    its current state, and go unnoticed.
     """
     generators = _global_generators()
     states = [generator.get_state() for generator in generators]
@@ -57,7 +62,11 @@ def _draws_around(action: Callable[[], object]) -> list[float]:
 
 
 def may_decode_on_workers(codec: Codec, payload: Payload, context: Context) -> bool:
-    """Return whether a server may forward a codec's payloads. The first `payload` of a third-party codec is tried."""
+    """Return whether a server may forward this codec's payloads for workers to decode.
+
+    The codec must declare `decodes_on_workers`. A third-party codec is also tested by decoding the first `payload`: it
+    must not raise or use a global random generator. The result is cached for its parameters.
+    """
     if is_built_in(codec.params) or not codec.decodes_on_workers:
         return codec.decodes_on_workers
 
@@ -70,16 +79,19 @@ def may_decode_on_workers(codec: Codec, payload: Payload, context: Context) -> b
 
 
 def _try_decoder(codec: Codec, payload: Payload, context: Context) -> str:
-    """Decode a payload once more, as a worker would, and return what speaks against that, or '' if nothing does."""
+    """Decode a payload as a worker would, and return why workers must not do so, or '' if they may.
+
+    The reason completes "its decoder ...": it raised, or it changed a global random generator.
+    """
 
     def decode() -> None:
-        # A new instance, so that no state of the server's own decoder changes.
+        """Decode the payload into a scratch array, with a new codec instance so that the server's own is unchanged."""
         decoder = wrap_decoder(type(codec)(codec.params))
         out = np.empty(context.n, np.float64 if context.dtype == np.float64 else np.float32)
         decoder.write_all([decoder.open(payload, context)], out)
 
     try:
         is_pure = _draws_around(decode) == _draws_around(lambda: None)
-    except Exception as error:  # it is foreign code, and the round has to go on
+    except Exception as error:  # This is third-party code, and the round must continue.
         return f"has raised {error!r} in a new instance"
     return "" if is_pure else "uses a global random generator. Give it one of its own for shorter pulls"

@@ -1,7 +1,7 @@
-"""Sums of encoded pushes, and the exact forms in which a server can pass such a sum on to a worker.
+"""Sums encoded pushes, and provides the lossless forms in which a server can send such a sum to a worker.
 
-Floating-point addition depends on its order. A server and a worker get the same bits from the same pushes because both
-call `add_decoded`, in rank order. `levels.py` has one more exact form, for sums of 2-bit pushes.
+The result of floating-point addition depends on its order. A server and a worker get the same bits from the same pushes
+because both call `add_decoded`, in rank order. `levels.py` has one more lossless form, for sums of 2-bit pushes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from kvstore.shared_types import Count, Entry, Frame, Number, Rank
 
 
 def add_decoded(codec: Codec, opened: Sequence[Opened], out: Array, is_first: bool) -> None:
-    """Add consecutive ranks' pushes of one codec to the sum `out`. With `is_first`, `out` is not initialized yet."""
+    """Decode the pushes of consecutive ranks, which share one codec, and add them to the sum `out`.
+
+    With `is_first`, `out` is uninitialized and is overwritten.
+    """
     if is_first:
         written = len(opened) if codec.linear else 1
         codec.write_all(opened[:written], out)
@@ -30,7 +33,10 @@ def add_decoded(codec: Codec, opened: Sequence[Opened], out: Array, is_first: bo
 
 
 def rescaled(total: Array, divisor: int = 1, factor: float = 1.0) -> Array:
-    """Return a sum of floats divided by `divisor`, which happens in place, or else multiplied by `factor`."""
+    """Return `total / divisor`, computed in place, or `total * factor`, as a new array of the same dtype.
+
+    `factor` is ignored unless `divisor` is 1. If both are 1, `total` itself is returned.
+    """
     if divisor != 1:
         return np.divide(total, total.dtype.type(divisor), out=total)
     if factor != 1:
@@ -42,11 +48,12 @@ def rescaled(total: Array, divisor: int = 1, factor: float = 1.0) -> Array:
 
 
 def _bit_patterns(total: Array) -> Array:
-    """Return floats as unsigned integers, so that -0.0 counts as non-zero and keeps its sign."""
+    """Return a view of the floats as unsigned integers, so that -0.0 counts as non-zero and keeps its sign."""
     return total.view(f"u{total.itemsize}")
 
 
 def count_non_zeros(total: Array) -> int:
+    """Return the number of elements that `encode_sparse` would send. -0.0 counts as non-zero."""
     return int(np.count_nonzero(_bit_patterns(total)))
 
 
@@ -56,13 +63,17 @@ def max_sparse_bytes(count: int, total: Array) -> int:
 
 
 def encode_sparse(total: Array) -> bytes:
+    """Encode a flat sum losslessly as its non-zero values, followed by the packed gaps between their indices."""
     indices = np.flatnonzero(_bit_patterns(total) != 0)
     return b"".join([total[indices].data, pack_gaps(indices, total.size).data])
 
 
 def decode_sparse(frame: Frame, count: int, out: Array) -> None:
-    """Write a sum with `count` non-zero elements to `out`. Raises PayloadError before anything is written."""
-    data = np.frombuffer(frame, np.uint8).copy()  # a frame need not be aligned
+    """Decode a result of `encode_sparse` with `count` non-zero elements into `out`, zeroing all others.
+
+    A malformed frame raises PayloadError before anything is written.
+    """
+    data = np.frombuffer(frame, np.uint8).copy()  # The copy aligns the bytes, which a frame need not do.
     split = count * out.itemsize
     indices = unpack_gaps(data[split:], count, out.size) if split <= data.size else None
     if indices is None:
@@ -75,10 +86,11 @@ def decode_sparse(frame: Frame, count: int, out: Array) -> None:
 # --- forwarded pushes: for each, the length of its header, the header, and its payload --------------------------------
 
 _HEADER_LENGTH = struct.Struct("<I")
+"""The length prefix of a forwarded push's header: a little-endian uint32, in bytes."""
 
 
 class _Header(Entry, frozen=True):
-    """Says whose payload of `size` bytes follows, and how it is decoded. `codec` is a `wire_name`."""
+    """The header of one forwarded push: its sender's rank, its codec's `wire_name`, its meta and its size in bytes."""
 
     rank: Rank
     codec: str
@@ -90,16 +102,19 @@ _HEADER_DECODER = msgspec.msgpack.Decoder(_Header)
 
 
 def push_header(rank: int, codec: str, payload: Payload) -> bytes:
-    """Return the bytes that precede a forwarded payload.
+    """Return the length-prefixed msgpack header that precedes a forwarded payload.
 
-    They are sent in the frame, because those of many workers and keys would exceed the limit of a message's header.
+    It is sent in the frame, because the headers of many workers and keys would exceed the limit of a message's header.
     """
     header = msgspec.msgpack.encode(_Header(rank, codec, dict(payload.meta), payload.nbytes))
     return _HEADER_LENGTH.pack(len(header)) + header
 
 
 def read_pushes(frame: Frame) -> Iterator[tuple[int, str, Payload]]:
-    """Yield the rank, the codec's `wire_name` and the payload of each push in a frame. Raises PayloadError."""
+    """Yield the rank, the codec's `wire_name` and a copy of the payload of each forwarded push in a frame.
+
+    Raises PayloadError if a header is corrupt or a payload is truncated.
+    """
     data: np.ndarray[Any, Any] = np.frombuffer(frame, np.uint8)
     start = 0
     while start < data.size:

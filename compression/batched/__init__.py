@@ -1,5 +1,5 @@
-"""Encodes and decodes many chunks at once on a PyTorch device: `batch` for buckets, `pushes` for the stores.
+"""Encodes and decodes many chunks at once on a PyTorch device: `batch` for DDP's buckets, `pushes` for the stores.
 
-`cupy_twobit` does the same for CuPy arrays. Of the others, only `slots`, which says what can be encoded and into which
-bytes, can be imported without PyTorch.
+`cupy_twobit` does the same for CuPy arrays. Of the other modules, only `slots` can be imported without PyTorch. It
+defines which chunks can be encoded on a device, and their bytes.
 """

@@ -1,4 +1,8 @@
-"""Encodes and decodes all chunks of a bucket on their device, with a number of operations independent of theirs.
+"""Encodes and decodes all chunks of a bucket on their device, in a number of operations that is independent of the
+chunks.
+
+A *slot* is one chunk's encoded bytes (see `slots`). A *slab* is a run of consecutive chunks that are processed
+together.
 
 Slots decode to the same bits here as in the other backends. Encoding gives the reference's bytes, except:
 
@@ -6,10 +10,10 @@ Slots decode to the same bits here as in the other backends. Encoding gives the 
   the exact value lies within about 1e-15 of a rounding boundary.
 - A device without float64 (Apple's MPS) computes norms and scales in float32. Scales then differ in their last bits,
   and a value close to a boundary may get the neighbouring code or threshold.
-- A chunk so small that only left-out rows could make `balanced` shrink it is always sent uncompressed.
+- A chunk so small that `balanced` could shrink it only by omitting rows is always sent uncompressed.
 - In an uncompressed chunk, -0.0 becomes 0.0 if and only if a residual is given.
 
-A device that flushes subnormal numbers to zero (MPS) also does so in what it decodes.
+A device that flushes subnormal numbers to zero (MPS) also does so in the decoded values.
 """
 
 from __future__ import annotations
@@ -32,16 +36,16 @@ from kvstore.compression.registry import feedback_enabled, label, make_codec
 from kvstore.errors import ArrayError, NotSupportedError
 
 SLAB = 2**23
-"""The most elements that are processed at once, unless one chunk has more. This bounds the scratch memory."""
+"""The maximum number of elements in a slab, unless one chunk has more. This bounds the scratch memory."""
 _SLABS_OF_TERMS = 2
-"""Decoding takes half the scratch memory of encoding, so the terms of a sum are decoded in slabs of twice the size."""
+"""The size of the slabs in which `decode_sum` decodes, in `SLAB`s. Decoding needs half the scratch memory."""
 _PLANS = 512
-"""This many layouts keep their plan. Layers of the same shapes share one."""
+"""The number of layouts whose `Batch` is cached. Layers of the same shapes share one entry."""
 _Item = TypeVar("_Item")
 
 
 class Encoded(NamedTuple):
-    """Slots, one after another in a uint8 tensor, and the size of each."""
+    """The slots of several chunks, concatenated in a uint8 tensor, and the size of each in bytes."""
 
     data: Tensor
     sizes: list[int]
@@ -49,7 +53,10 @@ class Encoded(NamedTuple):
 
 @dataclass(frozen=True)
 class _Group:
-    """The chunks of a slab that share parameters and dtype. `members` are their positions in the slab."""
+    """The chunks of a slab that share parameters and dtype, and so one `Coder`.
+
+    `members` are their positions in the slab, and `feedback` says whether they keep a residual.
+    """
 
     members: list[int]
     coder: Coder
@@ -58,7 +65,14 @@ class _Group:
 
 @dataclass(frozen=True)
 class _Slab:
-    """Consecutive chunks that are processed together."""
+    """A run of consecutive chunks of a `Batch` that are encoded or decoded together.
+
+    Attributes:
+        chunks: Their range among the batch's chunks.
+        elements: Their range in the batch's flat tensor.
+        lengths: The number of elements of each chunk.
+        groups: The non-empty chunks, grouped by coder.
+    """
 
     chunks: slice
     elements: slice
@@ -67,27 +81,37 @@ class _Slab:
 
 
 class Batch:
-    """The plan for one layout of chunks, whose elements follow each other in a flat tensor, as their slots do in bytes.
+    """Encodes and decodes one fixed layout of chunks on a PyTorch device.
 
-    Make one per layout and keep it. Calls run on the current stream. They neither wait for the device nor read from it,
-    except that `balanced` reads its row codes, once per slab, unless it decodes bytes that are given in host memory.
+    The chunks' elements are consecutive in a flat tensor, and their slots are consecutive in a byte tensor. Create one
+    instance per layout and reuse it. Calls run on the current stream, and neither wait for the device nor read from it.
+    The exception is `balanced`, which reads its row codes once per slab, unless it decodes bytes that are given in host
+    memory.
 
     Attributes:
-        params: what each chunk is encoded with; see `slot_params`.
-        sizes: the most bytes of each slot. `nbytes` is their sum, and `n` that of the chunks' elements.
-        feedback: whether some chunk's codec keeps a residual.
+        params: The parameters with which each chunk is encoded; see `slot_params`.
+        sizes: The maximum size of each slot, in bytes.
+        nbytes: The sum of `sizes`.
+        n: The total number of elements.
+        feedback: Whether any chunk's codec keeps a residual.
     """
 
     def __init__(self, chunks: Sequence[tuple[Params, Context]], device: Any, slab: int | None = None) -> None:
-        """Of the contexts, only `n`, `offset`, `shape` and `dtype` matter here. `slab` takes the place of `SLAB`.
+        """Divide the chunks into slabs, and build their coders on `device`.
+
+        Args:
+            chunks: Each chunk's parameters and context. Only `n`, `offset`, `shape` and `dtype` of the contexts are
+                used.
+            slab: The maximum number of elements in a slab, by default `SLAB`.
 
         Raises:
-            NotSupportedError: parameters or a dtype for which `slots.supports` is False.
+            NotSupportedError: `slots.supports` is False for a chunk's parameters or dtype.
         """
         for params, ctx in chunks:
             if not supports(params, ctx.dtype):
                 text = f"key {ctx.key!r}: {label(params)} of {ctx.dtype.name} cannot be encoded on a PyTorch device"
                 raise NotSupportedError(text, key=ctx.key)
+
         self.device = torch.device(device)
         self._layout = [ctx for _, ctx in chunks]
         self.params = [slot_params(params, ctx) for params, ctx in chunks]
@@ -99,18 +123,21 @@ class Batch:
         self._repeated: dict[int, Batch] = {}
 
     def encode(self, flat: Tensor, contexts: Sequence[Context], residual: Tensor | None = None) -> Encoded:
-        """Return the slots of all chunks.
+        """Encode all chunks of `flat`, and return their slots. The residual is updated in place.
 
         Args:
-            flat: `n` elements; not changed. NaN or infinity make the compressed slots and the residual meaningless.
-            contexts: of each chunk in this call.
-            residual: `n` float32, required with `feedback`. It is added to `flat`, and replaced by what is left unsent.
+            flat: A contiguous tensor of `n` elements, which is not modified. NaN or infinity make the compressed slots
+                and the residual meaningless.
+            contexts: Each chunk's context for this call.
+            residual: `n` float32 elements, required with `feedback`. It is added to the input, and then overwritten
+                with the compression error.
         """
         self._check("the tensor to encode", flat, self.n)
         if residual is not None:
             self._check("the residual", residual, self.n)
         elif self.feedback:
             raise ArrayError("these chunks are encoded with error feedback, but no residual was given")
+
         parts = []
         sizes = [0] * len(self._layout)
         for slab in self._slabs:
@@ -122,26 +149,28 @@ class Batch:
     def decode(
         self, data: Tensor, contexts: Sequence[Context], out: Tensor, sizes: Sequence[int] | None = None
     ) -> None:
-        """Write the decoded slots into `out`, which has `n` float32 elements. The bytes are not validated.
+        """Decode the slots of all chunks into `out`, a float32 tensor of `n` elements. The bytes are not validated.
 
         Args:
-            data: on the device, or in host memory.
-            contexts: of each chunk, as its sender had them.
-            sizes: of the slots, as `encode` returned them. Only `balanced` needs them.
+            data: The concatenated slots, on the device or in host memory.
+            contexts: Each chunk's context, as its sender had it.
+            sizes: The slots' sizes, as `encode` returned them. Only `balanced` needs them.
         """
         self._check("the tensor to decode into", out, self.n)
         for slab, values in self._decode_slabs(data, contexts, self.sizes if sizes is None else sizes):
             torch.cat(values, out=out.detach()[slab.elements])
-            del values  # before the next slab is decoded
+            del values  # Free the values before the next slab is decoded.
 
     def decode_sum(
         self, data: Tensor, senders: Sequence[Sequence[Context]], out: Tensor, sizes: Sequence[int] | None = None
     ) -> None:
-        """Write the sum of several senders' slots into `out`. It is added in float32, in the senders' order.
+        """Decode several senders' slots, and write their sum to `out`. It is added in float32, in the senders' order.
 
         Args:
-            data, sizes: as for `decode`, of one sender after another.
-            senders: the contexts of each sender.
+            data: The slots of all senders, concatenated, on the device or in host memory.
+            senders: Each sender's chunk contexts.
+            out: A contiguous tensor of `n` elements of any floating-point dtype.
+            sizes: The sizes of all slots in `data`. Only `balanced` needs them.
         """
         self._check("the tensor to decode into", out, self.n)
         chunks = len(self._layout)
@@ -149,6 +178,8 @@ class Batch:
         self._check("the encoded tensor", data, sum(sizes))
         if not self.n:
             return
+
+        # Decode as many senders at once as the scratch memory allows.
         total = out.detach() if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
         at_once = max(_SLABS_OF_TERMS * SLAB // self.n, 1)
         start = 0
@@ -157,19 +188,24 @@ class Batch:
             end = start + sum(own_sizes)
             terms = self._terms(data[start:end], senders[first : first + at_once], own_sizes)
             if first == 0:
-                torch.add(terms.pop(0), 0.0, out=total)  # a sum begins at 0.0, and so is never -0.0
+                torch.add(terms.pop(0), 0.0, out=total)  # A sum starts at 0.0, and so is never -0.0.
             while terms:
                 total.add_(terms.pop(0))
             start = end
+
         if out.dtype != torch.float32:
             out.detach().copy_(total)
 
     def _terms(self, data: Tensor, senders: Sequence[Sequence[Context]], sizes: Sequence[int]) -> list[Tensor]:
-        """Return each sender's elements. They are decoded together, by a batch that repeats this one."""
+        """Decode several senders' slots, and return a flat float32 tensor of `n` elements for each sender.
+
+        They are decoded together, by a cached `Batch` that repeats this layout once per sender.
+        """
         count = len(senders)
         if count not in self._repeated:
             chunks = list(zip(self.params, self._layout, strict=True)) * count
             self._repeated[count] = Batch(chunks, self.device, _SLABS_OF_TERMS * SLAB)
+
         contexts = [ctx for own in senders for ctx in own]
         slabs = self._repeated[count]._decode_slabs(data, contexts, sizes)
         return list(joined([joined(values) for _, values in slabs]).split(self.n))
@@ -177,10 +213,15 @@ class Batch:
     def _decode_slabs(
         self, data: Tensor, contexts: Sequence[Context], sizes: Sequence[int]
     ) -> Iterator[tuple[_Slab, list[Tensor]]]:
-        """Yield each slab with the fragments of its elements."""
+        """Decode one slab at a time, and yield it with the tensors whose concatenation is its elements.
+
+        `data` is uploaded first if it is in host memory.
+        """
         self._check("the encoded tensor", data, sum(sizes))
         if not self._slabs:
             return
+
+        # `readable` stays on the host if `data` is there, so that `balanced` can read its row codes without a wait.
         slots = readable = data.split(list(sizes))
         if data.device.type != self.device.type:
             slots = upload(data.numpy(), self.device).split(list(sizes))
@@ -188,11 +229,15 @@ class Batch:
             yield slab, _decode(slab, slots[slab.chunks], contexts[slab.chunks], readable[slab.chunks])
 
     def _check(self, what: str, tensor: Tensor, n: int) -> None:
+        """Raise ArrayError unless `tensor` is contiguous and has the shape `(n,)`. `what` names it in the message."""
         if tensor.shape != (n,) or not tensor.is_contiguous():
             raise ArrayError(f"{what} has shape {tuple(tensor.shape)}; expected a contiguous tensor of shape ({n},)")
 
     def _cut(self, most: int) -> Iterator[_Slab]:
-        """Yield the slabs. A chunk counts with the padding that its last block may need."""
+        """Divide the chunks into slabs of at most `most` elements, and yield them. A larger chunk is a slab of its own.
+
+        Each chunk's size is rounded up to whole blocks for this purpose.
+        """
         first = start = load = 0
         for number, (params, ctx) in enumerate(zip(self.params, self._layout, strict=True)):
             padded = ctx.n + -ctx.n % getattr(params, "block", BLOCK)
@@ -202,25 +247,29 @@ class Batch:
                 start = slab.elements.stop
                 load = 0
             load += padded
+
         if load:
             yield self._slab(slice(first, len(self._layout)), start)
 
     def _slab(self, chunks: slice, start: int) -> _Slab:
+        """Build the `_Slab` of a range of chunks whose first element is at `start`, with a coder for each group."""
         layout = self._layout[chunks]
         members = defaultdict(list)
         groups = []
         for position, (params, ctx) in enumerate(zip(self.params[chunks], layout, strict=True)):
             if ctx.n:
                 members[params, ctx.dtype].append(position)
+
         for (params, _), positions in members.items():
             coder = make_coder(params, [layout[position] for position in positions], self.device)
             groups.append(_Group(positions, coder, params.type != "none" and feedback_enabled(make_codec(params))))
+
         lengths = [ctx.n for ctx in layout]
         return _Slab(chunks, slice(start, start + sum(lengths)), lengths, groups)
 
 
 def slab_runs(items: Sequence[_Item], most: int, elements_of: Callable[[_Item], int]) -> Iterator[list[_Item]]:
-    """Yield consecutive items of up to `most` elements together. A larger item is alone."""
+    """Yield lists of consecutive items with at most `most` elements in total. A larger item is yielded alone."""
     run: list[_Item] = []
     elements = 0
     for item in items:
@@ -234,17 +283,18 @@ def slab_runs(items: Sequence[_Item], most: int, elements_of: Callable[[_Item], 
 
 
 def planned(chunks: Sequence[tuple[Params, Context]], device: torch.device) -> Batch:
-    """Return a `Batch` of these chunks, which callers with the same layout share."""
+    """Return a cached `Batch` for these chunks, which all callers with the same layout and device share."""
     return _plan(tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks), device)
 
 
 def forget_plans() -> None:
-    """Free the tables that the results of `planned` keep on their devices."""
+    """Clear the cache of `planned`, which frees the tables that its batches keep on their devices."""
     _plan.cache_clear()
 
 
 @lru_cache(maxsize=_PLANS)
 def _plan(layout: tuple[tuple[Params, int, int, tuple[int, ...], np.dtype[Any]], ...], device: torch.device) -> Batch:
+    """Build and cache the `Batch` of a hashable layout: each chunk's parameters, size, offset, shape and dtype."""
     chunks = [(params, Context("", n, offset=at, shape=shape, dtype=dtype)) for params, n, at, shape, dtype in layout]
     return Batch(chunks, device)
 
@@ -257,9 +307,14 @@ def all_finite(flat: Tensor) -> Tensor:
 
 
 def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: Tensor | None) -> Encoded:
+    """Encode one slab's `values` plus `residual` in float32, group by group, and return the slots in chunk order.
+
+    `residual`, if given, is overwritten with the compression error, or with zeros for chunks without error feedback.
+    """
     chunks = (values.float() if residual is None else residual + values.float()).split(slab.lengths)
     slots: Fragments = [[] for _ in chunks]
     unsent: Fragments = [[] for _ in chunks]
+
     for group in slab.groups:
         arguments = [chunks[i] for i in group.members], [contexts[i] for i in group.members]
         if group.feedback:
@@ -271,6 +326,7 @@ def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: 
                 zeros = residual.new_zeros(max(group.coder.sizes))
                 _place([[zeros[:n]] for n in group.coder.sizes], group, unsent)
         _place(encoded, group, slots)
+
     if residual is not None:
         torch.cat(flattened(unsent), out=residual)
     return Encoded(torch.cat(flattened(slots)), [sum(map(len, slot)) for slot in slots])
@@ -279,6 +335,10 @@ def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: 
 def _decode(
     slab: _Slab, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]
 ) -> list[Tensor]:
+    """Decode one slab's slots, and return the tensors whose concatenation is its float32 elements.
+
+    `readable` is passed on to `Coder.decode`.
+    """
     values: Fragments = [[] for _ in slots]
     for group in slab.groups:
         members = group.members
@@ -290,5 +350,6 @@ def _decode(
 
 
 def _place(results: Fragments, group: _Group, of_slab: Fragments) -> None:
+    """Store the fragments of each of a group's chunks in `of_slab`, at the chunk's position in the slab."""
     for position, fragments in zip(group.members, results, strict=True):
         of_slab[position] = fragments

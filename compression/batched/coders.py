@@ -1,4 +1,4 @@
-"""One coder per codec: it turns chunks that share their parameters into slots and back, by `kernels.torch`."""
+"""One `Coder` per codec, which turns chunks with the same parameters into slots and back, using `kernels.torch`."""
 
 from __future__ import annotations
 
@@ -26,13 +26,15 @@ from kvstore.compression.registry import make_codec
 from kvstore.validation import FLOAT32_MAX
 
 _ASSUMPTIONS: ContextVar[list[tuple[BalancedCoder, Tensor]] | None] = ContextVar("assumptions", default=None)
+"""The list that the enclosing `assuming_live_rows` collects, or None if no assumption is allowed."""
 
 
 @contextmanager
 def assuming_live_rows(enabled: bool = True) -> Iterator[list[tuple[BalancedCoder, Tensor]]]:
-    """Let `BalancedCoder` assume that no row is all zeros, which saves it a wait for the device.
+    """Within this context, let `BalancedCoder` assume that no row is all zeros, to save a wait for the device.
 
-    The list collects each coder that did, with its row codes. If one of those is 0, the result is invalid.
+    It yields a list that collects each coder that assumed so, with its row codes. If any of those codes is 0, the
+    result is invalid, and the caller must encode again. With `enabled=False`, the list stays empty.
     """
     assumptions: list[tuple[BalancedCoder, Tensor]] = []
     token = _ASSUMPTIONS.set(assumptions if enabled else None)
@@ -43,38 +45,46 @@ def assuming_live_rows(enabled: bool = True) -> Iterator[list[tuple[BalancedCode
 
 
 class Coder(ABC):
-    """Encodes and decodes chunks of fixed sizes, none of which is 0. Their elements are float32."""
+    """Encodes and decodes a fixed list of non-empty chunks on a PyTorch device. Their elements are float32.
+
+    `sizes` has the number of elements of each chunk.
+    """
 
     def __init__(self, layout: Sequence[Context]) -> None:
         self.sizes = [ctx.n for ctx in layout]
 
     @abstractmethod
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
-        """Return the slots of the chunks."""
+        """Encode the chunks, and return each chunk's slot as a list of uint8 fragments."""
 
     @abstractmethod
     def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
-        """Return the elements that the slots stand for. `readable` is the host's copy of them, or else they again."""
+        """Decode the slots, and return each chunk's float32 elements as a list of fragments.
+
+        `readable` holds the same slots in host memory if they are available there, and otherwise on the device.
+        """
 
     def encode_feedback(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> tuple[Fragments, Fragments]:
-        """Return the slots of the chunks, and what they leave unsent."""
+        """Encode the chunks, and return their slots and their compression errors (input minus decoded slot)."""
         slots = self.encode(chunks, contexts)
         whole = joined(flattened(slots)).split([sum(len(part) for part in slot) for slot in slots])
         unsent = joined(chunks) - joined(flattened(self.decode(whole, contexts, whole)))
         return [[slot] for slot in whole], self._chunks(unsent)
 
     def _chunks(self, values: Tensor) -> Fragments:
+        """Split the concatenated elements of all chunks into one fragment per chunk."""
         return [[part] for part in values.split(self.sizes)]
 
 
 class NoneCoder(Coder):
-    """Sends the elements in their key's dtype. Finite values stay finite."""
+    """Sends the elements uncompressed, in their key's dtype. Finite values are clamped to its range."""
 
     def __init__(self, layout: Sequence[Context]) -> None:
         super().__init__(layout)
         self._dtype = torch_dtype(layout[0].dtype)
 
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+        """Return each chunk's bytes in the key's dtype. For float32 they are views of the input."""
         if self._dtype != torch.float32:
             values = joined(chunks)
             most = torch.finfo(self._dtype).max
@@ -83,10 +93,13 @@ class NoneCoder(Coder):
         return [[as_bytes(chunk)] for chunk in chunks]
 
     def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
-        return self._chunks(torch.cat(list(slots)).view(self._dtype).float())  # the copy aligns them
+        """Read the slots as elements of the key's dtype, and convert them to float32."""
+        return self._chunks(torch.cat(list(slots)).view(self._dtype).float())  # The copy in `cat` aligns the bytes.
 
 
 class EdenCoder(Coder):
+    """Encodes and decodes chunks with `eden` or `drive`. Each chunk's rotation follows from its context."""
+
     def __init__(self, codec: Eden, layout: Sequence[Context], device: torch.device) -> None:
         super().__init__(layout)
         self._kernels = EdenKernels(self.sizes, codec.block, codec.bits, codec.params.scaled, device)
@@ -99,6 +112,8 @@ class EdenCoder(Coder):
 
 
 class TwoBitCoder(Coder):
+    """Encodes and decodes chunks with `2bit`. A slot is the packed codes, followed by the threshold as float32."""
+
     def __init__(self, params: TwoBitParams, layout: Sequence[Context], device: torch.device) -> None:
         super().__init__(layout)
         self._kernels = TwoBitKernels(self.sizes, device)
@@ -109,6 +124,11 @@ class TwoBitCoder(Coder):
         return self.encode_feedback(chunks, contexts)[0]
 
     def encode_feedback(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> tuple[Fragments, Fragments]:
+        """Quantise the chunks to 2 bits, and return their slots and their compression errors.
+
+        With a fixed threshold, an element is sent once its magnitude reaches it. With `auto`, each chunk's threshold is
+        chosen on the device, and an element is sent from half of it.
+        """
         lines = self._kernels.lines(chunks)
         thresholds = self._fixed
         least_share = 1.0
@@ -116,30 +136,40 @@ class TwoBitCoder(Coder):
             rounds = [ctx.earlier + ctx.round for ctx in contexts]
             thresholds = self._kernels.thresholds(lines, rounds).clamp_(max=self._largest)
             least_share = 0.5
+
         payloads, unsent = self._kernels.encode(lines, thresholds, least_share)
         trailers = as_bytes(thresholds).split(THRESHOLD_BYTES)
         return [[*payload, trailer] for payload, trailer in zip(payloads, trailers, strict=True)], unsent
 
     def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
+        """Decode each slot's 2-bit codes with the threshold in its last four bytes."""
         thresholds = torch.cat([slot[-THRESHOLD_BYTES:] for slot in slots]).view(torch.float32)
         return self._kernels.decode([slot[:-THRESHOLD_BYTES] for slot in slots], thresholds)
 
 
 class _LiveRows:
-    """What `balanced` does after the row scaling, which depends on the rows that are not all zeros.
+    """The plan for the stages of `balanced` after row scaling, given which rows are *live* (not all zeros).
+
+    Args:
+        pieces: Each chunk's place in its matrix.
+        live: A NumPy bool array with an entry for each row of each piece.
 
     Attributes:
-        sizes: the number of each chunk's elements in those rows.
-        sent: the chunks that have some. `eden` encodes them.
-        tall: the chunks that have enough of them for column scales. `columns` scales them.
-        are_all_tall: whether `tall` has all chunks in `sent`, so that their elements need no splitting and joining.
-        places: of these elements among all; None if no row is left out.
+        sizes: The number of each chunk's elements that lie in live rows.
+        sent: The indices of the chunks that have live rows.
+        eden: The kernels that encode these chunks. It exists only if `sent` is not empty.
+        tall: The indices of the chunks that have enough live rows for column scales.
+        columns: The column scaling of these chunks. It exists only if `tall` is not empty.
+        are_all_tall: Whether `tall` equals `sent`, so that the elements need no splitting and joining.
+        places: The positions of the live elements among all elements, or None if none or all of the rows are live.
     """
 
     def __init__(self, codec: Eden, pieces: Sequence[Piece], live: Any, device: torch.device) -> None:
         lengths = np.concatenate([piece.row_lengths() for piece in pieces])
         first_rows = np.cumsum([0, *(piece.rows for piece in pieces[:-1])])
         self.sizes: list[int] = np.add.reduceat(lengths * live, first_rows).tolist()
+
+        # Describe each chunk without its all-zero rows. It starts in mid-row only if its first row is live.
         left = [
             Piece(n, piece.columns, piece.first if live[row] else 0)
             for piece, n, row in zip(pieces, self.sizes, first_rows, strict=True)
@@ -147,6 +177,7 @@ class _LiveRows:
         self.sent = [i for i, n in enumerate(self.sizes) if n]
         self.tall = [i for i, piece in enumerate(left) if piece.rows >= least_live(pieces[i].rows, piece.columns)]
         self.are_all_tall = self.tall == self.sent
+
         self.places = None
         if self.sent:
             sizes = [self.sizes[i] for i in self.sent]
@@ -157,12 +188,16 @@ class _LiveRows:
             self.columns = Scaling([left[i] for i in self.tall], device, by_columns=True)
 
     def split_tall(self, values: Tensor) -> dict[int, Tensor]:
-        """Split a result of `columns` by chunk."""
+        """Split the concatenated elements of the `tall` chunks, and return them by chunk index."""
         return dict(zip(self.tall, values.split([self.sizes[i] for i in self.tall]), strict=True))
 
 
 class BalancedCoder(Coder):
-    """The row codes decide the layout of everything after them, so each call needs them on the host."""
+    """Encodes and decodes chunks with `balanced`: row scaling, column scaling, then EDEN.
+
+    The row codes decide the layout of everything after them, so each call reads them on the host, except within
+    `assuming_live_rows`.
+    """
 
     def __init__(self, codec: Balanced, layout: Sequence[Context], device: torch.device) -> None:
         super().__init__(layout)
@@ -173,20 +208,29 @@ class BalancedCoder(Coder):
         self._all_rows = _LiveRows(codec, self._pieces, np.ones(sum(p.rows for p in self._pieces), bool), device)
         self._padding = upload([0] * 3, device, np.uint8)
         self.expects_zero_rows = False
-        """Whether to ignore `assuming_live_rows`, because it has been wrong, as it is for embeddings."""
+        """Whether to ignore `assuming_live_rows`, because the assumption has failed before, as it does for embeddings.
+        """
 
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+        """Scale the rows and columns of the chunks, and quantise the rows that are not all zeros with EDEN.
+
+        Each slot has the row codes, the column codes if any, padding to a multiple of four bytes, and EDEN's payload.
+        """
+        # Scale the rows, and drop those that are all zeros.
         y, bases, codes = self._rows.divide(chunks)
         slots = self._rows.fragments(bases, codes)
         live = self._live_rows(codes)
         if live.places is not None:
             y = y.index_select(0, live.places.index())
         parts = dict(enumerate(y[: sum(live.sizes)].split(live.sizes)))
+
+        # Scale the columns of the chunks that have enough rows left.
         if live.tall:
             y, bases, codes = live.columns.divide([y] if live.are_all_tall else [parts[i] for i in live.tall])
             parts |= live.split_tall(y)
             for i, fragments in zip(live.tall, live.columns.fragments(bases, codes), strict=True):
                 slots[i] += fragments
+
         for slot in slots:
             slot.append(self._padding[: -sum(map(len, slot)) % 4])
         if live.sent:
@@ -196,27 +240,40 @@ class BalancedCoder(Coder):
         return slots
 
     def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
+        """Decode the slots with EDEN, and undo the column and row scaling. Omitted rows become zeros.
+
+        The results are clamped to the range of float32.
+        """
         row_codes = [slot[: 1 + piece.rows] for slot, piece in zip(slots, self._pieces, strict=True)]
         readable_codes = [slot[1 : 1 + piece.rows] for slot, piece in zip(readable, self._pieces, strict=True)]
         live = self._live_rows(joined(readable_codes))
         if not live.sent:
             return self._chunks(slots[0].new_zeros(sum(self.sizes), dtype=torch.float32))
+
         values = self._decode_live_rows(slots, contexts, live)
         if live.places is not None:
             places = live.places.index().long()
             values = values.new_zeros(sum(self.sizes)).index_put_((places,), values)
             del places
+
+        # Adding 0.0 turns -0.0 into 0.0.
         return self._chunks(self._rows.multiply([values], row_codes).clamp_(-FLOAT32_MAX, FLOAT32_MAX).add_(0.0))
 
     def _decode_live_rows(self, slots: Sequence[Tensor], contexts: Sequence[Context], live: _LiveRows) -> Tensor:
-        """Return their elements in order, still divided by the rows' scales."""
+        """Decode the live rows of all chunks, and undo their column scaling.
+
+        The result is one flat tensor, in order, whose elements are still divided by their rows' scales.
+        """
+        # Locate the column codes in each slot. EDEN's payload follows at the next multiple of four bytes.
         starts = [1 + piece.rows for piece in self._pieces]
-        ends = list(starts)  # of the column codes
+        ends = list(starts)
         for i in live.tall:
             ends[i] += 1 + self._pieces[i].columns
+
         payloads = [slots[i][ends[i] + -ends[i] % 4 :] for i in live.sent]
         decoded = live.eden.decode(payloads, _streams([contexts[i] for i in live.sent]), signed_zeros=True)
         parts = dict(zip(live.sent, decoded, strict=True))
+
         if live.tall:
             column_codes = [slots[i][starts[i] : ends[i]] for i in live.tall]
             y = live.columns.multiply(flattened([parts[i] for i in live.tall]), column_codes)
@@ -226,15 +283,21 @@ class BalancedCoder(Coder):
         return joined(flattened(list(parts.values())))
 
     def _live_rows(self, codes: Tensor) -> _LiveRows:
+        """Return the `_LiveRows` for these row codes, in which 0 marks an all-zero row.
+
+        Reading the codes waits for the device. Within `assuming_live_rows`, they are recorded instead, and all rows are
+        assumed to be live, unless `expects_zero_rows` is set.
+        """
         if (assumptions := _ASSUMPTIONS.get()) is not None and not self.expects_zero_rows:
             assumptions.append((self, codes))
             return self._all_rows
+
         live = codes.cpu().numpy() > 0
         return self._all_rows if live.all() else _LiveRows(self._codec, self._pieces, live, self._device)
 
 
 def make_coder(params: Params, layout: Sequence[Context], device: torch.device) -> Coder:
-    """Return the coder for chunks of one dtype. `params` is their result of `slot_params`."""
+    """Return the `Coder` for chunks that share a dtype and `params`, which is their result of `slot_params`."""
     codec = make_codec(params)
     if isinstance(codec, Balanced):
         return BalancedCoder(codec, layout, device)
@@ -244,9 +307,10 @@ def make_coder(params: Params, layout: Sequence[Context], device: torch.device) 
 
 
 def torch_dtype(dtype: np.dtype[Any]) -> torch.dtype:
-    """Return PyTorch's floating point type of the same name."""
+    """Return the PyTorch dtype with the same name as a floating-point NumPy dtype."""
     return getattr(torch, dtype.name)
 
 
 def _streams(contexts: Sequence[Context]) -> Streams:
+    """Return each chunk's Philox key and chunk number, which determine its EDEN rotation."""
     return [(rotation_key(ctx), ctx.chunk) for ctx in contexts]

@@ -1,8 +1,9 @@
-"""Encodes the CuPy gradients of one call with `2bit`, in a few launches and waits for each device.
+"""Encodes the CuPy gradients of one call with `2bit`, in a few kernel launches and waits for each device.
 
-Making a `TwoBitBatch` checks the gradients, chooses thresholds and allocates all memory. It changes no encoder, so the
-call can still be refused as a whole. `encode` then updates the residuals in place, and returns pushes that are `done`,
-as those of `pushes.py` are. Gradients with NaN or infinity are left to `KeyEncoder.prepare`, which counts them.
+Creating a `TwoBitBatch` checks the gradients, chooses the thresholds and allocates all memory. It changes no encoder,
+so the call can still be refused as a whole. `encode` then updates the residuals in place, and returns `Prepared` pushes
+with `done` set, as `pushes.py` does. Gradients with NaN or infinity are left to `KeyEncoder.prepare`, which counts
+those elements.
 """
 
 from __future__ import annotations
@@ -27,7 +28,14 @@ from kvstore.compression.sent_share import is_counted, weighed_sample
 
 
 class Gradient(NamedTuple):
-    """A flat, contiguous float32 array for the push `round` of an encoder, and what `batch_codec` has returned."""
+    """One key's input to a `TwoBitBatch`.
+
+    Attributes:
+        encoder: The key's encoder.
+        flat: The gradient, as a flat, contiguous float32 CuPy array.
+        codec: The result of `batch_codec`.
+        round: The round number of the push.
+    """
 
     encoder: KeyEncoder
     flat: Array
@@ -36,7 +44,10 @@ class Gradient(NamedTuple):
 
 
 def batch_codec(encoder: KeyEncoder, params: Params, round: int) -> TwoBit | None:
-    """Return the codec of a push, if a batch can encode it: with `2bit` and error feedback, and no chunk raw."""
+    """Return the codec of a push if a `TwoBitBatch` can encode it, and otherwise None.
+
+    It must be `2bit` with error feedback and without momentum, and even the last chunk must get smaller.
+    """
     codec = encoder.codec_for(params, round)
     if type(codec) is not TwoBit or params.momentum or not feedback_enabled(codec):
         return None
@@ -45,7 +56,11 @@ def batch_codec(encoder: KeyEncoder, params: Params, round: int) -> TwoBit | Non
 
 
 class _Key:
-    """A gradient with its residual, both also in `chunks`. The batch adds what it finds out and allocates."""
+    """The working state of one key in a batch: its gradient, its residual, and the places of its results.
+
+    The residual is moved to the gradient's device, or allocated there as zeros. `chunks` has a (gradient, residual)
+    pair of views for each chunk. `_DeviceBatch` fills in `bound`, `thresholds` and the places.
+    """
 
     def __init__(self, gradient: Gradient) -> None:
         self.encoder, self.flat, self.codec, self.round = gradient
@@ -55,24 +70,29 @@ class _Key:
             self.residual = device.zeros(encoder.n, np.float32, flat.device.id)
         else:
             self.residual = moved_to(flat, encoder.residual)
+
         parts = [slice(start, start + encoder.chunk_elements) for start in encoder.chunk_starts]
         self.chunks = [(flat[part], self.residual[part]) for part in parts]
         self.bound = 0.0
         self.thresholds: list[tuple[float, float]] = []
-        """For each chunk, what an element sends and the least magnitude that does."""
+        """For each chunk, the value that a non-zero code decodes to, and the minimum magnitude that is sent."""
         self.codes: list[slice] = []
         self.counters: list[slice] = []
         self.samples: list[slice] = []
-        """These three are places in the device's buffer of results."""
+        """`codes`, `counters` and `samples` are byte ranges in the device's result buffer."""
 
     def prepared(self) -> Prepared:
         return Prepared(self.encoder, self.flat, self.codec, True, self.round, 0, self.bound)
 
 
 class TwoBitBatch:
-    """`prepared` has the pushes that it will encode, by their encoders. With `to_host`, their codes are copied there.
+    """Encodes the CuPy gradients of one call with `2bit`, on one or several devices.
 
-    Raises MemoryError, or whatever CuPy raises if it cannot compile.
+    Construction checks the gradients and allocates memory. It raises MemoryError, or CuPy's error if a kernel cannot be
+    compiled. With `to_host`, the codes are copied to the host; otherwise the payloads stay on their devices.
+
+    Attributes:
+        prepared: The pushes that `encode` can encode, by encoder. Keys that are not finite are missing.
     """
 
     def __init__(self, gradients: Sequence[Gradient], to_host: bool) -> None:
@@ -80,22 +100,31 @@ class TwoBitBatch:
         by_device = defaultdict(list)
         for gradient in gradients:
             by_device[gradient.flat.device.id].append(_Key(gradient))
+
+        # Start the checks on all devices before the host waits for the first.
         self._batches = [_DeviceBatch(number, keys, to_host) for number, keys in by_device.items()]
-        for batch in self._batches:  # all devices are at work before the host waits for the first
+        for batch in self._batches:
             batch.finish_checks()
+
         self.prepared = {key.encoder: key.prepared() for batch in self._batches for key in batch.keys}
         self._seconds = time.perf_counter() - started
 
     def encode(self, wanted: Sequence[KeyEncoder] | None = None) -> dict[KeyEncoder, Prepared]:
-        """Encode the prepared pushes, or those of the `wanted` encoders. Pass each result to `KeyEncoder.encode`."""
+        """Encode the prepared pushes, or only those of the `wanted` encoders, and update the residuals in place.
+
+        Return each push with its payloads in `done`, by encoder. Pass each to `KeyEncoder.encode`.
+        """
         started = time.perf_counter()
         chosen = self.prepared.keys() if wanted is None else set(wanted)
         for batch in self._batches:
             batch.keys = [key for key in batch.keys if key.encoder in chosen]
         batches = [batch for batch in self._batches if batch.keys]
+
         for batch in batches:
             batch.start_encoding()
         results = [(key, done) for batch in batches for key, done in zip(batch.keys, batch.results(), strict=True)]
+
+        # Divide the elapsed time among the keys in proportion to their sizes.
         each = (self._seconds + time.perf_counter() - started) / max(sum(encoder.n for encoder in chosen), 1)
         return {
             key.encoder: structs.replace(key.prepared(), done=structs.replace(done, seconds=each * key.encoder.n))
@@ -104,15 +133,23 @@ class TwoBitBatch:
 
 
 class _DeviceBatch:
-    """The keys of one device. Their results share a buffer: first the statistics of this round, if any, then codes."""
+    """The part of a `TwoBitBatch` that runs on the CUDA device `number`.
+
+    Construction launches the kernels that find each chunk's largest magnitude and automatic threshold, without waiting.
+    Call `finish_checks`, `start_encoding` and `results` in that order. The keys' results share one buffer: first this
+    round's statistics, if any, then the codes.
+    """
 
     def __init__(self, number: int, keys: list[_Key], to_host: bool) -> None:
         self.keys = keys
         self._number = number
         self._to_host = to_host
+
         chunks = [chunk for key in keys for chunk in key.chunks]
         automatic = [key for key in keys if key.codec.params.threshold == "auto"]
         sampled = [chunk for key in automatic for chunk in key.chunks]
+
+        # `_checks` gets each chunk's largest |gradient + residual|, followed by the automatic thresholds.
         self._checks = device.zeros(len(chunks) + len(sampled), np.float32, number)
         twobit.largest_sums(chunks, self._checks[: len(chunks)])
         if automatic:
@@ -120,10 +157,14 @@ class _DeviceBatch:
             twobit.best_thresholds(sampled, lines, self._checks[len(chunks) :])
 
     def finish_checks(self) -> None:
-        """Wait for the device, drop the keys that are not finite, and allocate the results of the others."""
+        """Wait for the checks, drop the keys that are not finite, and allocate the results of the others.
+
+        This sets each remaining key's `bound` and `thresholds`.
+        """
         found = on_host(self._checks).tolist()
         peaks = iter(found)
         suitable = iter(found[sum(len(key.chunks) for key in self.keys) :])
+
         finite = []
         for key in self.keys:
             largest = [next(peaks) for _ in key.chunks]
@@ -132,13 +173,19 @@ class _DeviceBatch:
                 key.bound = max(largest)
                 key.thresholds = [_thresholds(key, *each) for each in zip(key.chunks, largest, chosen, strict=True)]
                 finite.append(key)
+
         self.keys = finite
         self._allocate()
 
     def _allocate(self) -> None:
+        """Assign each key its byte ranges in one result buffer, and allocate that and a pinned host buffer.
+
+        The statistics come first, so that the host can copy them alone if the codes stay on the device.
+        """
         size = 0
 
         def take(nbytes: int) -> slice:
+            """Reserve the next `nbytes` bytes of the result buffer, and return their range."""
             nonlocal size
             size += nbytes
             return slice(size - nbytes, size)
@@ -146,16 +193,22 @@ class _DeviceBatch:
         for key in self.keys:
             if (sample := weighed_sample(key.encoder.n, key.round)) is not None:
                 key.samples = [take(4 * len(range(key.encoder.n)[sample])) for _ in ("gradient", "residual")]
-            if is_counted(key.round) and not self._to_host:  # the host counts the codes that it gets
+            if is_counted(key.round) and not self._to_host:  # The host counts the codes that it receives.
                 key.counters = [take(4) for _ in key.chunks]
         statistics = size
+
         for key in self.keys:
             key.codes = [take(packed_size(gradient.size)) for gradient, _ in key.chunks]
+
         allocate = device.zeros if any(key.counters for key in self.keys) else device.empty
         self._results = allocate(size, np.uint8, self._number)
         self._on_host = device.pinned_bytes(size if self._to_host else statistics)
 
     def start_encoding(self) -> None:
+        """Launch the kernel that quantises all chunks and updates their residuals in place, without waiting.
+
+        If the round needs samples of the gradients and the new residuals, they are copied into the result buffer too.
+        """
         results = self._results
         chunks = []
         for key in self.keys:
@@ -163,6 +216,7 @@ class _DeviceBatch:
             for pair, thresholds, codes, counter in zip(key.chunks, key.thresholds, key.codes, counters, strict=True):
                 chunks.append(twobit.Chunk(*pair, *thresholds, results[codes], counter))
         twobit.quantise_all(chunks)
+
         samples = [
             (results[place].view(np.float32), source, sample.step)
             for key in self.keys
@@ -173,10 +227,11 @@ class _DeviceBatch:
             spans.sample(*zip(*samples, strict=True))
 
     def results(self) -> list[EncodedOnDevice]:
-        """Return what each key has become. It waits for the device if the host needs codes or statistics."""
+        """Return an `EncodedOnDevice` for each key. This waits for the device if the host needs codes or statistics."""
         host = self._on_host
         if host.size:
             device.copy_to_host(self._results[: host.size], host)
+
         codes = host if self._to_host else self._results
         results = []
         for key in self.keys:
@@ -191,7 +246,13 @@ class _DeviceBatch:
 
 
 def _thresholds(key: _Key, chunk: tuple[Array, Array], largest: float, suitable: float | None) -> tuple[float, float]:
-    if suitable == 0 and largest:  # the sample has missed the few elements that are not zero
+    """Return a chunk's 2-bit threshold, and the minimum magnitude that is sent.
+
+    `largest` is the chunk's largest |gradient + residual|. `suitable` is the automatic threshold that the device chose
+    from a sample, or None for a fixed threshold.
+    """
+    # If the sample has missed the few non-zero elements, choose the threshold again from the whole chunk.
+    if suitable == 0 and largest:
         with key.flat.device:
             suitable = threshold_for(*chunk, key.encoder.earlier + key.round)
     return key.codec.thresholds(suitable or 0.0, key.encoder.dtype)

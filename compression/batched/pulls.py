@@ -1,7 +1,7 @@
-"""Adds pulled differences to copies on a PyTorch device, so that only encoded bytes are copied to it.
+"""Adds pulled differences to the copies of keys on a PyTorch device, so that only encoded bytes are uploaded.
 
-The result has the same bits as that of `copies.add_difference` on the host, which has also validated the payloads.
-The exception is -0.0, which becomes 0.0 here also in the rows that the host skips.
+The result has the same bits as `copies.add_difference` gives on the host, which has also validated the payloads. The
+exception is -0.0, which becomes 0.0 here even in the rows that the host skips.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from kvstore.torch_internals import for_each
 
 
 class Update(NamedTuple):
-    """The encoded difference of one chunk. `target` is that chunk of the copy."""
+    """One chunk's encoded difference, ready to be decoded on a device and added to `target`, that chunk of the copy.
+
+    `data` is the payload's bytes, in host memory.
+    """
 
     target: Tensor
     params: Params
@@ -32,7 +35,11 @@ class Update(NamedTuple):
 
 
 def updates_of(copy: Tensor, differences: Iterable[Difference]) -> list[Update] | None:
-    """Match a key's differences with its contiguous copy. Return None unless all can be decoded on the device."""
+    """Return an `Update` for each of a key's differences, targeting its chunk of the contiguous tensor `copy`.
+
+    Return None unless all can be decoded on the device. That needs `balanced` payloads with whole levels, whose row
+    length matches the tensor's shape.
+    """
     flat = copy.view(-1)
     shape = tuple(copy.shape)
     updates = []
@@ -40,18 +47,22 @@ def updates_of(copy: Tensor, differences: Iterable[Difference]) -> list[Update] 
         meta = payload.meta
         if codec != "balanced" or meta.get("whole") != 1 or meta["columns"] != columns_of(shape):
             return None
+
         params = BalancedParams(bits=int(meta["bits"]), block=int(meta["block"]))
         context = ReceivedContext(
             ctx.key, ctx.n, ctx.chunk, ctx.offset, dtype=ctx.dtype, shape=shape, stream=int(meta["stream"])
         )
-        if slot_params(params, context) is not params:  # so small that a `Batch` expects it uncompressed
+        if slot_params(params, context) is not params:  # A `Batch` expects so small a chunk to be uncompressed.
             return None
         updates.append(Update(flat[ctx.offset : ctx.offset + ctx.n], params, context, payload.data))
     return updates
 
 
 def apply_updates(updates: Iterable[Update]) -> None:
-    """Add the decoded differences to their targets, without waiting for the device."""
+    """Decode the differences and add them to their targets in place, without waiting for the device.
+
+    They are processed in batches of one device and dtype, of at most `SLAB` elements.
+    """
     groups = defaultdict(list)
     for update in updates:
         groups[update.target.device, update.target.dtype].append(update)
@@ -61,14 +72,18 @@ def apply_updates(updates: Iterable[Update]) -> None:
 
 
 def _apply(run: list[Update]) -> None:
+    """Decode updates of one device and dtype in one batch, and add them to their targets in float32."""
     targets = [update.target for update in run]
     contexts = [update.context for update in run]
     batch = planned([(update.params, update.context) for update in run], targets[0].device)
+
     data = torch.from_numpy(np.concatenate([update.data for update in run]))
     values = torch.empty(batch.n, dtype=torch.float32, device=batch.device)
     batch.decode(data, contexts, values, [update.data.size for update in run])
+
+    # For a narrower dtype, clamp the sums so that finite values stay finite.
     values += torch.cat(targets)
-    if targets[0].dtype != torch.float32:  # finite values stay finite
+    if targets[0].dtype != torch.float32:
         largest = torch.finfo(targets[0].dtype).max
         values = torch.where(values.isinf(), values, values.clamp(-largest, largest)).to(targets[0].dtype)
     for_each("copy_", targets, values.split([context.n for context in contexts]))

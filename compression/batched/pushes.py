@@ -1,8 +1,9 @@
 """Encodes the keys of one push on their PyTorch device, so that only encoded bytes are copied to the host.
 
-Checking and encoding are one step here, so that a call waits for the device once. It changes no encoder: the new
-residuals are new tensors, which `KeyEncoder.encode` adopts. So a call can still be refused as a whole. Gradients that
-may hold NaN or infinity are left to `KeyEncoder.prepare` on the host, which counts them and applies `on_nonfinite`.
+Validation and encoding are one step here, so that a call waits for the device once. That step changes no encoder: the
+new residuals are new tensors, which `KeyEncoder.encode` adopts later. So a call can still be refused as a whole.
+Gradients that may contain NaN or infinity are left to `KeyEncoder.prepare` on the host, which counts them and applies
+`on_nonfinite`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ _UNCOMPRESSED = NoneParams()
 
 
 class Gradient(NamedTuple):
-    """The arguments of `KeyEncoder.prepare`, for a tensor that has its key's size and dtype."""
+    """One key's gradient tensor, with the key's encoder, compression parameters and round number.
+
+    The tensor has the key's size and dtype.
+    """
 
     encoder: KeyEncoder
     tensor: Tensor
@@ -45,10 +49,12 @@ class Gradient(NamedTuple):
 
     @property
     def codec(self) -> Codec | None:
+        """The codec of this push, or None if the key is sent uncompressed."""
         return self.encoder.codec_for(self.params, self.round)
 
     @property
     def feedback(self) -> bool:
+        """Whether this push is compressed with error feedback."""
         codec = self.codec
         return codec is not None and feedback_enabled(codec)
 
@@ -57,12 +63,18 @@ class Gradient(NamedTuple):
 
 
 def prepare_on_device(gradients: Sequence[Gradient]) -> dict[Key, Prepared]:
-    """Return the prepared pushes of those keys that could be encoded on their device."""
+    """Encode the gradients on their devices where possible, and return the finished pushes by key.
+
+    No encoder is changed. The caller must prepare the missing keys on the host: their codec or dtype is not supported,
+    they may not be finite, or their run has no compressed key.
+    """
     alike = defaultdict(list)
     for gradient in filter(_suits_device, gradients):
         alike[gradient.tensor.device, gradient.tensor.dtype].append(gradient)
     runs = [run for group in alike.values() for run in slab_runs(group, SLAB, lambda gradient: gradient.encoder.n)]
     runs = [run for run in runs if any(gradient.codec for gradient in run)]
+
+    # The first pass assumes that no row is all zeros. The second repeats the runs for which that was wrong.
     prepared: dict[Key, Prepared] = {}
     for exact in (False, True):
         encoded = [_EncodedRun(run, exact) for run in runs]
@@ -76,21 +88,28 @@ def prepare_on_device(gradients: Sequence[Gradient]) -> dict[Key, Prepared]:
 
 
 def _suits_device(gradient: Gradient) -> bool:
-    """Small uncompressed keys go along with the others, which saves a copy each."""
+    """Return whether a gradient can be part of a run that is encoded on its device.
+
+    Small uncompressed keys qualify too, which saves a separate copy to the host for each.
+    """
     encoder = gradient.encoder
     if not encoder.n or not supports(gradient.params, encoder.dtype):
         return False
-    if encoder.encodes_whole(gradient.codec):  # a batch consists of chunks
+    if encoder.encodes_whole(gradient.codec):  # A batch consists of chunks.
         return False
-    if encoder.residual is not None and not gradient.feedback:  # an earlier codec left it, and the host sends it once
+
+    # The host sends a residual that an earlier codec has left, once.
+    if encoder.residual is not None and not gradient.feedback:
         return False
     return gradient.codec is not None or encoder.n < CHUNK_ELEMENTS
 
 
 class _EncodedRun:
-    """Keys of one device and dtype, encoded there. `packed` has all that the host needs: some numbers, then the slots.
+    """A run of keys with the same device and dtype, encoded on that device when the instance is created.
 
-    Unless `exact`, encoding does not wait for the device, and assumes that no row is all zeros.
+    `packed` is one uint8 tensor with everything that the host needs: some float32 numbers, then the slots. Copy it to
+    the host and pass it to `unpack`. Unless `exact`, encoding does not wait for the device, and assumes that no row is
+    all zeros.
     """
 
     def __init__(self, run: list[Gradient], exact: bool) -> None:
@@ -102,12 +121,16 @@ class _EncodedRun:
         chunks = [(g.params if g.codec else _UNCOMPRESSED, ctx) for g in run for ctx in g.contexts()]
         self._batch = planned(chunks, flat.device)
         self._contexts = [ctx for _, ctx in chunks]
+
         residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
         with assuming_live_rows(not exact) as self._assumptions:
             data, self._slot_sizes = self._batch.encode(flat, self._contexts, residual)
 
         unsent = [None] * len(run) if residual is None else residual.split(sizes)
         self._unsent = [part if gradient.feedback else None for gradient, part in zip(run, unsent, strict=True)]
+
+        # Collect the numbers for `unpack`: each assumption's smallest row code, the largest magnitudes of the input and
+        # of the new residual, and the samples for the statistics.
         samples = [_samples(g, x, left) for g, x, left in zip(run, self._values, self._unsent, strict=True)]
         peaks = [torch.linalg.vector_norm(x, math.inf).view(1) for x in (flat, residual) if x is not None]
         least_codes = [codes.min().float().view(1) for _, codes in self._assumptions]
@@ -119,11 +142,17 @@ class _EncodedRun:
         self._seconds_per_element = (time.perf_counter() - started) / len(flat)
 
     def unpack(self, packed: Any) -> list[Prepared] | None:
-        """Take the host's copy of `packed`. Return None if the assumption was wrong, and no pushes if not finite."""
+        """Build each key's `Prepared` push, with its payloads, from a NumPy copy of `packed`.
+
+        Returns:
+            The pushes. None if a row was wrongly assumed to be non-zero, so that the run must be encoded again with
+            `exact`. An empty list if a value is not finite or might overflow.
+        """
         head = 4 * sum(self._lengths)
         numbers = iter(np.split(packed[:head].view(np.float32), np.cumsum(self._lengths)[:-1]))
         mistaken = [coder for coder, _ in self._assumptions if not next(numbers)[0]]
         peak, *bounds = (float(number[0]) for number in islice(numbers, self._peaks))
+
         if mistaken and math.isfinite(peak):
             for coder in mistaken:
                 coder.expects_zero_rows = True
@@ -149,9 +178,13 @@ class _EncodedRun:
 
 
 def _copy_of_residuals(run: Sequence[Gradient], flat: Tensor) -> Tensor:
-    """Return the keys' residuals in a new flat tensor. One that was loaded or used on the host is uploaded."""
+    """Return the keys' residuals, concatenated in a new float32 tensor on the device of `flat`.
+
+    A missing residual counts as zeros. A residual that was loaded or last used on the host is uploaded.
+    """
     missing = [gradient.encoder.n for gradient in run if gradient.encoder.residual is None]
     zeros = flat.new_zeros(max(missing), dtype=torch.float32) if missing else flat
+
     parts = []
     for gradient in run:
         residual = gradient.encoder.residual
@@ -165,6 +198,9 @@ def _copy_of_residuals(run: Sequence[Gradient], flat: Tensor) -> Tensor:
 
 
 def _samples(gradient: Gradient, values: Tensor, unsent: Tensor | None) -> list[Tensor]:
-    """Return the elements of the gradient, and of its residual, that the statistics want in this round."""
+    """Return the strided samples of the gradient and of its residual for `SentShare.weigh_samples`.
+
+    The list is empty in rounds that are not sampled.
+    """
     sample = weighed_sample(gradient.encoder.n, gradient.round)
     return [] if sample is None else [x[sample] for x in (values, unsent) if x is not None]

@@ -1,7 +1,7 @@
-"""A chunk's *slot*: its payload in a form that needs no meta.
+"""Defines a chunk's *slot*: its payload in a form that needs no meta.
 
 A slot is the payload's bytes, followed for `2bit` by the threshold as float32. All other meta follows from the
-parameters and from the sender's context. Its size is known in advance, unless `balanced` leaves out rows.
+parameters and from the sender's context. A slot's size is known in advance, unless `balanced` omits all-zero rows.
 """
 
 from __future__ import annotations
@@ -19,31 +19,37 @@ from kvstore.compression.kernels.philox import Purpose, stream_key
 from kvstore.compression.registry import make_codec
 
 CODECS = frozenset({"none", "eden", "drive", "2bit", "balanced"})
+"""The codecs that can run on a PyTorch device."""
 DTYPES = frozenset({"float16", "bfloat16", "float32"})
+"""The dtypes of the keys that can be encoded on a PyTorch device."""
 THRESHOLD_BYTES = 4
+"""The size of the float32 threshold at the end of a `2bit` slot."""
 
 _UNCOMPRESSED = NoneParams()
 
 
 class ReceivedContext(Context, frozen=True, eq=False):
-    """For a payload whose sender's context is unknown. `stream` is that of the payload's meta."""
+    """The context of a received payload whose sender's rank, round and seed are unknown.
+
+    `stream` is the Philox key of the rotation, taken from the payload's meta instead.
+    """
 
     stream: int = 0
 
 
 def supports(params: Params, dtype: np.dtype[Any]) -> bool:
-    """Return whether chunks with these parameters and of this dtype have slots."""
+    """Return whether chunks with these parameters and dtype can be encoded on a device. Momentum rules that out."""
     return params.type in CODECS and not params.momentum and dtype.type.__name__ in DTYPES
 
 
 def slot_params(params: Params, ctx: Context) -> Params:
-    """Return the parameters that a chunk really uses: those of `none` where the codec would not make it smaller."""
+    """Return `params`, or the parameters of `none` if the codec declines the chunk or would not make it smaller."""
     smaller = ctx.n > 1 and payload_size(params, ctx) < ctx.n * ctx.dtype.itemsize
     return params if smaller and make_codec(params).compresses(ctx.shape) else _UNCOMPRESSED
 
 
 def payload_size(params: Params, ctx: Context) -> int:
-    """Return the most bytes that a chunk's payload takes."""
+    """Return the maximum size of a chunk's payload, in bytes."""
     codec = make_codec(params)
     if isinstance(codec, Balanced):
         columns = columns_of(ctx.shape)
@@ -52,17 +58,21 @@ def payload_size(params: Params, ctx: Context) -> int:
 
 
 def slot_size(params: Params, ctx: Context) -> int:
-    """Return the most bytes that a chunk's slot takes. Here and below, `params` is a result of `slot_params`."""
+    """Return the maximum size of a chunk's slot, in bytes. `params` must be a result of `slot_params`."""
     return payload_size(params, ctx) + THRESHOLD_BYTES * isinstance(params, TwoBitParams)
 
 
 def from_slot(params: Params, slot: Array, ctx: Context) -> Payload:
-    """Return the payload in a slot, a uint8 array, without a copy. `ctx` is the sender's."""
+    """Convert a slot, a uint8 array, into an ordinary `Payload` by rebuilding its meta. The bytes are not copied.
+
+    `params` must be a result of `slot_params`, and `ctx` is the sender's context.
+    """
     if isinstance(params, TwoBitParams):
         data = slot[:-THRESHOLD_BYTES]
         trailer = slot[-THRESHOLD_BYTES:]
         chosen = float(np.frombuffer(trailer.tobytes(), "<f4")[0])
         return Payload(data, {"threshold": chosen if params.threshold == "auto" else params.threshold})
+
     codec = make_codec(params)
     if isinstance(codec, Eden):
         meta = {"stream": rotation_key(ctx), "bits": codec.bits, "block": codec.block}

@@ -9,12 +9,18 @@ from torch import Tensor
 
 
 def host_like(tensor: Tensor) -> Tensor:
-    """Return a new contiguous host tensor. For CUDA it is pinned, which lets copies run asynchronously."""
+    """Return an uninitialized, contiguous host tensor with the shape and dtype of `tensor`.
+
+    For a CUDA tensor it is pinned, which lets copies run asynchronously.
+    """
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
 
 
 def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return the tensors on the host. Only each device's last copy blocks; the others precede it on its stream."""
+    """Return host copies of the tensors, waiting once for each device. CPU tensors are returned as they are.
+
+    Only each device's last copy blocks, because the others precede it on the same stream.
+    """
     last = {tensor.device: place for place, tensor in enumerate(tensors) if tensor.numel()}
     return [
         tensor
@@ -25,10 +31,16 @@ def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
 
 
 def copy_to_device(target: Tensor, source: Tensor) -> Tensor:
-    """Queue a copy from the host, and return `target`. A pinned `source` may be freed, but not changed, afterwards."""
+    """Queue a copy from the host tensor `source` to `target`, and return `target`.
+
+    A pinned `source` may be freed afterwards, but not modified.
+    """
     return target.copy_(source, _is_asynchronous(target))
 
 
 def _is_asynchronous(tensor: Tensor) -> bool:
-    """MPS does not keep the host memory of an asynchronous copy alive."""
+    """Return whether copies to or from this tensor's device may be non-blocking, which holds except on MPS.
+
+    MPS does not keep the host memory of an asynchronous copy alive.
+    """
     return not tensor.is_mps

@@ -1,1 +1,1 @@
-"""One file per algorithm: what a gradient becomes on its way."""
+"""The built-in codecs, one algorithm or family per module. Each module's docstring specifies its payload."""

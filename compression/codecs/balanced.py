@@ -5,11 +5,12 @@ small elements, and it moves embedding rows that had no gradient. Here each row 
 square, then each column by its own; the decoder multiplies them back. An element's noise is then proportional to the
 scales of its row and column. All-zero rows are not sent, and decode to exact zeros. The codec is as unbiased as EDEN.
 
-Each chunk has its own scales, so chunks stay independent of each other. `columns_of` says which matrix a key is.
+Each chunk has its own scales, so chunks stay independent of each other. `columns_of` maps a key's shape to a matrix.
 
 Bytes: the row codes; the column codes, if the chunk has enough non-zero rows; zeros up to a multiple of four bytes;
 EDEN's payload for the elements of the non-zero rows. `kernels.reference.balanced` describes the codes. The meta is
-EDEN's, `columns`, and `whole`: 1 if two-bit codes stand for whole levels, which decode faster; 0 if it is absent.
+EDEN's, plus `columns` and `whole`. `whole` is 1 if two-bit codes decode to integer levels, which is faster, and counts
+as 0 if it is absent.
 """
 
 from __future__ import annotations
@@ -30,18 +31,21 @@ from kvstore.compression.payloads import add_into, payload_error, payload_intege
 SMALL_VECTOR = 8192
 """Vectors with fewer elements, such as biases and normalisation weights, are sent uncompressed."""
 FLAT_COLUMNS = 256
-"""Longer vectors are cut into rows of this length."""
+"""The row length into which longer vectors are cut."""
 _SHORT_ROW = 64
+"""The minimum number of elements for which a key's trailing dimensions count as a row of their own."""
 _MOST_COLUMNS = 2**61
+"""The largest `columns` that a payload's meta may declare."""
 _LARGEST_BASE = LAST - 255
-"""With a larger base, a code of one byte could point beyond the table of scales."""
+"""The largest valid base of the scale codes. Above it, a one-byte code could point beyond the table of scales."""
 
 
 @lru_cache(maxsize=1024)
 def columns_of(shape: tuple[int, ...]) -> int:
-    """Return the row length of the matrix that a key of this shape is treated as.
+    """Return the row length of the matrix as which a key of this shape is scaled.
 
-    A convolution kernel has a row per output channel, and a stack of matrices has the rows of all of them.
+    Leading dimensions of 1 are ignored, and a vector has rows of `FLAT_COLUMNS`. A convolution kernel has a row per
+    output channel, and a stack of matrices has the rows of all its matrices.
     """
     while shape[:1] == (1,):
         shape = shape[1:]
@@ -53,7 +57,7 @@ def columns_of(shape: tuple[int, ...]) -> int:
 
 
 class BalancedParams(EdenParams, frozen=True, tag="balanced"):
-    """The parameters are those of EDEN."""
+    """The parameters of the `balanced` codec, which are the same as EDEN's."""
 
 
 class Balanced(Eden):
@@ -61,20 +65,23 @@ class Balanced(Eden):
 
     params_type: ClassVar[type[Params]] = BalancedParams
     whole_levels = True
-    pull_feedback = False  # a residual would keep rows non-zero long after their last gradient
+    pull_feedback = False  # A residual would keep rows non-zero long after their last gradient.
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
-        self.contraction = False  # `scaled` bounds the error of the scaled elements, not that of the input
+        self.contraction = False  # `scaled` bounds the error of the scaled elements, not of the input.
 
     def compresses(self, shape: tuple[int, ...]) -> bool:
+        """Return False for a single element, and for a vector with fewer than `SMALL_VECTOR` elements."""
         n = math.prod(shape)
-        return n >= SMALL_VECTOR or (n > 1 and n not in shape)  # a vector has all its elements along one axis
+        return n >= SMALL_VECTOR or (n > 1 and n not in shape)  # A vector has all its elements along one axis.
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
-        return self.chunk_bytes(n, 1, 0)  # a single column needs the most scales
+        """Return the payload size for `n` elements in a single column, the shape that needs the most scales."""
+        return self.chunk_bytes(n, 1, 0)
 
     def key_bytes(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
+        """Return the sum of `chunk_bytes` over a key's default chunks, or its uncompressed size if it is declined."""
         n = math.prod(shape)
         columns = columns_of(shape)
         if not self.compresses(shape):
@@ -83,16 +90,21 @@ class Balanced(Eden):
         return sum(self.chunk_bytes(min(length, n - start), columns, start % columns) for start in range(0, n, length))
 
     def chunk_bytes(self, n: int, columns: int, first: int) -> int:
-        """Return the size of a chunk that begins in column `first` and has no all-zero row: the most it can take."""
+        """Return the maximum payload size of a chunk of `n` elements that begins in column `first`.
+
+        The payload has this size if no row is all zeros.
+        """
         rows = row_count(n, columns, first)
         return _sizes(rows, rows, columns)[2] + super().max_bytes(n, np.dtype(np.float32)) if n else 0
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Scale the chunk's rows and columns, and encode its non-zero rows with EDEN. The state is unchanged."""
         if not ctx.n:
             return super().encode(x, state, ctx)
+
         columns = columns_of(ctx.shape)
         kernels = kernels_for("balanced", x)
-        if hasattr(kernels, "encode"):  # fused with EDEN
+        if hasattr(kernels, "encode"):  # This backend fuses the scaling with EDEN.
             stream = self._stream(ctx)
             first = ctx.offset % columns
             data = kernels.encode(
@@ -101,6 +113,7 @@ class Balanced(Eden):
             return Payload(
                 data, {"stream": stream, "bits": self.bits, "block": self.block, **self.meta(columns)}
             ), state
+
         row_codes, column_codes, y = kernels.balance(x, columns, ctx.offset % columns)
         inner, _ = super().encode(y, None, structs.replace(ctx, n=y.size))
         padding = np.zeros_like(row_codes, shape=(-(row_codes.size + column_codes.size) % 4,))
@@ -108,13 +121,17 @@ class Balanced(Eden):
         return Payload(data, {**inner.meta, **self.meta(columns)}), state
 
     def meta(self, columns: int) -> dict[str, int]:
-        """Return what a payload's meta has beyond EDEN's."""
+        """Return the entries that a payload's meta has in addition to EDEN's: `columns` and `whole`."""
         return {"columns": columns, "whole": int(self.whole_levels)}
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Return the arguments of `_decode`, or EDEN's for an empty chunk."""
+        """Validate a payload, and split it into the row codes, the column codes and EDEN's parts.
+
+        Return the arguments of `_decode` from `whole` to `bits`, or the result of `Eden.open` for an empty chunk.
+        """
         if not ctx.n:
             return super().open(payload, ctx)
+
         columns = payload_integer(payload, "columns", 1, _MOST_COLUMNS, ctx)
         first = ctx.offset % columns
         rows = row_count(ctx.n, columns, first)
@@ -122,6 +139,8 @@ class Balanced(Eden):
         if data.size <= rows:
             raise payload_error(ctx, f"the payload has {data.size} bytes, too few for the scales of {rows} rows")
         row_codes = data[: 1 + rows]
+
+        # The row codes say which rows were sent, and so where the other parts begin.
         live, size = live_size(row_codes, ctx.n, columns, first)
         row_end, column_end, head = _sizes(rows, live, columns)
         if data.size < head:
@@ -129,6 +148,7 @@ class Balanced(Eden):
         column_codes = data[row_end:column_end]
         if int(row_codes[0]) > _LARGEST_BASE or (column_codes.size and int(column_codes[0]) > _LARGEST_BASE):
             raise payload_error(ctx, "the payload is corrupt: its scales are out of range for float32")
+
         inner = super().open(Payload(data[head:], payload.meta), structs.replace(ctx, n=size))
         whole = "whole" in payload.meta and payload_integer(payload, "whole", 0, 1, ctx) == 1
         return whole, row_codes, column_codes, columns, first, size, *inner
@@ -144,7 +164,10 @@ class Balanced(Eden):
 
 @lru_cache(maxsize=1024)
 def _sizes(rows: int, live: int, columns: int) -> tuple[int, int, int]:
-    """Return where the row codes end, where the column codes end, and where EDEN's payload begins."""
+    """Return the byte offsets at which a payload's row codes end, its column codes end, and EDEN's part begins.
+
+    `live` is the number of rows that are not all zeros. With too few of them, there are no column codes.
+    """
     column_end = 1 + rows + (1 + columns if live >= least_live(rows, columns) else 0)
     return 1 + rows, column_end, column_end + -column_end % 4
 
@@ -165,13 +188,18 @@ def _decode(
     bits: int,
     out: Array,
 ) -> None:
-    """Decode `size` elements with EDEN and scale them back. `Eden.open` returned the arguments `scales` to `bits`."""
+    """Decode the `size` elements of the non-zero rows with EDEN, undo their scaling, and store them in `out`.
+
+    With `add` they are added to `out`, and otherwise `out` is overwritten. `first` is the chunk's first column. The
+    arguments `scales` to `bits` come from `Eden.open`.
+    """
     kernels = kernels_for("balanced", out)
-    if hasattr(kernels, "decode"):  # fused with EDEN
+    if hasattr(kernels, "decode"):  # This backend fuses the scaling with EDEN.
         kernels.decode(
             row_codes, column_codes, columns, first, size, scales, codes, stream, chunk, block, bits, add, out, whole
         )
         return
+
     y = np.empty_like(out, shape=(size,))
     if size:
         kernels_for("eden", out).decode(scales, codes, stream, chunk, block, bits, False, y, whole)
