@@ -1,6 +1,6 @@
-"""The supervisor's event loop for one job: turns what happens into events for `Supervision`, and performs its actions.
+"""The supervisor's event loop for one job: feeds events to `Supervision`, and performs the actions that it returns.
 
-One thread waits for everything: the output and exits of child processes, heartbeats of `join`, signals and time.
+One thread waits for everything: the output and exits of child processes, heartbeats of `join`, signals and timers.
 """
 
 from __future__ import annotations
@@ -38,17 +38,27 @@ if TYPE_CHECKING:
 ROSTER_EVERY = 1.0
 """Seconds between requests for the roster, while a job is elastic, may never start, or has a checkpoint to send."""
 ROSTER_TIMEOUT = 3.0
-"""Seconds for the scheduler to answer such a request; longer than it takes to exit."""
+"""Seconds that the scheduler gets to answer a request for the roster. This is longer than it takes to exit."""
 HEARTBEAT_EVERY = 1.0
-"""Seconds after which an unchanged heartbeat is repeated, for a scheduler that was replaced."""
+"""Seconds after which an unchanged heartbeat is repeated, in case the scheduler has been replaced."""
 HANDOVER = 0.5
-"""Seconds for the scheduler to confirm the loss of this machine's servers, before they are stopped."""
+"""Seconds that the scheduler gets to confirm the loss of this machine's servers, before they are stopped."""
 STOPPING = "stopping the job: "
 
 
 @dataclass(frozen=True, kw_only=True)
 class Resources:
-    """What the supervisor keeps when its job restarts. `signals`: caught, and not yet handled. See `supervise`."""
+    """The objects that the supervisor keeps across restarts of its job, and lends to each `EventLoop`.
+
+    Attributes:
+        out: The supervisor's stdout.
+        err: The supervisor's stderr.
+        signals: The signals that have been caught, but not handled yet.
+        connect: Opens a link to the scheduler, given its endpoint and the job's id.
+        gateway: The port through which remote workers connect, if the job has any.
+        adapter: The connection to the adapter of torchrun, Slurm or Ray, if such a launcher runs the workers.
+        ssh: The workers that are started over ssh, if there are any.
+    """
 
     out: Sink
     err: Sink
@@ -60,7 +70,7 @@ class Resources:
 
 
 class EventLoop:
-    """Runs one job, from the start of its scheduler until no process of it is left."""
+    """Runs one job, from the start of its scheduler until all of its processes have exited."""
 
     def __init__(self, supervision: Supervision, resources: Resources) -> None:
         self._supervision = supervision
@@ -76,27 +86,35 @@ class EventLoop:
         self._heartbeat = LauncherHeartbeat()
         self._heartbeat_due = self._states_due = 0.0
         self._parent = os.getppid()
+
         if self._ssh is not None:
             self._children.selector.register(self._ssh, selectors.EVENT_READ, self._ssh.copy_output)
         for sink in (resources.out, resources.err):
             sink.interrupted = lambda: bool(resources.signals) or supervision.is_interrupted
 
     def run(self, scheduler_endpoint: str | None) -> None:
-        """Run the job to its end. `scheduler_endpoint`: None if this supervisor starts the scheduler."""
+        """Start the job's processes, supervise them until the job is over, clean up, and print the closing message.
+
+        The outcome is left in the `Supervision`. `scheduler_endpoint` is None if this supervisor starts the scheduler.
+        """
         supervision = self._supervision
         try:
             if scheduler_endpoint is None:
                 self._start(SCHEDULER)
             else:
                 self._start_others(scheduler_endpoint)
+
             while supervision.phase is not Phase.OVER:
                 self._children.wait(TICK)
                 self._poll()
+
             if self._gateway is not None and supervision.restarts_job:
                 self._gateway.join_server.halt(run=0, text=f"{supervision.verdict}; restarting the job")
         finally:
             self._clean_up()
-        self._take_signals()  # a job that was interrupted meanwhile does not restart
+
+        # Handle the signals that arrived during the cleanup: an interrupted job must not restart.
+        self._take_signals()
         if supervision.closing_message:
             self._say(supervision.closing_message)
             if self._children.wants_torchrun:
@@ -109,9 +127,14 @@ class EventLoop:
     # --- starting ----------------------------------------------------------------------------------------------------
 
     def _start(self, process: Process) -> None:
+        """Start `process` on this machine and tell the `Supervision`. If it cannot be started, fail the job.
+
+        The scheduler, and a server behind a gateway, later report their endpoints to `_on_endpoint`.
+        """
         on_endpoint = None
         if process == SCHEDULER or (process.role is Role.SERVER and self._gateway is not None):
             on_endpoint = partial(self._on_endpoint, process)
+
         try:
             self._children.start(process, self._scheduler_port, on_endpoint)
         except OSError as error:
@@ -120,7 +143,12 @@ class EventLoop:
             self._supervision.started(process, time.monotonic())
 
     def _on_endpoint(self, process: Process, endpoint: str) -> None:
-        if endpoint.startswith("ipc://"):  # with KVSTORE_TRANSPORT=ipc
+        """Handle the endpoint that the scheduler or a server has reported, and register its port with the gateway.
+
+        When the job's first scheduler reports, this also prints the start message, invites the remote workers, and
+        starts the servers and local workers. An endpoint without a port fails the job.
+        """
+        if endpoint.startswith("ipc://"):  # This happens with KVSTORE_TRANSPORT=ipc.
             return
         port = endpoint.rpartition(":")[2]
         if not port.isdigit():
@@ -129,10 +157,12 @@ class EventLoop:
                 sender = "the scheduler"
             self._fail(f"expected a port from {sender}, got {endpoint!r}")
             return
+
         if self._gateway is not None:
             self._gateway.add(process, int(port))
-        if process != SCHEDULER or self._link is not None:  # a replacement scheduler finds the others running
+        if process != SCHEDULER or self._link is not None:  # A replacement scheduler finds the other processes running.
             return
+
         self._scheduler_port = int(port)
         # Behind a gateway, users need only the gateway's port.
         where = f"; scheduler at {self._plan.host}:{port}" if self._gateway is None else ""
@@ -142,22 +172,29 @@ class EventLoop:
         self._start_others(endpoint)
 
     def _invite_remote_workers(self) -> None:
+        """Begin to admit remote workers, start the ssh workers, and print the `join` command if a user needs it."""
         self._remote.open(self._plan)
         if self._ssh is not None:
             self._ssh.open(self._supervision, self._resources.out, self._resources.err)
-            if self._plan.is_elastic and not self._remote.running:  # after a restart, the user has seen it
+            if self._plan.is_elastic and not self._remote.running:  # After a restart, the user has seen the invitation.
                 self._say(self._plan.invitation(os.environ, over_ssh=True))
-        elif self._remote.running < max(self._plan.awaited, 1):  # after a restart, all may still be connected
+        elif self._remote.running < max(self._plan.awaited, 1):  # After a restart, all may still be connected.
             self._say(self._plan.invitation(os.environ))
 
     def _start_others(self, scheduler_endpoint: str) -> None:
+        """Start the servers and local workers, connect to the scheduler, and send the adapter its first answer.
+
+        If the job is stopped meanwhile, the remaining steps are skipped.
+        """
         for process in self._plan.others:
-            if self._supervision.phase is Phase.STARTING:  # otherwise the job is being stopped
+            if self._supervision.phase is Phase.STARTING:  # Otherwise the job is being stopped.
                 self._start(process)
         if self._supervision.phase is not Phase.STARTING:
             return
+
         self._link = self._resources.connect(scheduler_endpoint, self._plan.job)
         self._supervision.all_started()
+
         adapter = self._resources.adapter
         if adapter is not None:
             self._children.selector.register(adapter, selectors.EVENT_READ, partial(self._on_adapter, adapter))
@@ -166,6 +203,12 @@ class EventLoop:
     # --- events ------------------------------------------------------------------------------------------------------
 
     def _poll(self) -> None:
+        """Run one iteration of the loop: pass signals, exits and the time to the `Supervision`, and perform its
+        actions.
+
+        It also detects a dead adapter and a closed stdout or stderr, polls the remote workers, and sends a due
+        heartbeat.
+        """
         supervision = self._supervision
         resources = self._resources
         self._take_signals()
@@ -175,6 +218,7 @@ class EventLoop:
             self._perform(supervision.orphaned())
         if (resources.out.broken or resources.err.broken) and not supervision.verdict:
             self._perform(supervision.signalled(signal.SIGPIPE, now))
+
         exits = self._local_exits()
         if exits or now >= self._states_due:
             supervision.local_states = self._children.command_states()
@@ -184,17 +228,24 @@ class EventLoop:
             if self._gateway is not None:
                 self._gateway.remove(exit.process)
             self._on_exit(exit, now)
+
         if self._gateway is not None:
             self._poll_remote_workers(self._gateway, now)
         if supervision.may_never_start and now >= self._roster_due:
             supervision.update_roster(self._ask_status())
             self._roster_due = time.monotonic() + ROSTER_EVERY
+
         self._perform(supervision.tick(now))
         self._send_heartbeat(now)
 
     def _send_heartbeat(self, now: float) -> None:
+        """Send the launcher's heartbeat to the scheduler if it has changed, or after `HEARTBEAT_EVERY` seconds.
+
+        Nothing is sent if the scheduler is not running, or if another launcher runs the workers.
+        """
         if self._link is None or self._plan.share is not None or SCHEDULER not in self._supervision.alive:
             return
+
         heartbeat = self._supervision.heartbeat()
         if heartbeat != self._heartbeat or now >= self._heartbeat_due:
             self._heartbeat = heartbeat
@@ -202,6 +253,10 @@ class EventLoop:
             self._link.beat(heartbeat)
 
     def _local_exits(self) -> list[Exit]:
+        """Return the exits of local processes that the `Supervision` still counts as alive, killed processes first.
+
+        A worker whose descendants may still be saving is left out.
+        """
         exits = []
         for process in self._supervision.alive:
             code = self._children.exit_code(process)
@@ -211,17 +266,26 @@ class EventLoop:
         return sorted(exits, key=lambda exit: exit.code)
 
     def _still_saves(self, process: Process) -> bool:
-        """SIGTERM kills a shell script at once, while the program that it has started may be saving."""
+        """Return whether `process` is a worker whose process group still runs in the grace period after a signal.
+
+        SIGTERM kills a shell script at once, while the program that it has started may still be saving.
+        """
         is_in_grace = time.monotonic() < self._supervision.saves_until
         return is_in_grace and process.role is Role.WORKER and self._children.group_runs(process)
 
     def _poll_remote_workers(self, gateway: Gateway, now: float) -> None:
+        """Serve the `join` processes, print their news, handle the exits of their workers, and poll the ssh workers.
+
+        While the job is elastic or has a checkpoint to send, this also refreshes the roster every `ROSTER_EVERY`
+        seconds.
+        """
         supervision = self._supervision
         gateway.join_server.poll(supervision.closed_ranks())
         for line in self._remote.take_news():
             self._say(line)
         for exit in self._remote.take_exits():
             self._on_exit(exit, now)
+
         follows_roster = self._plan.is_elastic or bool(self._remote.files)
         if follows_roster and now >= self._roster_due and supervision.takes_workers:
             supervision.update_roster(self._ask_status())
@@ -229,29 +293,34 @@ class EventLoop:
             self._remote.follow(supervision.roster)
             for withdrawal in self._remote.take_exits():
                 self._on_exit(withdrawal, now)
+
+        # Once the training of an elastic job has finished, workers that are still starting are no longer needed.
         roster = supervision.roster
         if self._plan.is_elastic and roster.is_final and roster.has_finished and not supervision.is_stopped:
             self._remote.dismiss_starting(roster)
+
         if self._ssh is not None:
             self._perform(self._ssh.poll(supervision, now))
 
     def _on_exit(self, exit: Exit, now: float) -> None:
-        """Handle the exit of any process, local or remote."""
+        """Pass the exit of a local or remote process to the `Supervision`, after refreshing the roster if it matters."""
         supervision = self._supervision
         if self._needs_roster(exit):
             supervision.update_roster(self._ask_status())
             if exit.is_remote and self._children.exit_code(SCHEDULER) == MUST_RESTART:
-                return  # the worker may have failed only for that reason, and the restarted job needs its `join`
+                return  # The worker may have failed only for that reason, and the restarted job needs its `join`.
+
         suspended = [process for process in supervision.alive if self._children.is_suspended(process)]
         self._perform(supervision.exited(exit, now, suspended))
 
     def _needs_roster(self, exit: Exit) -> bool:
         """Return whether the meaning of an exit depends on the roster. Asking for it may take `ROSTER_TIMEOUT`."""
         if exit.process == SCHEDULER:
-            return exit.code == 0  # its final roster shows whether the job has finished
+            return exit.code == 0  # Its final roster shows whether the job has finished.
         if exit.process.role is Role.SERVER:
-            may_have_timed_out = exit.code == 1 and self._plan.remote_workers > 0  # before the start
-            return may_have_timed_out or (exit.code != 0 and self._plan.is_elastic)  # the training may have finished
+            # The server may have timed out waiting for the job to start, or failed after the training had finished.
+            may_have_timed_out = exit.code == 1 and self._plan.remote_workers > 0
+            return may_have_timed_out or (exit.code != 0 and self._plan.is_elastic)
         if exit.is_withdrawal:
             return False
         # The worker may have left the job, or may never have been in it.
@@ -260,14 +329,19 @@ class EventLoop:
         return not (self._supervision.roster.has_started or self._supervision.is_stopped)
 
     def _take_signals(self) -> None:
+        """Pass the signals that have been caught to the `Supervision`, in order, and perform its actions."""
         signals = self._resources.signals
         while signals:
             self._perform(self._supervision.signalled(signals.pop(0), time.monotonic()))
 
     def _ask_status(self) -> Status | None:
-        """Return the scheduler's status, or its last one if it has exited; None if there is neither."""
+        """Ask the scheduler for its status, and block for up to `ROSTER_TIMEOUT` seconds.
+
+        If the scheduler has exited, return the last status that it sent. Return None if there is no answer.
+        """
         if self._link is None:
             return None
+
         deadline = time.monotonic() + ROSTER_TIMEOUT
         while time.monotonic() < deadline:
             # Checked before asking, so that the last status of a scheduler that exits meanwhile is still read.
@@ -280,26 +354,36 @@ class EventLoop:
     # --- the adapter of torchrun, Slurm or Ray -----------------------------------------------------------------------
 
     def _on_adapter(self, adapter: Connection) -> None:
-        """The adapter reports a replaced worker, or has died."""
-        self._take_signals()  # what has killed it may have been sent to the whole job
+        """Handle input from the adapter: either the rank of a worker that it is replacing, or the end of its
+        connection.
+
+        A replacement is reported to the scheduler, and the adapter is told whether the job can take the new worker. A
+        closed connection means that the adapter has died, which normally ends the job.
+        """
+        self._take_signals()  # The signal that killed the adapter may have been sent to the whole job.
         try:
             rank = int(adapter.recv_bytes())
         except (EOFError, OSError):
             self._children.selector.unregister(adapter)
             self._perform(self._supervision.orphaned())
             return
+
         if self._supervision.is_interrupted:
             # On an answer, Ray's adapter would end this job and start another. It waits for our exit instead.
             self._perform([Exited(role=Role.WORKER, rank=rank, code=1)])
             return
+
         if self._supervision.takes_workers:
             self._perform([Exited(role=Role.WORKER, rank=rank, code=1, replaced=True)])
-            for _ in range(2):  # a scheduler that exits because it cannot replace the worker may still answer once
+
+            # Ask twice, because a scheduler that exits since it cannot replace the worker may still answer once.
+            for _ in range(2):
                 self._supervision.update_roster(self._ask_status())
             self._poll()
         self._answer_adapter(adapter)
 
     def _answer_adapter(self, adapter: Connection) -> None:
+        """Send the adapter the scheduler's port and the checkpoint settings, with a failure if no worker can join."""
         settings = {
             "root_port": self._scheduler_port,
             "snapshot_dir": self._plan.checkpoint_dir,
@@ -308,12 +392,14 @@ class EventLoop:
         failure = None
         if not self._supervision.takes_workers:
             failure = Failure.of(JoinError("the job is over"))
-        with suppress(OSError):  # it has died, which `_on_adapter` sees
+
+        with suppress(OSError):  # The adapter has died, which `_on_adapter` detects.
             adapter.send_bytes(msgspec.json.encode(Answer(settings, failure)))
 
     # --- actions -----------------------------------------------------------------------------------------------------
 
     def _perform(self, actions: Iterable[Action]) -> None:
+        """Carry out the `Supervision`'s actions: report exits, print, send signals, restart processes, dismiss joins."""
         supervision = self._supervision
         for action in actions:
             match action:
@@ -336,33 +422,48 @@ class EventLoop:
                         self._perform(self._ssh.dismissed(supervision, exit, time.monotonic()))
 
     def _fail(self, text: str) -> None:
+        """Stop the job with the verdict `text`, because the launcher itself cannot continue."""
         self._perform(self._supervision.fail(text, time.monotonic()))
 
     def _say(self, text: str) -> None:
+        """Print a line for the user to the supervisor's stderr."""
         say(self._resources.err, text)
 
     def _hurries(self) -> bool:
-        """Return whether a user has pressed Ctrl-C. An adapter's SIGINT asks only for what is under way already."""
+        """Return whether the user has pressed Ctrl-C, so that the cleanup should stop waiting for processes.
+
+        A SIGINT from an adapter does not count, because it asks only for the shutdown that is already in progress.
+        """
         return self._plan.share is None and signal.SIGINT in self._resources.signals
 
     def _clean_up(self) -> None:
-        """End what is left of the job."""
+        """Terminate the job's remaining processes, including stray descendants, and close the link to the scheduler.
+
+        Processes are killed after `Plan.kill_after` seconds or at the end of a signal's grace period, whichever is
+        later. They are killed at once if `Supervision.kills` is set or an exception is propagating.
+        """
         supervision = self._supervision
         if self._plan.share is not None and self._link is not None and supervision.exit_code:
-            self._link.ask(HANDOVER)  # its answer shows that it has passed on which servers are lost
+            self._link.ask(HANDOVER)  # An answer shows that the scheduler has announced which servers are lost.
         if self._gateway is not None:
             for process in supervision.alive:
                 self._gateway.remove(process)
-        if not supervision.local_workers:  # the descendants of a running worker are not left behind
+
+        # While a worker still runs, its descendants are not strays.
+        if not supervision.local_workers:
             strays = self._children.strays(supervision.alive)
             if strays:
                 pids = ", ".join(map(str, sorted(strays)))
                 self._say(f"terminating {len(strays)} processes that the job left behind: {pids}")
+
         for process in supervision.alive:
             if process.role is not Role.WORKER:
                 self._children.stop_now(process)
+
         kill_after = max(self._plan.kill_after, supervision.saves_until - time.monotonic())
-        if supervision.kills or supervision.phase is not Phase.OVER:  # the latter: an exception is propagating
+
+        # The phase is not OVER if an exception is propagating.
+        if supervision.kills or supervision.phase is not Phase.OVER:
             kill_after = 0.0
         self._children.close(kill_after, hurries=self._hurries)
         if self._link is not None:

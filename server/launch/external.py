@@ -1,4 +1,4 @@
-"""The supervisor's process in a job whose workers belong to torchrun, Slurm or Ray.
+"""The main module of the supervisor's process, in a job whose workers are run by torchrun, Slurm or Ray.
 
 `kvstore.launchers.supervised` starts it, with the descriptor of a connection and a `Share` as its arguments.
 """
@@ -23,13 +23,22 @@ from kvstore.shared_types import Failure
 
 
 def main(descriptor: str, share: str) -> int:
-    """Supervise this machine's share of the job that the environment describes; return the exit code."""
+    """Supervise this machine's scheduler and servers of the job that the environment describes; return the exit code.
+
+    A `KVStoreError` is sent to the adapter instead of being raised, and gives exit code 1.
+
+    Args:
+        descriptor: The file descriptor of the connection to the adapter, in decimal.
+        share: The `Share` as JSON, which says which processes run on this machine.
+    """
     with piped_log_files(), Connection(int(descriptor)) as adapter:
         try:
-            logging.disable(logging.WARNING)  # the worker has warned of misspelt variables already
+            # The worker has already warned about misspelled variables.
+            logging.disable(logging.WARNING)
             config = read_config(os.environ, REQUIRED_FOR_GOSSIP)
             logging.disable(logging.NOTSET)
             set_log_level(config.log)
+
             plan = plan_of(
                 config,
                 share=msgspec.json.decode(share, type=Share),
@@ -49,5 +58,6 @@ def main(descriptor: str, share: str) -> int:
 
 
 if __name__ == "__main__":
-    gc.freeze()  # else the interpreter searches all modules for garbage when it exits
+    # Skip the garbage collection of all modules at exit.
+    gc.freeze()
     sys.exit(main(*sys.argv[1:]))

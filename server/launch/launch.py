@@ -1,4 +1,4 @@
-"""The adapter for `kvstore-server launch`: makes a plan of its options. Here the supervisor runs the workers too."""
+"""`gradkv launch`: turns the command's options into a `Plan` and supervises it, including the workers."""
 
 from __future__ import annotations
 
@@ -38,11 +38,12 @@ if TYPE_CHECKING:
     from kvstore.server.launch.ssh.workers import SshWorkers
 
 _FOR_ALL = ("interface", "insecure", "transport", "timeout", "log")
+"""The options that are `Config` settings for all processes. Each overrides its environment variable."""
 _FOR_SUPERVISOR = (
     *("remote_workers", "min_workers", "max_workers", "max_restarts", "dashboard"),
     *("checkpoint_dir", "checkpoint_every", "resume"),
 )
-"""Options that are settings of `Config`, for all processes and for the supervisor. Each wins over its variable."""
+"""The options that are `Config` settings for the supervisor. Each overrides its environment variable."""
 NO_CHECKPOINTS = (
     "this job has no checkpoints, because all workers are remote and it has no --checkpoint-dir. Failed workers are "
     "replaced, except under DistributedOptimizer; a failed server ends the job"
@@ -50,19 +51,28 @@ NO_CHECKPOINTS = (
 
 
 def launch(options: Mapping[str, Any]) -> int:
-    """Run the job that the command's options describe; return its exit code. Raises ConfigError, CheckpointError."""
+    """Validate the options of `gradkv launch`, build the `Plan`, run the job to its end, and return its exit code.
+
+    After a failure, it prints the checkpoint from which the next launch would resume.
+
+    Raises:
+        ConfigError: The options are invalid or contradict each other.
+        CheckpointError: The checkpoint directory cannot be used, or the job cannot resume.
+    """
     if placement := placement_of(options):
         options = {**options, "workers": placement.workers, "remote_workers": len(placement.remote)}
         if placement.unused:
             _say(f"-n {placement.workers} leaves no worker for {', '.join(placement.unused)}")
     slots = placement.remote if placement else ()
+
+    # Read the settings from the options and the environment, without the variables that the launcher sets itself.
     env = environment_of(**{name: options[name] for name in _FOR_ALL}) | variables(options["env"], os.environ)
     if options["grace"] is not None:
-        env |= environment_of(grace=min(options["grace"], LONGEST))  # the option allows `inf`
+        env |= environment_of(grace=min(options["grace"], LONGEST))  # The option allows `inf`.
     dropped = set(SET_BY_LAUNCHER)
     if ENVIRONMENT["job"] not in os.environ:
         dropped -= {ENVIRONMENT["min_workers"], ENVIRONMENT["max_workers"]}
-    elif ENVIRONMENT["remote_workers"] not in env:  # inherited values belong to a job around this one
+    elif ENVIRONMENT["remote_workers"] not in env:  # An inherited value belongs to an enclosing job.
         dropped.add(ENVIRONMENT["remote_workers"])
     environment = {name: value for name, value in {**os.environ, **env}.items() if name not in dropped}
     settings = {name: options[name] for name in _FOR_SUPERVISOR} | {"imports": ",".join(options["imports"]) or None}
@@ -70,6 +80,8 @@ def launch(options: Mapping[str, Any]) -> int:
     set_up_log(config)
     if options["local_steps"]:
         always_show_messages(checked_level(config.log))
+
+    # An elastic job counts slots instead of workers. All slots beyond the initial workers are for remote workers.
     workers = options["workers"]
     initial = 0
     if config.max_workers:
@@ -77,15 +89,19 @@ def launch(options: Mapping[str, Any]) -> int:
         workers, initial = config.max_workers, workers
         config = structs.replace(config, num_workers=workers, remote_workers=config.remote_workers + workers - initial)
     _check_checkpoint_options(options, config)
+
     remote = config.remote_workers
     if options.get("no_token") and not config.secret:
         raise ConfigError(f"--no-token needs {ENVIRONMENT['secret']}, with the same value on all machines")
     generates_secret = remote > 0 and not (config.secret or config.insecure)
     if generates_secret:
         env[ENVIRONMENT["secret"]] = stored_secret.new_secret()
+
+    # Unless the user has set the timeout, raise it so that calls do not fail during an outage.
     if remote and not environment.get(ENVIRONMENT["timeout"]) and 2 * config.dead_after > config.timeout:
-        config = structs.replace(config, timeout=2 * config.dead_after)  # else calls would fail during an outage
+        config = structs.replace(config, timeout=2 * config.dead_after)
         env |= environment_of(timeout=config.timeout, peer_timeout=config.peer_timeout)
+
     where = _addresses(options["host"], options["port"], config, is_tunneled=bool(slots) and tunnels(options))
     servers = options["servers"]
     if servers is None:
@@ -107,25 +123,34 @@ def launch(options: Mapping[str, Any]) -> int:
         hides_token=bool(options.get("no_token")),
         **where,
     )
+
+    # Validate the thread settings before any process starts, and assign the GPUs.
     for own in (plan.worker_env, plan.server_env):
         threads.configured_threads({**environment, **own}.get(threads.SETTING, ""))
     here = plan.local_workers
     each = options["gpus_per_worker"]
     gpus = find_gpus({**environment, **plan.worker_env}, each) if here else Gpus(per_worker=each)
     plan = replace(plan, gpus=gpus)
+
     for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
         _say(text)
     if config.snapshot_dir and not plan.gossip:
         _try_checkpoint_dir(Path(config.snapshot_dir), must_exist=config.snapshot_dir == plan.resume)
+
+    # If the same command would resume the job at the same port, a `join` can wait for that. The secret must then stay
+    # the same.
     run = partial(_supervise, make_ssh=partial(ssh_workers, options, slots, config) if slots else None)
     if remote > len(slots) and plan.checkpoint_dir and plan.public.listen_port:
         plan = replace(plan, may_be_relaunched=True)
         if generates_secret:
             run = partial(_with_stored_secret, run=run)
+
+    # A restart needs checkpoints. Without a directory, use a temporary one.
     if plan.restarts and not (plan.checkpoint_dir or plan.gossip):
-        if here or plan.is_elastic:  # otherwise the model may be on remote workers only
+        if here or plan.is_elastic:  # Otherwise the model may be on remote workers only.
             return _with_temporary_checkpoints(plan, run)
         _say(NO_CHECKPOINTS)
+
     code = run(plan)
     if code and plan.checkpoint_dir:
         found = _latest_round(plan.checkpoint_dir)
@@ -139,8 +164,14 @@ def launch(options: Mapping[str, Any]) -> int:
 
 
 def _supervise(plan: Plan, make_ssh: Callable[[Plan], SshWorkers] | None) -> int:
+    """Run the job under the supervisor, print its closing line if it succeeds, and return its exit code.
+
+    `make_ssh` creates the workers that are started over ssh, if there are any. They are closed before the closing line
+    is printed, and can change the exit code.
+    """
     if make_ssh is None:
         return supervisor.supervise(plan, on_success=_say)
+
     closing_lines: list[str] = []
     ssh = make_ssh(plan)
     code = 1
@@ -148,33 +179,47 @@ def _supervise(plan: Plan, make_ssh: Callable[[Plan], SshWorkers] | None) -> int
         code = supervisor.supervise(plan, ssh=ssh, on_success=closing_lines.append)
     finally:
         code = ssh.close(code)
-    if closing_lines and code == 0:  # only now have the hosts' scripts ended
+
+    # Print the closing line only here, once the scripts on the other hosts have ended.
+    if closing_lines and code == 0:
         _say(closing_lines[0])
     return code
 
 
 def _local_steps(options: Mapping[str, Any]) -> str:
-    """Return `Plan.local_steps`."""
+    """Return the encoded `--local-steps-option` settings for `Plan.local_steps`, or "" without `--local-steps`.
+
+    Raises `ConfigError` for such settings without `--local-steps`, and for `--local-steps` with `--gossip`.
+    """
     if not options["local_steps"]:
         if options["local_steps_option"]:
             raise ConfigError("--local-steps-option needs --local-steps")
         return ""
     if options["gossip"]:
         raise ConfigError("--local-steps needs servers: omit --gossip")
-    from kvstore.local_steps.launch_options import encode_options  # needs NumPy
+
+    # This import is deferred because it loads NumPy.
+    from kvstore.local_steps.launch_options import encode_options
 
     return encode_options(options["local_steps_option"])
 
 
 def _addresses(given: str | None, port: int, config: Config, is_tunneled: bool = False) -> dict[str, Any]:
-    """Return the fields of `Plan` that follow from `--host` and `--port`."""
+    """Return the keyword arguments of `Plan` that follow from `--host` (`given`) and `--port`.
+
+    Without remote workers, they are the scheduler's `host` and `port`. With remote workers, there is only `public`: the
+    address that they dial, and the one on which the gateway listens. If their traffic is tunneled through ssh
+    (`is_tunneled`), only the listening port is set.
+    """
     host, dialed = split_address(given, "--host") if given else ("", 0)
     if is_tunneled:
         return {"public": PublicAddress(listen_port=port or dialed)}
+
     if not config.remote_workers:
         if port and dialed not in (0, port):
             raise ConfigError(f"--host {given} and --port {port} differ: a mapped port needs --remote-workers")
         return {"host": host or LOOPBACK, "port": port or dialed}
+
     if is_unspecified(host):
         host, listen_host = addresses.outward_host(config), host
     else:
@@ -184,7 +229,7 @@ def _addresses(given: str | None, port: int, config: Config, is_tunneled: bool =
 
 
 def _short_timeout(config: Config) -> str:
-    """Return a warning if the user's timeout ends calls during an outage that the job is meant to survive."""
+    """Return a warning if calls would time out during an outage that the job is meant to survive, or else ""."""
     if not config.remote_workers or config.timeout > silence_limit(config):
         return ""
     return (
@@ -194,9 +239,11 @@ def _short_timeout(config: Config) -> str:
 
 
 def _check_elastic_options(options: Mapping[str, Any], config: Config) -> None:
+    """Raise `ConfigError` if `--max-workers` conflicts with `--gossip`, `-n` or `--remote-workers`."""
     initial = options["workers"]
     most = config.max_workers
     remote = config.remote_workers
+
     for is_wrong, text in (
         (options["gossip"], "is for jobs with servers: any number of workers can join a gossip job without it"),
         (initial < 1, f"needs -n 1 or more, not {initial}. To run no worker here, add as many --remote-workers"),
@@ -209,12 +256,17 @@ def _check_elastic_options(options: Mapping[str, Any], config: Config) -> None:
 
 
 def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> None:
+    """Raise `ConfigError` for checkpoint options in a gossip job, or `--checkpoint-every` with no directory.
+
+    The temporary directory of a job with restarts counts as a directory, and so does one that `--resume` names.
+    """
     given = [name for name in ("checkpoint_dir", "checkpoint_every", "resume") if options[name] is not None]
     if given and options["gossip"]:
         raise ConfigError(
             f"--{given[0].replace('_', '-')} is for jobs with servers, which write the checkpoints: in a gossip job "
             "each worker has the whole model and saves it itself"
         )
+
     temporary = config.max_restarts and (config.remote_workers < config.num_workers or config.max_workers)
     writes = config.snapshot_dir or temporary or (config.resume and not Path(config.resume).is_file())
     if given not in ([], ["resume"]) and not writes:
@@ -222,9 +274,14 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
 
 
 def _try_checkpoint_dir(directory: Path, must_exist: bool) -> None:
-    """A checkpoint that fails later does not stop the training. So find out now whether all of them would."""
+    """Create the checkpoint directory, and raise `CheckpointError` unless files can be written, read and deleted.
+
+    A checkpoint that fails later does not stop the training, so this finds out in advance whether all of them would.
+    With `must_exist`, a missing directory is neither created nor reported.
+    """
     if must_exist and not directory.is_dir():
-        return  # `--resume` says what is wrong with it
+        return  # The code for `--resume` reports the missing directory.
+
     try:
         directory.mkdir(parents=True, exist_ok=True)
         try_folder(directory)
@@ -237,7 +294,11 @@ def _try_checkpoint_dir(directory: Path, must_exist: bool) -> None:
 
 
 def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
-    """Run a job that has restarts but no checkpoint directory. Its checkpoints are kept only if it fails."""
+    """Call `run` with a temporary checkpoint directory added to `plan`, and return its exit code.
+
+    This serves a job that has restarts but no `--checkpoint-dir`. The directory is deleted afterward, unless it holds a
+    checkpoint and the job failed by something other than Ctrl-C. In that case the `--resume` option is printed.
+    """
     directory = tempfile.mkdtemp(prefix="kvstore-checkpoints-")
     code = 1
     try:
@@ -251,11 +312,16 @@ def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
 
 
 def _with_stored_secret(plan: Plan, run: Callable[[Plan], int]) -> int:
-    """Run a job with the secret of the launch that it resumes, so that every `join` that waits can connect."""
+    """Call `run` with the secret that is stored in the checkpoint directory, and return its exit code.
+
+    A resumed job thus keeps its token, so that every waiting `join` can connect. If no secret is stored, the plan's new
+    secret is stored first. The file is removed when the job succeeds. File errors only print a warning.
+    """
     directory = Path(plan.checkpoint_dir)
     variable = ENVIRONMENT["secret"]
     if not os.path.isdir(directory):  # noqa: PTH112 (Path raises for a directory that cannot be searched)
-        return run(plan)  # which fails with the reason
+        return run(plan)  # The job then fails with the reason.
+
     path = directory / stored_secret.FILE
     secret = ""
     try:
@@ -271,15 +337,17 @@ def _with_stored_secret(plan: Plan, run: Callable[[Plan], int]) -> int:
                 f"cannot store the job's secret in {path}: {error.strerror or error}. Set {variable}, or else every "
                 "`join` will need a new token after a reboot of this machine"
             )
+
     code = run(replace(plan, env={**plan.env, variable: secret}))
-    if code == 0:  # the token ends with the job
+    if code == 0:  # The token expires with the job.
         stored_secret.remove_secret(directory)
     return code
 
 
 def _latest_round(directory: str) -> int:
     """Return the round of the checkpoint that a resume would take, or 0 if there is none."""
-    from kvstore.checkpoint.periodic import latest_whole  # needs NumPy
+    # This import is deferred because it loads NumPy.
+    from kvstore.checkpoint.periodic import latest_whole
 
     try:
         return latest_whole(Path(directory)).round
@@ -288,4 +356,5 @@ def _latest_round(directory: str) -> int:
 
 
 def _say(text: str) -> None:
+    """Print a message for the user to stderr, prefixed with the command's name."""
     click.echo(remark(text), err=True)

@@ -1,4 +1,4 @@
-"""What a supervisor starts: the programs of the three roles and the environment of each process. Pure."""
+"""Describes the processes that a supervisor starts: the program of each role, and each process's environment."""
 
 from __future__ import annotations
 
@@ -26,18 +26,22 @@ from kvstore.server.process import MALLOC_ENVIRONMENT
 from kvstore.shared_types import Role
 
 START = 30.0
+"""The minimum time in seconds that the scheduler gets to report its address."""
 JOIN_TIMEOUT = "900"
-"""Seconds in which users start the remote workers, unless KVSTORE_JOIN_TIMEOUT says otherwise."""
+"""The default KVSTORE_JOIN_TIMEOUT with remote workers: the seconds that users have to start them."""
 _OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway", "local_steps")
 _OF_ELASTIC_JOB = ("max_workers", "initial_workers")
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
 SET_BY_LAUNCHER = (HANDED_OVER, *(ENVIRONMENT[name] for name in (*_OF_JOB, *_OF_ELASTIC_JOB, *_OF_PROCESS)))
 """Variables that the launcher sets itself."""
 _REACHING_OUT = tuple(ENVIRONMENT[name] for name in ("node_host", "interface", "bind_host", "gateway_port"))
-"""Variables with which a process would listen beyond loopback."""
+"""The environment variables with which a process would listen on an address other than loopback."""
 THREADS = ("OMP_NUM_THREADS", "NUMBA_NUM_THREADS")
-"""How many threads a process computes with: PyTorch, OpenBLAS and MKL heed the first. Without them, each takes a thread
-for every core, and several workers on one machine fight for the cores. Our servers compute with one thread."""
+"""The variables that limit a process's compute threads. PyTorch, OpenBLAS and MKL read the first.
+
+Without them, each library starts a thread for every core, and several workers on one machine compete for the cores. The
+servers compute with one thread.
+"""
 _SPIN_COUNT = "1000"
 """Times that an idle thread of GNU OpenMP, which PyTorch uses on Linux, polls for work before it sleeps.
 
@@ -46,38 +50,54 @@ itself chooses 1,000 under `OMP_WAIT_POLICY=ACTIVE`, if one process has more thr
 
 
 def new_job() -> str:
-    """Return an id that no other job has."""
+    """Return a new random job id of 16 hexadecimal digits."""
     return secrets.token_hex(8)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """One launch on this machine.
+    """The settings of one launch on this machine: which processes to start, their environment, and the timeouts.
 
-    command: program and arguments of every worker. The options of `gradkv launch` explain `workers`, `servers`,
-        `remote_workers`, `gossip`, `min_workers`, `restarts` and `imports`.
-    local_steps: as in `Config`; '' without `--local-steps`.
-    initial: how many workers an elastic job starts with, else 0. `workers` and `remote_workers` then count slots.
-    host, port: where the scheduler listens; port 0 lets the system choose.
-    public: where remote workers connect, if there are any. Its gateway leads to the scheduler and the servers.
-    env, worker_env, server_env: variables for all processes, for workers only, for servers only.
-    gpus: those of this machine, and how many each worker gets.
-    grace, signal_grace: seconds that workers get to save and exit after a failure; after a signal, if that differs.
-    notice: seconds added to `grace` when the scheduler dies, since the others need that long to notice.
-    drain: seconds that servers and scheduler get to exit on their own after the last worker; longer than the scheduler
-        waits for servers to leave.
-    kill_after: seconds between SIGTERM and SIGKILL.
-    start_timeout: seconds that the scheduler gets to report its address.
-    prefixed: name the writer of every line; else processes write to the launcher's own output directly.
-    hides_token: the invitation has the address in its place.
-    keeps_checkpoints: False if the checkpoint directory is a temporary one.
-    dashboard: its port, 0 for any, None for no dashboard. page: its address, once the supervisor listens there.
-    resume: the user's `--resume`. What the job resumes from at its current start is in `env`.
-    may_be_relaunched: the same command would resume the job at the same address, so a `join` may wait for that.
-    share: what runs here, if the workers belong to another launcher; None: the supervisor runs the whole job.
-    scheduler, server: programs of these roles; `--ready-fd N` is appended where the supervisor needs the port.
+    The options of `gradkv launch` explain `workers`, `servers`, `remote_workers`, `gossip`, `min_workers`, `restarts`
+    and `imports`.
 
-    Raises ConfigError: a number does not fit the others, the launcher sets a variable itself, or there is no command.
+    Attributes:
+        command: The program and arguments of every worker.
+        initial: The number of workers that an elastic job starts with, else 0. `workers` and `remote_workers` then
+            count slots.
+        local_steps: The encoded options of `--local-steps`, as in `Config`, or '' without it.
+        host: The address at which the scheduler listens.
+        port: The scheduler's port. With 0, the system chooses one.
+        public: The address to which remote workers connect. Its gateway leads to the scheduler and the servers.
+        env: Environment variables for all processes.
+        worker_env: Environment variables for workers only.
+        server_env: Environment variables for servers only.
+        gpus: This machine's GPUs, and how many each worker gets.
+        grace: Seconds that workers get to save and exit after a failure.
+        signal_grace: The same after a signal, or None to use `grace`.
+        notice: Seconds added to `grace` when the scheduler dies, since the other processes need that long to notice.
+        drain: Seconds that the servers and the scheduler get to exit on their own after the last worker. This is longer
+            than the scheduler waits for servers to leave.
+        kill_after: Seconds between SIGTERM and SIGKILL.
+        start_timeout: Seconds that the scheduler gets to report its address.
+        prefixed: Whether each output line is prefixed with its process's name. If not, the processes write directly to
+            the launcher's output.
+        hides_token: Whether the printed `join` command has the address in place of the token.
+        keeps_checkpoints: False if the checkpoint directory is a temporary one.
+        dashboard: The dashboard's port, 0 for any, or None for no dashboard.
+        page: The dashboard's address, once the supervisor listens there.
+        resume: The user's `--resume`. The checkpoint from which the job resumes at its current start is in `env`.
+        may_be_relaunched: Whether the same command would resume the job at the same address, so a `join` may wait for
+            it.
+        share: The processes that run here if another launcher runs the workers. None if the supervisor runs the whole
+            job.
+        scheduler: The scheduler's program. `--ready-fd N` is appended where the supervisor needs the port.
+        server: The servers' program, to which `--ready-fd N` is appended likewise.
+        job: The job's id.
+
+    Raises:
+        ConfigError: The numbers contradict each other, a variable is one that the launcher sets, or the command is
+            missing.
     """
 
     command: tuple[str, ...]
@@ -116,6 +136,7 @@ class Plan:
     job: str = field(default_factory=new_job)
 
     def __post_init__(self) -> None:
+        """Raise `ConfigError` for inconsistent process counts, reserved variables or a missing worker command."""
         workers = counted(self.workers, "worker")
         for name, is_wrong, text in (
             ("workers", self.workers < 1, "must be at least 1"),
@@ -131,9 +152,12 @@ class Plan:
         ):
             if is_wrong:
                 raise ConfigError(f"{name} is {getattr(self, name)}, {text}")
+
         for variable in (*self.env, *self.worker_env, *self.server_env):
             if variable in SET_BY_LAUNCHER:
                 raise ConfigError(f"{variable} is set by the launcher for each process")
+
+        # The command is checked only if this supervisor runs the workers.
         if self.share is not None:
             return
         if not self.command:
@@ -145,7 +169,7 @@ class Plan:
 
     @property
     def others(self) -> list[Process]:
-        """All processes but the scheduler, in the order in which they start."""
+        """This machine's servers and workers, that is, all its processes but the scheduler, in their starting order."""
         servers = [Process(Role.SERVER, rank) for rank in (self.share.servers if self.share else range(self.servers))]
         return servers + [Process(Role.WORKER, rank) for rank in range(self.local_workers)]
 
@@ -168,7 +192,7 @@ class Plan:
 
     @property
     def awaited(self) -> int:
-        """How many remote workers the start needs."""
+        """The number of remote workers that must join before the job can start."""
         return self.initial - self.local_workers if self.is_elastic else self.remote_workers
 
     @property
@@ -183,10 +207,12 @@ class Plan:
 
     @property
     def summary(self) -> str:
+        """The start message, such as "starting 2 workers and 1 server". It counts only this machine's processes."""
         started = ((self.local_workers, "worker"), (len(self.others) - self.local_workers, "server"))
         return f"starting {' and '.join(counted(number, what) for number, what in started if number) or 'the job'}"
 
     def argv(self, process: Process) -> list[str]:
+        """Return the command line of `process`, which depends only on its role."""
         match process.role:
             case Role.SCHEDULER:
                 return [*self.scheduler, *(["--gossip"] if self.gossip else [])]
@@ -196,13 +222,20 @@ class Plan:
                 return list(self.command)
 
     def environment(self, process: Process, root_port: int, inherited: Mapping[str, str]) -> dict[str, str]:
-        """Environment of a process: the inherited one, less what another job left in it, plus the plan's and ours."""
+        """Return the complete environment of `process`, in a job whose scheduler listens at `root_port`.
+
+        From lowest to highest precedence, it has: defaults for malloc and threads, `inherited` without the launcher's
+        variables of an enclosing job, the plan's `env`, the variables and GPUs of the role, and the variables that
+        identify the job and the process.
+        """
         passed_on = {name: value for name, value in inherited.items() if name not in SET_BY_LAUNCHER}
         if process.role is Role.WORKER:
             extra = {**self.worker_env, **environment_of(local_rank=process.rank)}
             extra |= self.gpus.of_worker(process.rank) if self.local_workers else {}
         else:
             extra = {**self.gpus.of_server(), **(self.server_env if process.role is Role.SERVER else {})}
+
+        # These variables identify the job and the process, and override all others.
         job = environment_of(
             role=process.role,
             root_uri=self.host,
@@ -220,24 +253,31 @@ class Plan:
             job |= environment_of(**{f"{process.role}_id": process.rank})
         else:
             job |= {HANDED_OVER: self.page.text} if self.page else environment_of(dashboard="off")
+
         defaults = {**MALLOC_ENVIRONMENT, "PYTHONUNBUFFERED": "1"}
         if process.role is Role.WORKER:
             defaults.update(thread_limits(self.local_workers))
         if self.remote_workers:
             defaults[ENVIRONMENT["join_timeout"]] = JOIN_TIMEOUT
+
         given = {**defaults, **passed_on, **self.env, **extra}
         given.pop(ENVIRONMENT["remote_workers"], None)
         if self.remote_workers:
             given = _with_short_spins(self._behind_gateway(process, given))
-        if self.local_steps:  # the scheduler and the servers word their messages by it
+        if self.local_steps:  # The scheduler and the servers adapt their messages to it.
             job |= environment_of(local_steps=self.local_steps)
         return _with_sitecustomize(given | job) if process.role is Role.WORKER else given | job
 
     def _behind_gateway(self, process: Process, given: dict[str, str]) -> dict[str, str]:
-        """Keep a local process on loopback. Gossip workers are the exception, since their peers connect directly."""
+        """Return the environment `given`, adjusted for a local process of a job that has remote workers.
+
+        The process uses no proxy and listens only on loopback. Gossip workers are the exception, since their peers
+        connect directly: they advertise the public host, unless the user has chosen a host or an interface.
+        """
         given.pop(ENVIRONMENT["proxy"], None)
         if not (self.gossip and process.role is Role.WORKER):
             return {name: value for name, value in given.items() if name not in _REACHING_OUT}
+
         if any(given.get(ENVIRONMENT[name]) for name in ("node_host", "interface")):
             return given
         anywhere = "::" if ":" in self.public.host else "0.0.0.0"
@@ -248,25 +288,28 @@ class Plan:
         )
 
     def remote_environment(self, inherited: Mapping[str, str]) -> dict[str, str]:
-        """Return the variables from which the join token is made."""
+        """Return a worker's environment with the job's public address, from which the join token is made."""
         worker = self.environment(Process(Role.WORKER, 0), self.public.dialed_port, inherited)
         return worker | environment_of(root_uri=self.public.host)
 
     def invitation(self, inherited: Mapping[str, str], over_ssh: bool = False) -> str:
-        """Return what a worker on another machine needs. The last line is its command, and nothing else.
+        """Return the message that tells the user how to add a worker on another machine.
 
-        `over_ssh`: the launcher itself starts the workers that the job waits for.
+        Its last line is the `gradkv join` command, and nothing else. `over_ssh` means that the launcher itself starts
+        the workers that the job waits for, so the message does not mention waiting.
         """
         worker = self.remote_environment(inherited)
         token = self.public if self.hides_token else write_token(worker)
         seconds = worker[ENVIRONMENT["join_timeout"]]
         others = counted(self.awaited, "worker")
+
         text = ""
         if self.awaited and not over_ssh:
             unit = "" if seconds[-1:].isalpha() else " s"
             text = f"waiting up to {seconds}{unit} for {others} from other machines. "
         if self.is_elastic:
             text += f"Workers may join and leave at any time; the job holds up to {self.workers}. "
+
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
         return (
             f"{text}{self.public.advice(self.gossip)}.\nTo add a worker, run this on its machine:\n"
@@ -274,7 +317,7 @@ class Plan:
         )
 
     def remark(self, inherited: Mapping[str, str]) -> str:
-        """Return what users should know about the workers' environment; '' if it is as they set it."""
+        """Return a note that the launcher has limited each worker's threads, or '' if it has not."""
         name = THREADS[0]
         chosen = thread_limits(self.local_workers)
         if name not in chosen or name in {**inherited, **self.env, **self.worker_env}:
@@ -283,12 +326,18 @@ class Plan:
 
 
 def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any) -> Plan:
-    """Return a plan with these fields, and with the settings that mean the same under every launcher."""
-    resume = "" if config.resume.startswith("[") else config.resume  # a supervisor's choice, not a user's path
+    """Return a `Plan` with `fields` and `env`, plus the settings of `config` that are common to all launchers.
+
+    Those are the settings for checkpoints, restarts, imports, the dashboard and the timeouts. Without a checkpoint
+    directory, a `resume` path that is not a file serves as one.
+    """
+    # A value that starts with "[" is a supervisor's choice of checkpoint, not a user's path.
+    resume = "" if config.resume.startswith("[") else config.resume
     env = dict(env or {})
     directory = config.snapshot_dir or ("" if Path(resume).is_file() else resume)
     if not fields["gossip"]:
         env |= environment_of(snapshot_dir=directory or None, snapshot_every=config.snapshot_every or None)
+
     return Plan(
         env=env,
         resume=resume,
@@ -305,27 +354,34 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
 
 
 def joined_environment(job: Mapping[str, str], inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a remote worker. `job`: the variables from the token."""
+    """Return the environment of a remote worker: `inherited`, overridden by the token's variables `job`.
+
+    The token itself, and the launcher's variables of an enclosing job, are removed.
+    """
     passed_on = {name: value for name, value in inherited.items() if name not in (*SET_BY_LAUNCHER, "KVSTORE_TOKEN")}
     own = environment_of(role=Role.WORKER, gateway=True)
     return _with_sitecustomize(_with_short_spins({**MALLOC_ENVIRONMENT, **passed_on, **own, **job}))
 
 
 def _with_short_spins(environment: dict[str, str]) -> dict[str, str]:
-    """Let a process's idle OpenMP threads give up their cores, unless the user has chosen how they wait.
+    """Return `environment` with a low `GOMP_SPINCOUNT`, unless the user has chosen how idle OpenMP threads wait.
 
     A `join` may bring another worker to this machine at any time, so `thread_limits` cannot divide the cores in
     advance. Each worker keeps a thread for every core instead, and the system divides the cores among the threads that
     have work. With OpenMP's default, idle threads would spin for milliseconds on cores that the other worker needs,
-    which makes both several times slower. The OpenMP of LLVM yields its cores without being asked.
+    which makes both several times slower. LLVM's OpenMP yields its cores without being asked.
     """
-    if "OMP_WAIT_POLICY" in environment:  # GOMP_SPINCOUNT would override it
+    if "OMP_WAIT_POLICY" in environment:  # GOMP_SPINCOUNT would override it.
         return environment
     return {"GOMP_SPINCOUNT": _SPIN_COUNT, **environment}
 
 
 def _with_sitecustomize(environment: dict[str, str]) -> dict[str, str]:
-    """Start `--local-steps` in a worker. Each machine adds a directory of its own installation: a token names none."""
+    """Return `environment` with the `site` directory first on PYTHONPATH, if the job has `--local-steps`.
+
+    That directory's `sitecustomize.py` attaches local steps in the worker. Each machine adds the directory of its own
+    installation, so the token does not name it.
+    """
     if not environment.get(ENVIRONMENT["local_steps"]):
         return environment
     paths = str(Path(__file__).resolve().with_name("site")), environment.get("PYTHONPATH")
@@ -333,18 +389,20 @@ def _with_sitecustomize(environment: dict[str, str]) -> dict[str, str]:
 
 
 def thread_limits(workers: int) -> dict[str, str]:
-    """Return the variables that give each worker on this machine its share of the cores. A single one may use all."""
+    """Return the `THREADS` variables that divide this machine's cores among `workers`, or none for a single worker."""
     return dict.fromkeys(THREADS, str(max(_cores() // workers, 1))) if workers > 1 else {}
 
 
 def _cores() -> int:
+    """Return the number of CPU cores that this process may run on."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def variables(texts: Iterable[str], environment: Mapping[str, str]) -> dict[str, str]:
-    """Read `NAME=value` and `NAME` (its value here) into a dictionary.
+    """Parse `--env` values into a dictionary. Each is `NAME=value`, or `NAME` to take the value from `environment`.
 
-    Raises ConfigError: a NAME without value is not set here, or is no name.
+    Raises:
+        ConfigError: A text is malformed, or a `NAME` without a value is not in `environment`.
     """
     values = {}
     for text in texts:

@@ -1,4 +1,7 @@
-"""The supervisor's read-only copy of the scheduler's roster: its only source for who is present, lost or has left."""
+"""The supervisor's read-only copy of the scheduler's roster, which says which processes are present, lost or gone.
+
+The supervisor has no other source for that.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ from kvstore.values.throughput import Throughput
 
 @dataclass(frozen=True)
 class RosterView:
-    """The latest roster that the scheduler has reported. The default knows nothing.
+    """The latest roster that the scheduler has reported. The default instance stands in before any report.
 
     Attributes:
-        slots: one for each worker and server; empty until the job is known to have started.
-        awaits_start: the scheduler has just answered that the job has not started.
-        waiting: the workers that have created their store, and wait for that start.
-        is_final: the scheduler sent it as it exited, because no worker is in the job any more.
+        slots: The status of each worker and server. It is empty until the job is known to have started.
+        awaits_start: Whether the scheduler has just answered that the job has not started.
+        waiting: The ranks of the workers that have created their store, and wait for the start.
+        is_final: Whether the scheduler sent this roster as it exited, because no worker is in the job any more.
     """
 
     slots: tuple[ProcessStatus, ...] = ()
@@ -30,14 +33,19 @@ class RosterView:
     is_final: bool = False
 
     def updated(self, status: Status | None) -> RosterView:
-        """Return the view after the scheduler's answer, or after it has failed to answer (None)."""
+        """Return the view that follows from the scheduler's `status`, which is None if it did not answer.
+
+        Once the job has started, the known slots are kept if there is no answer, or if the answer shows no started job.
+        """
         if status is None:
-            return replace(self, awaits_start=False, waiting=())  # the job may have started since the last answer
+            return replace(self, awaits_start=False, waiting=())  # The job may have started since the last answer.
+
         taken = [slot for slot in status.processes if slot.state != SlotState.VACANT]
         if any(slot.state != SlotState.JOINING for slot in taken):
             return RosterView(tuple(status.processes), is_final=status.sequence == LAST)
+
         if self.has_started:
-            return self  # the answer comes from a replacement scheduler, with which nobody has registered yet
+            return self  # The answer comes from a replacement scheduler, with which nobody has registered yet.
         waiting = tuple(slot.rank for slot in taken if slot.role is Role.WORKER)
         return RosterView(awaits_start=True, waiting=waiting)
 
@@ -55,7 +63,7 @@ class RosterView:
         return None
 
     def failed_before_push(self, rank: int) -> bool:
-        """Return whether a worker has reported an error of its own, and no push before that."""
+        """Return whether the worker `rank` is lost, and reported an error of its own before it had pushed anything."""
         slot = self.workers(SlotState.LOST).get(rank)
         if slot is None or not slot.failed:
             return False
@@ -67,7 +75,7 @@ class RosterView:
 
     @property
     def lost_servers(self) -> list[Process]:
-        """Their processes may still be running, behind a link that is down."""
+        """The servers that the roster lists as lost. Their processes may still run, behind a link that is down."""
         lost = [slot for slot in self.slots if slot.state == SlotState.LOST]
         return [Process(slot.role, slot.rank) for slot in lost if slot.role is Role.SERVER]
 
@@ -79,20 +87,24 @@ class RosterView:
 
     @property
     def tally(self) -> Tally | None:
-        """That of the worker which has finished at the latest round. Only the one that stopped a job knows why."""
+        """The count of trained samples or steps, as reported by the worker that finished at the latest round.
+
+        It is None if there is no such report. Among equal rounds, a tally that is at its limit wins, because only the
+        worker that stopped the job knows why.
+        """
         reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
         reports.sort(key=lambda report: not (report.tally and report.tally.is_at_limit))
         return max(reports, key=lambda report: report.round).tally if reports else None
 
     @property
     def throughputs(self) -> list[Throughput]:
-        """What the workers have measured, including those that were lost or replaced."""
+        """The throughput measurements of all workers, including workers that were lost or replaced."""
         latest = [slot.report.throughput for slot in self.slots if slot.report is not None]
         return [one for one in (*latest, *(slot.earlier_throughput for slot in self.slots)) if one is not None]
 
     @property
     def first_step(self) -> int | None:
-        """The step at which this launch began to train, if a worker that began with it has said so."""
+        """The step at which this launch began to train, or None if no initial worker has reported its throughput."""
         for slot in self.slots:
             if (report := slot.report) and report.throughput and report.first_step is None:
                 return min(one.first_step for one in self.throughputs)
@@ -100,19 +112,22 @@ class RosterView:
 
     @property
     def failed_checkpoints(self) -> tuple[int, str]:
-        """How many of the last checkpoints have failed, and why, according to the workers that have finished."""
+        """The number of latest checkpoints that have failed, and the cause, according to the finished workers."""
         reports = [slot.report for slot in self.workers(SlotState.LEFT).values() if slot.report is not None]
         return max((report.failed_checkpoints for report in reports), default=(0, ""))
 
     @property
     def shortfall(self) -> str:
-        """The warning of the worker that has seen the most of the training to its end, or ''."""
+        """The warning that the model may be worse than one machine's, or ''.
+
+        It comes from the worker that began earliest, among those that have finished the training.
+        """
         reports = [slot.report for slot in self.slots if slot.report is not None and slot.report.has_finished]
         return min(reports, key=lambda report: report.first_step or 0).shortfall if reports else ""
 
     @property
     def failed_after_training(self) -> bool:
-        """Whether no worker is left or has ended well, and a script has raised an error after its last round."""
+        """Whether all workers' slots are lost or vacant, and a script has raised an error after its last round."""
         states = {slot.state for slot in self.slots if slot.role is Role.WORKER}
         failed = [slot.report for slot in self.workers(SlotState.LOST).values() if slot.failed]
         return states <= {SlotState.LOST, SlotState.VACANT} and any(one and one.has_finished for one in failed)

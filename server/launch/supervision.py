@@ -1,4 +1,4 @@
-"""The phases of one job under its supervisor, as processes exit, signals arrive and time passes. A state machine.
+"""The state machine of one supervised job, whose phase changes as processes exit, signals arrive and time passes.
 
     STARTING     only the scheduler runs, and has not reported its address yet
     RUNNING      all processes have been started
@@ -6,8 +6,9 @@
     GRACE        a process failed, or a signal arrived; the workers have `grace` seconds to notice, save and exit
     OVER         the remaining processes are to be terminated
 
-The scheduler's roster says who is in the job (`roster_view`). This keeps only what the scheduler cannot know: which
-processes run here, and how processes have exited. `restart_policy` decides what follows from a failure.
+The scheduler's roster says which processes are in the job (`roster_view`). This module keeps only the facts that the
+scheduler cannot know: which processes run here, and how processes have exited. `restart_policy` decides what follows
+from a failure.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ AWAITS_OUTCOME = 30.0
 
 
 class Phase(Enum):
-    """See the module's docstring."""
+    """A phase of a supervised job, from its start to its end. The module docstring describes each one."""
 
     STARTING = auto()
     RUNNING = auto()
@@ -65,54 +66,64 @@ class Phase(Enum):
 
 @dataclass(frozen=True)
 class Signal:
-    """Send a signal to the workers and their descendants; if those are another launcher's, to our own processes."""
+    """The action of sending a signal to the workers and their descendants.
+
+    If another launcher runs the workers, the signal goes to this supervisor's own processes instead.
+    """
 
     number: int
 
 
 @dataclass(frozen=True)
 class Say:
-    """Write a line for the user to standard error."""
+    """The action of writing a line for the user to stderr."""
 
     text: str
 
 
 @dataclass(frozen=True)
 class Restart:
-    """Start another process in place of the one that has exited, on the same machine."""
+    """The action of starting another process in place of the one that has exited, on the same machine."""
 
     exit: Exit
 
 
 @dataclass(frozen=True)
 class Dismiss:
-    """Let the `join` of a remote worker that has exited exit too, and show `text`. A `code` replaces the worker's."""
+    """The action of telling the `join` of an exited remote worker to show `text` and exit.
+
+    A nonzero `code` replaces the worker's exit code.
+    """
 
     exit: Exit
     text: str = ""
     code: int = 0
 
 
-Action = Exited | Signal | Say | Restart | Dismiss  # `Exited` is sent to the scheduler
+Action = Exited | Signal | Say | Restart | Dismiss  # An `Exited` message is sent to the scheduler.
 
 
 class Supervision:
-    """The decisions for one job. A restarted job gets a new `Supervision`. Times are monotonic seconds.
+    """The state machine that tracks one job's phase and processes, and decides on its outcome.
+
+    Its event methods return the actions that `EventLoop` must perform. A restarted job gets a new `Supervision`. Times
+    are monotonic seconds.
 
     Attributes:
-        roster: the scheduler's, as of its latest answer.
-        roster_before_stop: the same until the job is stopped. It lacks the workers that are lost because of the stop.
-        alive: the processes that run on this machine.
-        local_states: of the latest command of each local worker.
-        exit_code: that of the first process that failed (128 + n for signal n), or of the launcher's own failure or
-            interruption. `verdict` explains it. Both are final once the phase is OVER.
-        closing_message: the verdict with its advice, if it is to be shown after the processes' last output.
-        is_stopped: the job did not run to its end, so remote workers have to be stopped too.
-        restarts_job: the job is to start again from its last checkpoint.
-        is_interrupted: a signal has stopped the job.
-        saves_until: the end of the grace period that SIGTERM or SIGHUP has begun. Even after the workers have exited,
-            nothing is killed before then: a server may be writing their checkpoint.
-        kills: the remaining processes are to be killed at once, without a SIGTERM first.
+        roster: The scheduler's roster, as of its latest answer.
+        roster_before_stop: The last roster before the job was stopped. Workers that the stop ended are not lost in it.
+        alive: The processes that run on this machine.
+        local_states: The state of each local worker's latest command, by rank.
+        exit_code: The code of the first process that failed (128 + n for signal n), or of the launcher's own failure or
+            interruption. It is final once the phase is OVER.
+        verdict: The explanation of `exit_code`, which is final at the same time.
+        closing_message: The verdict with its advice, if it is to be shown after the processes' last output.
+        is_stopped: Whether the job did not run to its end, so that remote workers have to be stopped too.
+        restarts_job: Whether the job is to start again from its last checkpoint.
+        is_interrupted: Whether a signal has stopped the job.
+        saves_until: The end of the grace period that SIGTERM or SIGHUP has begun. Even after the workers have exited,
+            nothing is killed before then, because a server may be writing their checkpoint.
+        kills: Whether the remaining processes are to be killed at once, without a SIGTERM first.
     """
 
     def __init__(self, plan: Plan, restarts_left: int, remote: RemoteWorkers) -> None:
@@ -133,56 +144,78 @@ class Supervision:
         self.saves_until = -math.inf
         self.kills = False
         self._signals: set[int] = set()
-        self._exits: list[Exit] = []  # of the processes that were not replaced
-        self._without_store: list[int] = []  # workers of this launcher whose commands ended before the job's start
+        self._exits: list[Exit] = []
+        """The exits of the processes that were not replaced."""
+        self._without_store: list[int] = []
+        """The ranks of this launcher's workers whose commands ended before the job's start."""
         self._dismiss_at: dict[Exit, float] = {}
-        self._first_failure: tuple[str, int] | None = None  # verdict and exit code, of a job that continued
-        self._deadline = math.inf  # of the current phase
+        """For each finished remote worker whose `join` waits for the job's result, the time at which it is dismissed.
+        """
+        self._first_failure: tuple[str, int] | None = None
+        """The verdict and exit code of the first failure after which the job continued."""
+        self._deadline = math.inf
+        """The time at which the current phase ends."""
         self._explain_at = math.inf
+        """The time at which to tell the user which workers the grace period waits for."""
 
     # --- events ------------------------------------------------------------------------------------------------------
 
     def started(self, process: Process, now: float) -> None:
+        """Record that `process` runs on this machine.
+
+        The scheduler's start begins the timeout for reporting its address.
+        """
         self.alive.append(process)
         if self.phase is Phase.STARTING and process == SCHEDULER:
             self._deadline = now + self.plan.start_timeout
 
     def all_started(self) -> None:
+        """Enter the RUNNING phase, since all of this machine's processes have been started."""
         self._enter(Phase.RUNNING)
 
     def update_roster(self, status: Status | None) -> None:
-        """Take the scheduler's answer to a request for its status; None if it did not answer."""
+        """Update the roster from the scheduler's `status`, which is None if the scheduler did not answer."""
         self.roster = self.roster.updated(status)
         if not self.is_stopped:
             self.roster_before_stop = self.roster
 
     def exited(self, exit: Exit, now: float, suspended: Sequence[Process] = ()) -> list[Action]:
-        """A process has exited, here or on another machine. `suspended`: see `Situation`."""
+        """Handle the exit of a local or remote process: apply the restart policy, and return the actions to perform.
+
+        The actions may report the exit to the scheduler, start a replacement, print messages, and dismiss a remote
+        worker's `join`. A withdrawal is only recorded, and reported if it vacates a slot. `suspended` has the local
+        processes that SIGSTOP or a debugger has stopped.
+        """
         process = exit.process
         if exit.is_withdrawal:
             self._exits.append(exit)
             if exit.vacates:
                 return [Exited(role=process.role, rank=process.rank, code=0, vacates=True)]
             return []
+
         if not exit.is_remote:
             self.alive.remove(process)
-        is_reported = self._is_reported(exit)  # the decision may change the phase
+        is_reported = self._is_reported(exit)  # Ask first, because the decision may change the phase.
         took_part = not exit.is_remote or self.policy.took_part(process.rank, self.roster)
 
         decision = self._decide(exit, now, suspended)
         actions = self._carry_out(decision, exit, now)
         is_replaced = isinstance(decision, Replace)
         if is_reported and not self.restarts_job:
-            is_awaited = is_replaced and took_part  # the job does not stay for a worker that it has never had
+            is_awaited = is_replaced and took_part  # The job does not wait for a worker that it has never had.
             actions.insert(0, Exited(role=process.role, rank=process.rank, code=exit.code, replaced=is_awaited))
         if is_replaced:
-            return actions  # without a tick, for which the job would seem to lack the process until it is `started`
-        if took_part or exit.code != 0:  # see `finished_ranks`
+            # Do not tick: the job would seem to lack the process until its replacement has `started`.
+            return actions
+
+        if took_part or exit.code != 0:  # `finished_ranks` must not count a clean exit that took no part.
             self._exits.append(exit)
+
+        # A command that succeeded without creating a store has never joined the job.
         remark = ""
         code = 0
         if not self.is_stopped and self.policy.had_no_store(exit, self.roster):
-            if exit.is_remote and exit.ssh_rank is None:  # its user can start another `join`
+            if exit.is_remote and exit.ssh_rank is None:  # Its user can start another `join`.
                 remark = f"{process} exited {NO_STORE}"
                 if self.plan.local_steps:
                     remark = f"{process} exited {NO_TRAINER}"
@@ -190,6 +223,8 @@ class Supervision:
                 actions.append(Say(remark))
             elif not self.plan.is_elastic:
                 self._without_store.append(process.rank)
+
+        # Dismiss a `join` that is no longer needed. That of a finished Trainer stays a while, to show the job's result.
         if exit.is_remote and not self._needs_join(exit):
             has_finished = exit.code == 0 and self.roster.state_of(process.rank) == SlotState.LEFT
             if has_finished and self.plan.local_steps and exit.ssh_rank is None:
@@ -199,24 +234,32 @@ class Supervision:
         return actions + self.tick(now)
 
     def signalled(self, number: int, now: float) -> list[Action]:
-        """Pass the first signal on to the workers. Only SIGINT ends a grace period early: SIGTERM often repeats."""
-        if number == signal.SIGINT and self.plan.share is not None:  # from `Supervised.stop`
+        """Handle a signal to the supervisor, and return the actions to perform.
+
+        The first signal stops the job: it starts a grace period, and is passed on to the workers as SIGINT or SIGTERM.
+        Only SIGINT ends a grace period early, because SIGTERM is often repeated. A SIGINT after an earlier signal kills
+        the job.
+        """
+        if number == signal.SIGINT and self.plan.share is not None:  # It comes from `Supervised.stop`.
             return self.abandoned(signal.SIGTERM)
+
         self._signals.add(number)
         if number == signal.SIGINT and self.phase is Phase.GRACE:
             self._end()
-            if self.is_interrupted:  # for the second time
+            if self.is_interrupted:  # This is the second interruption.
                 self.kills = True
                 return [Say("killing the job")]
             return []
+
         if self.is_interrupted or (self.phase is Phase.OVER and not self.restarts_job):
             return []
         self.is_interrupted = True
         self.restarts_job = False
-        if self.phase is not Phase.GRACE:  # else the failure counts, which came first
+        if self.phase is not Phase.GRACE:  # Otherwise the failure counts, since it came first.
             self._set_verdict(f"stopped by {signal.Signals(number).name}", STOPPED + number)
             if self.plan.share is not None:
                 self.closing_message = ""  # the workers' launcher reports that
+
         if self.phase is Phase.OVER:
             return []
         self._enter_grace(now, self.plan.grace if self.plan.signal_grace is None else self.plan.signal_grace)
@@ -227,47 +270,62 @@ class Supervision:
         return [Signal(number), *self.tick(now)]
 
     def orphaned(self) -> list[Action]:
-        """The adapter's process has died. In a job that is told to stop, it is only the first worker to have exited."""
+        """Handle the death of the adapter's process by killing the job, and return the actions to perform.
+
+        If a signal has already stopped the job, nothing happens: the adapter is then only the first worker to have
+        exited.
+        """
         if self.is_interrupted:
             return []
         return self.abandoned(signal.SIGKILL)
 
     def abandoned(self, number: int) -> list[Action]:
-        """End the job at once, by this signal, because the adapter asks for it or has died.
+        """End the job at once with the signal `number`, because the adapter has asked for that or has died.
 
-        The servers are reported first, so that workers on other machines fail without waiting for a timeout.
+        The returned actions report this machine's servers as exited, so that workers on other machines fail without
+        waiting for a timeout.
         """
         if self.phase is Phase.OVER:
             return []
+
         self.kills = number == signal.SIGKILL
         self.saves_until = -math.inf
         self.exit_code = self.exit_code or STOPPED + number
         self._enter(Phase.OVER)
+
         servers = [process for process in self.alive if process.role is Role.SERVER]
         return [Exited(role=server.role, rank=server.rank, code=-number) for server in servers]
 
     def fail(self, text: str, now: float, code: int = 1) -> list[Action]:
-        """Stop the job because the launcher itself cannot continue."""
+        """Stop the job with the verdict `text` because the launcher itself cannot continue, and return the due actions.
+
+        The workers get the grace period. An earlier verdict is kept.
+        """
         if not self.verdict:
             self._set_verdict(text, code)
             self._enter_grace(now, self.plan.grace)
         return self.tick(now)
 
     def fail_at_end(self, text: str, code: int) -> None:
-        """Let the job continue, but fail the launch afterwards. The first such failure counts."""
+        """Record a failure that lets the job continue, but fails the launch at its end. Only the first one counts."""
         if self._first_failure is None:
             self._first_failure = text, code
 
     def tick(self, now: float) -> list[Action]:
+        """Advance the phase if it is due, and return the resulting actions, after any delayed dismissals that are due."""
         due = [exit for exit, deadline in self._dismiss_at.items() if now >= deadline]
         for exit in due:
             del self._dismiss_at[exit]
         return [*map(Dismiss, due), *self._tick_phase(now)]
 
     def _tick_phase(self, now: float) -> list[Action]:
-        """Enter the next phase if the processes and the time allow."""
+        """Apply the current phase's rule for entering the next one, and return any messages for the user.
+
+        The job is over as soon as no process runs on this machine.
+        """
         if self.may_never_start:
             self._tick_without_store(now)
+
         if not self.alive:
             self._end()
         elif self.phase is Phase.STARTING:
@@ -284,19 +342,24 @@ class Supervision:
 
     @property
     def local_workers(self) -> list[Process]:
+        """The worker processes that run on this machine."""
         return [process for process in self.alive if process.role is Role.WORKER]
 
     @property
     def running_ranks(self) -> set[int]:
-        """The workers whose commands run, on any machine."""
+        """The ranks of the workers whose commands are running, on any machine."""
         return {worker.rank for worker in self.local_workers} | set(self.remote.running_ranks)
 
     def ranks_in(self, state: CommandState) -> set[int]:
-        """Return the workers whose latest command is, or has exited, in this state."""
-        states = self.local_states | self.remote.states  # a `join` may have taken the place of a local worker
+        """Return the ranks of the workers whose latest command is in `state`, or has exited in it."""
+        states = self.local_states | self.remote.states  # A `join` may have taken the slot of a local worker.
         return {rank for rank in states if states[rank] is state}
 
     def heartbeat(self) -> LauncherHeartbeat:
+        """Return the heartbeat that tells the scheduler which workers are starting, and whether the job is ending.
+
+        It counts as ending if it has been stopped, or if a refused worker still runs.
+        """
         if self.is_stopped:
             return LauncherHeartbeat(is_ending=True)
         return LauncherHeartbeat(
@@ -311,7 +374,7 @@ class Supervision:
 
     @property
     def may_never_start(self) -> bool:
-        """Whether the start waits for a worker whose command has ended, and that nobody will start again."""
+        """Whether the job's start waits for a worker whose command has ended, and that nobody will start again."""
         is_waiting = self.phase in (Phase.RUNNING, Phase.DRAINING) and not self.roster.has_started
         return is_waiting and bool(self._without_store)
 
@@ -327,7 +390,10 @@ class Supervision:
 
     @property
     def finished_ranks(self) -> set[int]:
-        """The remote workers that took part and exited with code 0. A replacement scheduler may have missed them."""
+        """The ranks of the remote workers that took part and exited with code 0.
+
+        They are tracked here because a replacement scheduler may have missed them.
+        """
         clean = [exit for exit in self._exits if exit.is_remote and exit.code == 0]
         return {exit.process.rank for exit in clean if not exit.is_withdrawal}
 
@@ -337,6 +403,7 @@ class Supervision:
         roster = self.roster_before_stop
         if roster.has_started and not plan.tolerates_lost_workers:
             return set(range(plan.workers))
+
         if plan.is_elastic and self.takes_workers:
             closed = {worker.rank for worker in self.local_workers}
         else:
@@ -346,21 +413,30 @@ class Supervision:
         return closed
 
     def describe_losses(self) -> str:
-        """Return the last line of a job with remote workers, whose own output is not shown here; '' if it lost none."""
+        """Return a line that names the workers that the job has lost, with their hosts and the causes.
+
+        It is the last line of a job with remote workers, whose own output is not shown here. It is '' if no worker was
+        lost, or if the verdict already explains the losses.
+        """
         lost = self.roster_before_stop.workers(SlotState.LOST)
         refused = self.ranks_in(CommandState.REFUSED)
         if self.is_interrupted or (self.exit_code and refused):
-            return ""  # the verdict says why the job has ended
+            return ""  # The verdict says why the job has ended.
+
         lost = {rank: slot for rank, slot in lost.items() if rank not in refused}
-        if self.is_stopped or len(lost) == 1:  # the verdict then explains the local workers
+        if self.is_stopped or len(lost) == 1:  # The verdict then explains the local workers.
             lost = {rank: slot for rank, slot in lost.items() if rank >= self.plan.local_workers}
+
         if not lost:
             return ""
         losses = [describe_loss(lost[rank], self._exits) for rank in sorted(lost)]
         return f"the job lost {'; '.join(losses)}"
 
     def describe_success(self) -> str:
-        """Return the closing line of a job that has trained to its end; '' if it has not, or a script failed later."""
+        """Return the closing line of a job that has trained to its end, or '' if it has not, or a script failed later.
+
+        The line summarizes the training, and warns about failed checkpoints or a model that may be worse than expected.
+        """
         if self.exit_code or self.is_stopped or not self.roster.has_finished:
             return ""
         codes = {exit.process.rank: exit.code for exit in self._exits if exit.process.role is Role.WORKER}
@@ -370,6 +446,7 @@ class Supervision:
             return ""
         # If all scripts still run on other machines, none is known to have saved the model.
         text = "the job has succeeded" if known else "the training has finished"
+
         details = self._describe_training()
         text += f": {'; '.join(details)}" if details else ""
         count, cause = self.roster.failed_checkpoints
@@ -380,9 +457,14 @@ class Supervision:
         return text
 
     def _describe_training(self) -> list[str]:
+        """Return the closing line's clauses on the amount of training, the workers' shares, and the throughput.
+
+        A clause is omitted if the roster lacks its data.
+        """
         roster = self.roster
         details = []
         is_resumed = bool(roster.first_step or self.plan.env.get(ENVIRONMENT["resume"]))
+
         if tally := roster.tally:
             details.append(str(tally))
             notes = ["after any packing"] if self.plan.local_steps and tally.unit == "samples" else []
@@ -391,8 +473,10 @@ class Supervision:
                 notes.append(f"with the {earlier} before the resume")
             if notes:
                 details.append(f"counted {', and '.join(notes)}")
+
         if shares := shares_text(roster.slots):
             details.append(f"since the resume, {shares}" if is_resumed else shares)
+
         if len(roster.throughputs) > 1 and (measured := multiple_of_fastest(roster.throughputs)):
             multiple, step = measured
             since = "" if step == roster.first_step else f" from step {step}"
@@ -402,10 +486,12 @@ class Supervision:
     # --- exits -------------------------------------------------------------------------------------------------------
 
     def _decide(self, exit: Exit, now: float, suspended: Sequence[Process]) -> Decision:
+        """Return the restart policy's decision on `exit`. Once the job is being stopped, it is always `Continue`."""
         if self.phase is Phase.STARTING:
             return self.policy.decide_at_start(exit)
         if self.phase in (Phase.GRACE, Phase.OVER):
-            return Continue()  # the first failure counts
+            return Continue()  # Only the first failure counts.
+
         situation = Situation(
             now=now,
             roster=self.roster,
@@ -419,6 +505,7 @@ class Supervision:
         return self.policy.decide(exit, situation)
 
     def _carry_out(self, decision: Decision, exit: Exit, now: float) -> list[Action]:
+        """Apply `decision` to the verdict, the exit code and the phase, and return the actions that it requires."""
         exit_code = shell_code(exit.code) or 1
         match decision:
             case Continue(message, failure):
@@ -438,7 +525,7 @@ class Supervision:
                 self.verdict = reason
                 self.exit_code = code or exit_code
                 self._enter_grace(now, grace)
-                if self.plan.share is not None:  # the workers' launcher may kill this process before the job's end
+                if self.plan.share is not None:  # The workers' launcher may kill this process before the job's end.
                     return [Say(reason + advice)]
                 self.closing_message = reason + advice
         return []
@@ -454,9 +541,13 @@ class Supervision:
         return exit.code != 0 and exit.process.rank < self.plan.workers
 
     def _needs_join(self, exit: Exit) -> bool:
-        """Return whether the `join` of a worker that is not replaced has to stay."""
+        """Return whether the `join` of a remote worker that is not replaced has to stay connected.
+
+        It stays if the job is being stopped, or if the worker has finished and a job that is not elastic may yet
+        restart.
+        """
         if self.is_stopped:
-            return True  # it gets the launcher's exit code, or its place in the restarted job
+            return True  # It gets the launcher's exit code, or its slot in the restarted job.
         has_finished = exit.code == 0 and self.roster.state_of(exit.process.rank) == SlotState.LEFT
         may_restart_with_it = self.policy.restarts_left > 0 and not self.plan.is_elastic
         return has_finished and may_restart_with_it
@@ -464,6 +555,7 @@ class Supervision:
     # --- phases ------------------------------------------------------------------------------------------------------
 
     def _tick_starting(self, now: float) -> None:
+        """End the job as failed if the scheduler has not reported its address by the deadline."""
         if now >= self._deadline:
             limit = self.plan.start_timeout
             self._set_verdict(f"the scheduler did not start within {limit:g} s (KVSTORE_JOIN_TIMEOUT)", 1)
@@ -471,12 +563,17 @@ class Supervision:
             self._end()
 
     def _tick_without_store(self, now: float) -> None:
-        """Commands that need no store run to their end and succeed. It is a failure if somebody waits for them."""
+        """End a job that cannot start because some workers' commands have exited without creating a store.
+
+        If all commands did so, the job ends successfully with a message. It fails if other workers wait for the start,
+        or if only `join` workers remain.
+        """
         plan = self.plan
         text = f"worker {listed_ranks(sorted(self._without_store))} exited {NO_STORE}"
         may_start_with_fewer = plan.tolerates_lost_workers and bool(plan.env.get(ENVIRONMENT["resume"]))
         workers_wait = bool(set(self.roster.waiting) - set(self._without_store)) and not may_start_with_fewer
         only_joins_remain = plan.remote_workers > 0 and not self.remote.over_ssh and not self.local_workers
+
         if len(self._without_store) == plan.workers:
             self.closing_message = text
             self._end()
@@ -485,29 +582,36 @@ class Supervision:
             self._enter_grace(now, 0.0)
 
     def _tick_running(self, now: float) -> None:
+        """Leave the RUNNING phase for DRAINING once the workers are done, with a deadline for the other processes.
+
+        An elastic job fails instead if all of its scripts have failed after the training.
+        """
         plan = self.plan
         if plan.share is not None:
             # Only the scheduler knows when another launcher's workers have left, and then it exits.
             if any(exit.process == SCHEDULER for exit in self._exits):
                 self._enter(Phase.DRAINING, now + plan.drain)
             return
+
         if self._all_workers_finished():
             self._enter(Phase.DRAINING, now + plan.drain)
             return
         if plan.is_elastic and self.roster.failed_after_training and not self.running_ranks:
-            self.fail(FAILED_AFTER_TRAINING, now)  # a joiner would run the same script
+            self.fail(FAILED_AFTER_TRAINING, now)  # A joiner would run the same script.
             return
         if self._only_lost_workers_remain():
             self._enter(Phase.DRAINING, now + plan.grace)
             return
+
         if plan.is_elastic or self.local_workers or not plan.local_workers:
-            return  # joiners may continue without the local workers
+            return  # Joiners may continue without the local workers.
         if plan.remote_workers:
-            self._enter(Phase.DRAINING)  # the deadline is set when they have finished too
+            self._enter(Phase.DRAINING)  # The deadline is set when the remote workers have finished too.
         else:
             self._enter(Phase.DRAINING, now + plan.drain)
 
     def _tick_draining(self, now: float) -> list[Action]:
+        """Set the drain deadline once all workers have finished, and end the job with a message when it has passed."""
         if self._deadline == math.inf and self._all_workers_finished():
             self._deadline = now + self.plan.drain
         elif now >= self._deadline:
@@ -518,21 +622,27 @@ class Supervision:
         return []
 
     def _tick_grace(self, now: float) -> list[Action]:
+        """End the job when the grace period has passed, or when no worker that might save is running any more.
+
+        After `EXPLAIN_AFTER` seconds, return one message that says which workers the supervisor is waiting for.
+        """
         if now >= self._deadline:
             self._end()
             return []
         if self.plan.share is not None:
-            return []  # another launcher's workers may still need the servers, to save
+            return []  # Another launcher's workers may still need the servers in order to save.
         if not self.local_workers and not self.remote.running:
             self._end()
             return []
+
         if now < self._explain_at:
             return []
         if self.running_ranks and self.running_ranks <= self._outsiders():
             self._end()
             return []
         if self.running_ranks and self.running_ranks <= self.ranks_in(CommandState.REFUSED) | self._outsiders():
-            return []  # they are printing their errors
+            return []  # They are printing their errors.
+
         self._explain_at = math.inf
         if self.local_workers:
             awaited = f"worker {listed_ranks([worker.rank for worker in self.local_workers])}"
@@ -544,46 +654,61 @@ class Supervision:
         ]
 
     def _outsiders(self) -> set[int]:
-        """Return the workers that a failed job never had. They have nothing to save, and would not notice its end."""
+        """Return the ranks of the workers that are still starting, and that a failed job has never admitted.
+
+        They have nothing to save, and would not notice the job's end. The set is empty if a signal has stopped the job.
+        """
         if self.is_interrupted:
             return set()
+
         starting = self.ranks_in(CommandState.STARTING)
-        if self.plan.is_elastic and not self.roster.has_started:  # the scheduler may have exited right after the start
+        if self.plan.is_elastic and not self.roster.has_started:  # The scheduler may have exited right after the start.
             return starting
         return {rank for rank in starting if self.roster.state_of(rank) in (SlotState.JOINING, SlotState.VACANT)}
 
     def _all_workers_finished(self) -> bool:
-        """Return whether a job with remote workers has no running worker, and expects none."""
+        """Return whether no worker runs any more, here or on another machine, and no further worker is expected."""
         plan = self.plan
         if self.local_workers:
             return False
         if plan.is_elastic:
             return self.roster.is_final
+
         if self.remote.running:
             return False
         if not self.remote.expects_more:
             return True
-        if plan.gossip or not plan.remote_workers:  # a gossip job takes any number of workers
+        if plan.gossip or not plan.remote_workers:  # A gossip job takes any number of workers.
             return False
         return len(self.finished_ranks) == plan.remote_workers
 
     def _only_lost_workers_remain(self) -> bool:
-        """Return whether an elastic job has finished without the local workers that still run. They may never exit."""
+        """Return whether an elastic job has finished, and all local workers that still run are lost to it.
+
+        Such workers may never exit.
+        """
         if not (self.plan.is_elastic and self.roster.is_final and self.roster.has_finished):
             return False
         return all(self.roster.state_of(worker.rank) == SlotState.LOST for worker in self.local_workers)
 
     def _set_verdict(self, text: str, code: int) -> None:
+        """Set the job's exit code, and make `text` both its verdict and its closing message."""
         self.verdict = text
         self.closing_message = text
         self.exit_code = code
 
     def _enter_grace(self, now: float, grace: float) -> None:
+        """Mark the job as stopped, and enter the GRACE phase for `grace` seconds."""
         self._enter(Phase.GRACE, now + grace)
         self._explain_at = now + EXPLAIN_AFTER
         self.is_stopped = True
 
     def _end(self) -> None:
+        """Enter the OVER phase and settle the verdict.
+
+        Unless it has a verdict already, the job fails if it continued after a failure, if it has remote workers and
+        lost all workers, or if it trained less than it should have.
+        """
         self._enter(Phase.OVER)
         if self.plan.remote_workers and self.roster.all_workers_lost:
             refused = self.ranks_in(CommandState.REFUSED)
