@@ -332,7 +332,7 @@ class RegisteredState:
 
     @cached_property
     def _latest_states(self) -> list[tuple[str, Checkpoint] | None]:
-        """The latest checkpoint of this rank and the latest of any other rank, each with its description, or None.
+        """This rank's latest checkpoint and the latest of any other rank, each with its description, or None.
 
         They are read only once, so that all objects are restored from the same files.
         """
@@ -351,7 +351,7 @@ class RegisteredState:
         self._checkpoints.steps.copy_again(names)
 
     def _serialize_periodic(self, index: int) -> NDArray:
-        """Serialize `objects[index]` into its reused buffer, and warn if the script has not registered its scheduler."""
+        """Serialize `objects[index]` into its reused buffer, and warn if the scheduler is not registered."""
         self._warn_of_forgotten_scheduler()
         return serialize(self.objects[index], self._memory[index])
 

@@ -16,15 +16,18 @@ from kvstore.values.dtypes import NDArray
 from torch import Tensor
 
 _LARGE_FILE = 1 << 24
+"""From this size in bytes, a file is parsed here instead of by `safetensors`, which would copy it."""
 _LARGE_TENSOR = 1 << 16
+"""From this size in bytes, a loaded tensor may be a view of the file's data."""
 
 
 def safetensors_bytes(
     values: Mapping[str, NDArray | Tensor], metadata: dict[str, str], memory: ReusedMemory
 ) -> NDArray:
-    """A tensor with several names is read from its device once.
+    """Return the bytes of a safetensors file with these arrays and tensors, in a buffer taken from `memory`.
 
-    `safetensors` would copy each value twice, and let no other thread run until it is done, which may be many seconds.
+    A tensor that appears under several names is read from its device only once. The `safetensors` package would copy
+    each value twice, and block all other threads until it is done, which may take many seconds.
     """
     header, ordered = safetensors_layout({name: _form(value, name) for name, value in values.items()}, metadata)
     end = len(header)
@@ -44,6 +47,7 @@ def safetensors_bytes(
             host_copies.append((target, downloads[id(value)][0]))
         else:
             downloads[id(value)] = target, value
+
     copy_all((torch_tensor(target), tensor) for target, tensor in downloads.values())
     for target, source in host_copies:
         target[...] = source
@@ -51,13 +55,18 @@ def safetensors_bytes(
 
 
 def tensors_in(data: NDArray | bytes, header: Mapping[str, Any], may_share: bool) -> dict[str, Tensor]:
-    """With `may_share`, large tensors may be views of `data`. A small one, such as a step count, would keep it alive.
+    """Return the tensors in the bytes of a safetensors file, by name, given its parsed `header`.
 
-    `safetensors` takes only bytes, and copies them again. A job that fits would run out of memory when it resumes.
+    With `may_share`, large tensors may be views of `data`. Small ones, such as a step count, are always copied, because
+    they would keep `data` alive.
+
+    Large files bypass the `safetensors` package, which takes only `bytes` and copies them again. With those copies, a
+    job that fits in memory would run out of it when it resumes.
     """
     entries = {name: entry for name, entry in header.items() if name != "__metadata__"}
     if isinstance(data, bytes) or len(data) < _LARGE_FILE or any(one["dtype"] not in TYPES for one in entries.values()):
         return dict(load(bytes(data)))
+
     body = data[8 + int.from_bytes(bytes(data[:8]), "little") :]
     tensors = {}
     for name, entry in entries.items():

@@ -13,18 +13,21 @@ _BY_COLUMN = (torch.sparse_csc, torch.sparse_bsc)
 
 
 def take_apart(tensor: torch.Tensor) -> list[Any] | None:
-    """Return the kind of the tensor and its parts. None: it is of none of these kinds."""
+    """Return `[kind, *parts]` for a nested, meta, sparse or quantized tensor, or None for any other tensor."""
     if tensor.is_nested:
         return ["nested", list(tensor.unbind())]
+
     shape = list(tensor.shape)
     if tensor.is_meta:
         return ["meta", shape, tensor.dtype]
+
     if tensor.is_sparse:
         return ["coo", *indices_and_values(tensor), shape, tensor.is_coalesced()]
     if tensor.layout in _BY_ROW:
         return ["compressed", tensor.crow_indices(), tensor.col_indices(), tensor.values(), shape, tensor.layout]
     if tensor.layout in _BY_COLUMN:
         return ["compressed", tensor.ccol_indices(), tensor.row_indices(), tensor.values(), shape, tensor.layout]
+
     if not tensor.is_quantized or tensor.dtype not in (torch.qint8, torch.quint8, torch.qint32):
         return None
     if tensor.qscheme() == torch.per_tensor_affine:
@@ -35,7 +38,10 @@ def take_apart(tensor: torch.Tensor) -> list[Any] | None:
 
 
 def rebuild(kind: str, *parts: Any) -> torch.Tensor:
-    """Undo `take_apart`. Sparse indices are checked, since they come from a file. Raises ValueError, RuntimeError."""
+    """Rebuild a tensor from the kind and parts that `take_apart` returned.
+
+    Sparse indices are validated, since they come from a file. Invalid input raises ValueError or RuntimeError.
+    """
     match kind, parts:
         case "nested", [tensors]:
             return torch.nested.nested_tensor(tensors)

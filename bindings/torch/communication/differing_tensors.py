@@ -25,20 +25,30 @@ _FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 class Equalized(NamedTuple):
-    """`differed` names the tensors that were not equal on all ranks. `is_root` is true on one rank."""
+    """The result of `equalize`.
+
+    Attributes:
+        differed: The names of the tensors that were not equal on all ranks.
+        is_root: Whether this rank was the root. It is true on only one rank.
+    """
 
     differed: list[str]
     is_root: bool
 
 
 class _Summary(msgspec.Struct, array_like=True):
+    """One rank's description of its tensors, which all ranks gather to decide what must be sent."""
+
     layout: int
-    """A checksum of the names, the dtypes, and the shapes that are fixed."""
+    """A checksum of the names, the dtypes, and all shapes except those of buffers."""
     checksums: list[int]
+    """The CRC-32 of each tensor's shape and values."""
     buffer_shapes: dict[str, list[int]]
+    """The shapes of the buffers, which may differ between ranks."""
     with_nan: set[int]
-    """Indices into `checksums`, as are those below."""
+    """The indices of the tensors that contain NaN."""
     stale: set[int]
+    """The indices of the tensors whose values should be used only as a last resort."""
     precisions: list[int | None]
     """For each tensor whose precision may differ between ranks, an index into `_FLOATS`."""
 
@@ -51,18 +61,21 @@ def equalize(
     stale: Collection[str] = (),
     any_precision: bool = False,
 ) -> Equalized:
-    """Give all ranks the values of one, in place. Buffers also get its shapes.
+    """Make the tensors equal on all ranks, in place, sending only those that differ. Every rank must call this.
 
-    The source of each tensor is the root. If its values contain NaN or are stale, it is the next rank with better ones.
+    The source of each tensor is the root. If its values contain NaN or are stale, the source is the next rank with
+    better values. Buffers are also resized to the source's shape.
 
     Args:
-        tensors: with the same names on all ranks. Those without dense elements are left alone.
-        always: names that are sent even if all ranks have them, for a worker that makes this call late.
-        stale: names of which this rank's values are to be used only if no other rank has good ones.
-        any_precision: floating-point tensors may differ in dtype. Each rank rounds the values to its own.
+        group: The ranks that take part.
+        tensors: The tensors, with the same names on all ranks. Those without dense elements are skipped.
+        topic: Names the tensors in messages.
+        always: The names to send even if all ranks agree, for a worker that makes this call late.
+        stale: The names for which this rank's values are used only if no other rank has good ones.
+        any_precision: Let floating-point tensors differ in dtype. Each rank rounds the values to its own.
 
     Raises:
-        MismatchError: the ranks' tensors differ in name, dtype or shape. Nothing has changed.
+        MismatchError: The ranks' tensors differ in name, dtype or shape. No tensor has been changed.
     """
     tensors = {name: tensor for name, tensor in tensors.items() if has_elements(tensor)}
     while True:
@@ -70,17 +83,21 @@ def equalize(
         summaries = group.all_gather(own, topic, _Summary)
         if not summaries:
             return Equalized([], is_root=False)
+
         _check_layouts(summaries, group.rank, own, topic)
         sources = [_source(summaries, index) for index in range(len(tensors))]
+
         try:
             return _equalize(group, tensors, topic, always, own, summaries, sources)
         except PeerLostError as error:
-            # In a job that continues without a source, the next rank takes over. In others the all-gather raises.
+            # If the job continues without a lost source, retry with the next rank. In other jobs, the all-gather of the
+            # retry raises.
             if error.role != Role.WORKER or error.rank not in sources:
                 raise
 
 
 def _check_layouts(summaries: Gathered[_Summary], own_rank: int, own: _Summary, topic: str) -> None:
+    """Raise MismatchError if any rank's tensor names, dtypes or shapes differ from the root's."""
     root = summaries.root
     for rank, summary in [*summaries.items(), (own_rank, own)]:
         if summary.layout != summaries[root].layout:
@@ -92,7 +109,10 @@ def _check_layouts(summaries: Gathered[_Summary], own_rank: int, own: _Summary, 
 
 
 def _source(summaries: Gathered[_Summary], index: int) -> int:
-    """Return the first of the ranks with the best values. Infinity is no fault: masks and observers have it."""
+    """Return the rank that supplies tensor `index`: the first that has no NaN in it, preferring values not stale.
+
+    Infinity is not a fault, because masks and observers contain it.
+    """
     return min(summaries, key=lambda rank: (index in summaries[rank].with_nan, index in summaries[rank].stale))
 
 
@@ -105,6 +125,12 @@ def _equalize(
     summaries: Gathered[_Summary],
     sources: list[int],
 ) -> Equalized:
+    """Send each differing tensor from its source to the ranks that lack it, in batches, and copy it into place.
+
+    `own` is this rank's summary, `summaries` has those of all ranks, and `sources` has the source rank of each tensor.
+    A late rank is warned if it differs in a tensor that is not sent.
+    """
+    # Find the ranks that lack each tensor, and group the tensors to send by their source.
     lacking: dict[str, set[int]] = {}
     outdated: set[str] = set()
     sent_as: dict[str, torch.dtype] = {}
@@ -114,10 +140,12 @@ def _equalize(
         lacking[name] = {rank for rank in summaries if summaries[rank].checksums[index] != wanted.checksums[index]}
         if own.checksums[index] != wanted.checksums[index]:
             outdated.add(name)
-        # What is sent depends on the gathered summaries alone, so that a late rank expects the same batches.
+
+        # What is sent depends only on the gathered summaries, so that a late rank expects the same batches.
         if lacking[name] or name in always:
             target = tensors[name]
-            # A buffer keeps its shape until the values have arrived, because the source may be lost before.
+
+            # A buffer keeps its shape until the values have arrived, because the source may be lost before then.
             if own.buffer_shapes.get(name) != wanted.buffer_shapes.get(name):
                 target = target.new_empty(wanted.buffer_shapes[name])
             targets_by_source.setdefault(source, {})[name] = target
@@ -131,13 +159,15 @@ def _equalize(
             receivers = set[int]().union(*(lacking[name] for name in names))
             if not outdated.isdisjoint(names):
                 receivers.add(group.rank)
+
             data = None
             if group.rank == source and not summaries.is_late:
                 data = torch.cat([_as_bytes(tensor) for tensor in batch]).numpy()
+
             sizes = [nbytes[name] for name in names]
             for received in group.transfer(data, {source: sum(sizes)}, receivers, topic).values():
                 for name, tensor, part in zip(names, batch, torch.from_numpy(received).split(sizes), strict=True):
-                    tensor.copy_(part.clone().view(sent_as[name]).view(tensor.shape))  # the clone is aligned
+                    tensor.copy_(part.clone().view(sent_as[name]).view(tensor.shape))  # The clone is aligned.
                 for name in names:
                     if targets[name] is not tensors[name]:
                         tensors[name].resize_(targets[name].shape).copy_(targets[name])
@@ -151,6 +181,7 @@ def _equalize(
 
 
 def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str], any_precision: bool) -> _Summary:
+    """Return this rank's `_Summary`. Each tensor is copied to the host to compute its checksum."""
     layout = []
     summary = _Summary(0, [], {}, set(), set(), [])
     for index, (name, tensor) in enumerate(tensors.items()):
@@ -158,10 +189,12 @@ def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str], any_precis
         shape = repr(tuple(stored.shape))
         data = _as_bytes(stored)
         summary.checksums.append(zlib.crc32(data.numpy().data, zlib.crc32(shape.encode())))
+
         if stored.is_floating_point() and stored.numel() and data.view(stored.dtype).isnan().any():
             summary.with_nan.add(index)
         if name in stale:
             summary.stale.add(index)
+
         may_differ = any_precision and stored.dtype in _FLOATS
         summary.precisions.append(_FLOATS.index(stored.dtype) if may_differ else None)
         dtype = "float" if may_differ else tensor.dtype
@@ -170,16 +203,18 @@ def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str], any_precis
             layout.append(f"{name} {dtype}")
         else:
             layout.append(f"{name} {dtype} {shape}")
+
     summary.layout = zlib.crc32(repr(layout).encode())
     return summary
 
 
 def _may_grow(tensor: Tensor) -> bool:
-    """Whether it is a buffer, whose shape may follow the rank's data, as a quantization observer's does."""
+    """Return whether the tensor is a buffer, whose shape may depend on the rank's data, as an observer's does."""
     return not (isinstance(tensor, nn.Parameter) or tensor.requires_grad or is_sharded(tensor))
 
 
 def _batches(sizes: Mapping[str, int]) -> Iterator[list[str]]:
+    """Group the names, in order, into batches of at most `BATCH_BYTES`. A larger tensor gets a batch of its own."""
     batch: list[str] = []
     size = 0
     for name, nbytes in sizes.items():
@@ -193,6 +228,7 @@ def _batches(sizes: Mapping[str, int]) -> Iterator[list[str]]:
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:
+    """Return a contiguous CPU copy of the tensor, as a flat uint8 tensor."""
     # The copy also resolves conjugate and negative views, and odd strides of dimensions of one element.
     copy = scratch(tensor.numel(), tensor.dtype, torch.device("cpu"))
     copy.view(tensor.shape).copy_(tensor)

@@ -1,4 +1,4 @@
-"""Whether `gradkv launch` or `gradkv join` has started this process, or the `torchrun` above it, as one worker."""
+"""Detects whether `gradkv launch` or `gradkv join` has started this process, or its `torchrun`, as one worker."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from kvstore.launchers.guard import REMOTE_MARK
 
 
 def worker_name() -> str | None:
-    """Return what identifies the worker that was started; None if none was. Its child processes inherit it."""
+    """Return a string that identifies the launched worker, or None if gradkv did not launch this process.
+
+    The string is built from environment variables, so child processes inherit it.
+    """
     worker = os.environ.get(ENVIRONMENT["worker_id"])
     remote = os.environ.get(REMOTE_MARK)
     return f"{worker} {remote} {os.environ.get(ENVIRONMENT['local_rank'])}" if worker or remote else None

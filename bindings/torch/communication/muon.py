@@ -17,10 +17,14 @@ log = logging.getLogger("kvstore")
 
 
 def warn_if_muon(optimizer: torch.optim.Optimizer, compression: Compression | None) -> bool:
-    """Return whether it warned. A user who has set `bits` is not warned."""
+    """Warn if a Muon optimizer is combined with the `auto` codec at its default bits. Return whether it warned.
+
+    A user who has set `bits` explicitly is not warned.
+    """
     fields = {} if compression is None else codec_fields(compression)
     if fields.get("type") != "auto" or "bits" in fields or "muon" not in type(optimizer).__name__.lower():
         return False
+
     log.warning(
         "%s amplifies the noise of two-bit gradients, which can raise the loss by a percent or more. Use the "
         "compression {'type': 'auto', 'bits': 3}, or set 'bits': 2 to keep it without this warning",
@@ -30,7 +34,10 @@ def warn_if_muon(optimizer: torch.optim.Optimizer, compression: Compression | No
 
 
 class MuonWatcher:
-    """Checks the optimizers of the first training step, for a DDP hook, which is not given any."""
+    """Runs `warn_if_muon` on the optimizers of the first training step, through a global step pre-hook.
+
+    A DDP hook needs this, because it is not given any optimizer.
+    """
 
     def __init__(self, compression: Compression) -> None:
         self._compression = compression
@@ -38,9 +45,11 @@ class MuonWatcher:
         self._handle = register_optimizer_step_pre_hook(self._check)
 
     def backward_ended(self) -> None:
+        """Remove the global hook if an optimizer has stepped, since the first training step is then over."""
         if self._stepped:
             self._handle.remove()
 
     def _check(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Record that an optimizer has stepped, and warn about it unless a warning has been given already."""
         self._stepped = True
         self._warned = self._warned or warn_if_muon(optimizer, self._compression)

@@ -12,13 +12,19 @@ from kvstore.shared_types import Key
 from torch import Tensor
 
 _ALIGNMENT = 64
+"""The alignment of the arrays within a pinned block, in bytes."""
 
 
 def through_host(outs: Mapping[Key, Tensor], start: Callable[[dict[Key, Tensor]], Handle]) -> Handle:
-    """Call `start` with host tensors in place of the `outs`. A caller that waits copies them to their devices."""
+    """Call `start` with host buffers in place of the device tensors in `outs`, and return the call's handle.
+
+    The thread that waits for the handle then copies the buffers to their devices. CPU tensors are passed through
+    unchanged.
+    """
     buffers = host_buffers({key: out for key, out in outs.items() if not out.is_cpu})
 
     def write() -> None:
+        """Copy each host buffer to its device tensor, and release it."""
         while buffers:
             key, buffer = buffers.popitem()
             copy_to_device(outs[key], buffer)
@@ -28,7 +34,10 @@ def through_host(outs: Mapping[Key, Tensor], start: Callable[[dict[Key, Tensor]]
 
 
 def host_buffers(tensors: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
-    """Return a new contiguous host tensor like each of these. For CUDA they are views of a few pinned blocks."""
+    """Return a new contiguous host tensor with the shape and dtype of each given tensor.
+
+    The buffers for CUDA tensors are views of a few blocks of pinned memory.
+    """
     buffers = {key: host_like(tensor) for key, tensor in tensors.items() if not tensor.is_cuda}
     for size, offsets in pack({key: tensor.nbytes for key, tensor in tensors.items() if tensor.is_cuda}):
         block = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
@@ -39,18 +48,22 @@ def host_buffers(tensors: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
 
 
 def pack(nbytes: Mapping[Key, int]) -> list[tuple[int, dict[Key, int]]]:
-    """Return blocks for arrays of these sizes: the size of each, and the offsets of its arrays.
+    """Pack arrays of these byte sizes into power-of-two blocks. Return each block's size and its arrays' offsets.
 
-    PyTorch rounds pinned blocks up to a power of two. So one block for everything could be half empty.
+    PyTorch rounds pinned allocations up to a power of two, so a single block for all arrays could be half empty.
     """
     largest_first = sorted(nbytes, key=lambda key: -nbytes[key])
     left = {key: -(-nbytes[key] // _ALIGNMENT) * _ALIGNMENT for key in largest_first}
     tolerated_waste = sum(left.values()) // 8
+
     blocks = []
     while left:
+        # Use one block for all remaining arrays, unless that wastes too much.
         size = _power_of_two(sum(left.values()))
         if size - sum(left.values()) > tolerated_waste:
             size = max(size // 2, _power_of_two(max(left.values())))
+
+        # Fill the block greedily, starting with the largest array.
         offsets = {}
         used = 0
         for key, length in list(left.items()):
@@ -58,15 +71,20 @@ def pack(nbytes: Mapping[Key, int]) -> list[tuple[int, dict[Key, int]]]:
                 offsets[key] = used
                 used += left.pop(key)
         blocks.append((size, offsets))
+
     return blocks
 
 
 def copy_to_host(targets: Mapping[Key, Tensor], sources: Mapping[Key, Tensor]) -> None:
-    """Copy each source to the target of its key. Only each device's last copy blocks: the others precede it."""
+    """Copy each source tensor to the target with the same key, waiting once for each CUDA device.
+
+    Only a device's last copy blocks, because the others precede it in the stream.
+    """
     last = {source.device: key for key, source in sources.items() if source.numel()}
     for key, source in sources.items():
         targets[key].copy_(source, non_blocking=source.is_cuda and key != last.get(source.device))
 
 
 def _power_of_two(least: int) -> int:
+    """Return the smallest power of two that is at least `least` and at least `_ALIGNMENT`."""
     return 1 << (max(least, _ALIGNMENT) - 1).bit_length()

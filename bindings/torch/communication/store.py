@@ -1,7 +1,7 @@
-"""Where PyTorch's tensors live in a store: each binding has keys and compression of its own, also in a shared store.
+"""Maps PyTorch's tensors to the keys of a store. Each binding has its own keys and compression, even in a shared store.
 
-A binding is a Trainer, a DistributedOptimizer or the like. All ranks must create theirs in the same order, which gives
-them their keys: the first on a store uses the parameters' names, the next ones `1/name`, `2/name`, ...
+A binding is a `Trainer`, a `DistributedOptimizer` or the like. All ranks must create their bindings in the same order,
+which determines the keys: the first on a store uses the parameters' names, and the next ones `1/name`, `2/name`, ...
 """
 
 from __future__ import annotations
@@ -37,20 +37,27 @@ from torch import Tensor
 log = logging.getLogger("kvstore")
 
 Compression: TypeAlias = Mapping[str, Any] | str
-"""As of `KVStore.set_gradient_compression`: {'type': '2bit', 'threshold': 0.5}."""
+"""Compression settings, as for `KVStore.set_gradient_compression`: {'type': '2bit', 'threshold': 0.5}."""
 
 Store: TypeAlias = str | KVStore | MXNetStore
-"""A store, the name of one, or one of `kvstore.bindings.mxnet_like`."""
+"""A store, the name of a store, or a store of `kvstore.bindings.mxnet_like`."""
 
 
 @dataclass
 class _Sharing:
-    """What a store's bindings know of each other: their compression by prefix, and whether one uses its optimizer."""
+    """The state that all bindings of one store share.
+
+    Attributes:
+        compression: Each binding's compression settings, by key prefix.
+        updates: Whether a binding has claimed the store's optimizer.
+        hierarchy: Sums gradients within this machine, if that is in use.
+        knows_machines: Whether the search for the workers on this machine has been done.
+    """
 
     compression: dict[str, Compression | None] = field(default_factory=dict)
     updates: bool = False
     released: bool = False
-    """The store still has the optimizer of a `LocalSteps` that was closed."""
+    """Whether the store still has the optimizer of a `LocalSteps` that was closed."""
     hierarchy: TensorHierarchy | None = None
     knows_machines: bool = False
 
@@ -61,7 +68,10 @@ _OPENED: dict[str, KVStore] = {}
 
 
 class BindingKeys:
-    """One binding's keys in a store. Tensors of float16, bfloat16, float32 or float64, of any strides."""
+    """One binding's view of a store: creates its keys, and exchanges its gradients by parameter name.
+
+    Tensors may be float16, bfloat16, float32 or float64, with any strides.
+    """
 
     def __init__(
         self,
@@ -70,13 +80,18 @@ class BindingKeys:
         succeeds: bool = False,
         hierarchical: bool = False,
     ) -> None:
-        """`compression_params`: for the keys of this binding alone; None leaves the store as it is.
+        """Reserve the store's next key prefix for a new binding.
 
-        `succeeds`: the binding sets the store's optimizer itself, so it may follow one that has called `release`.
-        `hierarchical`: sum dense gradients within each machine first. An exchange then progresses only while the
-        binding waits for one, or calls `advance`.
+        Args:
+            store: The store, which other bindings may share.
+            compression_params: The compression of this binding's keys only. None leaves the store's setting as it is.
+            succeeds: Whether the binding sets the store's optimizer itself, and so may follow one that has called
+                `release`.
+            hierarchical: Sum dense gradients within each machine first. An exchange then progresses only while the
+                binding waits for one, or calls `advance`.
 
-        Raises ConfigError if the store's optimizer works for another binding; else as `compress`.
+        Raises:
+            ConfigError: The store's optimizer belongs to another binding. The errors of `compress` also apply.
         """
         self.store = store
         self._sharing = _SHARED.setdefault(self.store, _Sharing())
@@ -87,23 +102,26 @@ class BindingKeys:
                 f"keys: give each binding a torch.optim optimizer, which runs on the worker{apart}. After "
                 "LocalSteps, only another LocalSteps can use the store, once you have called close() on the first"
             )
+
         count = len(self._sharing.compression)
         self.number = count
         self.prefix = f"{count}/" if count else ""
         if compression_params is not None:
             self.compress(compression_params)
         self._sharing.compression[self.prefix] = compression_params
+
         self._failure: KVStoreError | None = None
         self._row_keys: dict[str, str] = {}
-        """The keys that sum sparse gradients, by parameter. No pattern of `compress` matches them."""
+        """The keys that sum sparse gradients, by parameter name. No pattern of `compress` matches them."""
         self._definitions: Counter[str] = Counter()
+
         if hierarchical and isinstance(store, DistStore) and not self._sharing.knows_machines:
             if (peers := find_peers(store, node_name())) is not None:
                 self._sharing.hierarchy = TensorHierarchy(store, peers)
             self._sharing.knows_machines = True
         self._hierarchy = self._sharing.hierarchy if hierarchical else None
         self._uses_nccl: bool | None = None
-        """Whether the sums within the machine are made on its GPUs. The first dense tensors decide."""
+        """Whether the sums within the machine are computed on its GPUs. None until the first dense tensors decide."""
 
     @property
     def failed(self) -> bool:
@@ -115,49 +133,56 @@ class BindingKeys:
         return self._failure is not None and self.store.num_workers > 1
 
     def compress(self, params: Compression | None) -> None:
-        """Compress this binding's gradients from the next push on; None: raw. All ranks call it at the same step.
+        """Set the compression of this binding's gradients from the next push on. None means uncompressed.
 
-        Raises NotSupportedError: a 'local' store. Else as `KVStore.set_gradient_compression`; nothing changed.
+        All ranks must call this at the same step. The other bindings of the store keep their settings. Raises
+        NotSupportedError for a 'local' store, and the errors of `KVStore.set_gradient_compression`. After an error,
+        nothing has changed.
         """
         if not self.store.is_capable("compression"):
             raise NotSupportedError(
                 f"compression_params: got {params!r}, but a {self.store.type!r} store does not compress: omit it, or "
                 "use kvstore='device' or 'dist_sync'"
             )
+
         wanted = {**self._sharing.compression, self.prefix: params}
         settings = [setting for setting in wanted.values() if setting is not None]
         rules = {f"{prefix}*": setting or {"type": "none"} for prefix, setting in wanted.items() if prefix}
+
         if not settings:
             self.store.clear_gradient_compression()
-        elif wanted.get("") is not None:  # the first binding's keys have no prefix: its setting is the default
+        elif wanted.get("") is not None:  # The first binding's keys have no prefix, so its setting is the default.
             self.store.set_gradient_compression(settings[0], GeneratedPatterns(rules))
         else:
             self.store.set_gradient_compression(settings[0], GeneratedPatterns({**rules, "*": {"type": "none"}}))
         self._sharing.compression = wanted
 
     def broadcast(self, tensors: Mapping[str, Tensor], sparse: Collection[str] = ()) -> None:
-        """Give all ranks rank 0's values, in place, and make the keys: row-sparse ones for the names in `sparse`.
+        """Copy rank 0's values to all ranks, in place, and create the keys. Names in `sparse` get row-sparse keys.
 
         Raises:
-            ConfigError: this worker replaces a lost one, but the weights and the optimizer's state are on the workers.
+            ConfigError: This worker replaces a lost one, but the weights and the optimizer's state are on the workers.
         """
         if self.store.replaces and not self._sharing.updates:
             raise ConfigError(
                 f"rank {self.store.rank} is a replacement worker, but the weights and the optimizer state are kept on "
                 "the workers, which cannot send them: use LocalSteps, or restart all workers"
             )
+
         for name in tensors:
             self._row_keys.pop(name, None)
-        self.store.mark_averaged(*map(self._key, tensors))  # servers make up for lost workers' share
+        self.store.mark_averaged(*map(self._key, tensors))  # The servers then compensate for the share of lost workers.
+
         if not self._sharing.updates:
             tables = {name: tensor for name, tensor in tensors.items() if name in sparse}
             broadcast_tensors(self.store, {name: t for name, t in tensors.items() if name not in tables}, self.prefix)
             broadcast_tensors(self.store, tables)
             self.define_rows(tables)
-        elif tensors:  # the store's optimizer needs the weights
+        elif tensors:  # The store's optimizer needs the weights.
             outs = [tensor.detach() for tensor in tensors.values()]
             values = [RowSparse.from_dense(t) if name in sparse else t for name, t in zip(tensors, outs, strict=True)]
             self.store.broadcast([self.prefix + name for name in tensors], values, out=outs)
+
         dense = {self._key(name): tensor for name, tensor in tensors.items() if name not in sparse}
         if self._hierarchy is not None and dense:
             self._hierarchy.assign({key: tensor.numel() for key, tensor in dense.items()})
@@ -165,9 +190,9 @@ class BindingKeys:
                 self._uses_nccl = self._hierarchy.connect_gpus([*dense.values()])
 
     def define_rows(self, tables: Mapping[str, Tensor]) -> None:
-        """Make keys that sum the sparse gradients of these parameters. No values are sent."""
+        """Create row-sparse keys that sum the sparse gradients of these parameters. No values are sent."""
         for name, table in tables.items():
-            count = self._definitions[name]  # a parameter that has changed its shape needs a new key
+            count = self._definitions[name]  # A parameter whose shape has changed needs a new key.
             key = self._row_keys[name] = f"rows/{self.prefix}{name}" + (f"#{count}" if count else "")
             self._definitions[name] += 1
             self.store.mark_averaged(key)
@@ -176,19 +201,22 @@ class BindingKeys:
             )
 
     def define_flags(self, count: int) -> Piggyback:
-        """Return booleans that this binding sends with its gradients. They replace any earlier ones."""
+        """Define and return `count` booleans that this binding sends with its gradients, replacing any earlier ones."""
         flags = Piggyback(str(self.number), (count,), bool)
         flags.define(self.store)
         return flags
 
     def set_value(self, tensors: Mapping[str, Tensor]) -> None:
-        """Overwrite the store's values; see `KVStore.set_value`."""
+        """Overwrite the store's values for these parameter names. See `KVStore.set_value`."""
         self.store.set_value([self.prefix + name for name in tensors], [tensor.detach() for tensor in tensors.values()])
 
     def exchange(
         self, gradients: Mapping[str, Tensor], out: Mapping[str, Tensor] | None = None, flags: Piggyback | None = None
     ) -> None:
-        """Push gradients, pull sums (or what an optimizer in the store made of them) into `out`, else in place."""
+        """Push the gradients, and wait for their sums over all workers, which are written to `out` or else in place.
+
+        If the store has an optimizer, the results are the updated weights. `flags` are exchanged in the same round.
+        """
         self.exchange_async(gradients, out, flags=flags).wait()
         if flags is not None:
             flags.after_round()
@@ -200,9 +228,9 @@ class BindingKeys:
         priority: int = 0,
         flags: Piggyback | None = None,
     ) -> Handle:
-        """`exchange` that returns at once. Until the handle is done, the gradients must not change.
+        """Start an `exchange`, and return its handle without waiting.
 
-        The caller then calls `after_round` of the `flags`.
+        The gradients must not change until the handle is done. The caller must then call `flags.after_round`.
         """
         if out is None:
             out = gradients
@@ -212,7 +240,7 @@ class BindingKeys:
     def exchange_rows(
         self, gradients: Mapping[str, Tensor], sparse: Collection[str], flags: Piggyback | None
     ) -> dict[str, Any]:
-        """`exchange` that returns new values, with a `RowSparse` for each name in `sparse`."""
+        """Push the gradients, wait, and return the results by name. Names in `sparse` get a `RowSparse`."""
         values = self.exchange_rows_async(gradients, sparse, flags=flags).wait()
         if flags is not None:
             flags.table[:] = values.pop().tolist()
@@ -226,31 +254,42 @@ class BindingKeys:
         priority: int = 0,
         flags: Piggyback | None = None,
     ) -> Handle:
-        """`exchange_rows` that returns at once. The handle returns a list of the values, followed by the flags."""
+        """Start an `exchange_rows`, and return its handle.
+
+        Its result is a list of the values, followed by the flags.
+        """
         values: dict[str, Any] = {name: gradient.detach() for name, gradient in gradients.items()}
         values |= {name: RowSparse.from_dense(v) for name, v in values.items() if name in sparse and not v.is_sparse}
         return self._pushpull(values, None, priority, flags)
 
     def advance(self) -> None:
-        """Push the sums of this machine that have become complete. It does not wait."""
+        """Push the within-machine sums that have become complete, without waiting. Does nothing without a hierarchy."""
         if self._hierarchy is not None:
             self._hierarchy.advance()
 
     def _key(self, name: str) -> str:
+        """Return the store key of a parameter: its row-sparse key if it has one, and otherwise its prefixed name."""
         return self._row_keys.get(name, self.prefix + name)
 
     def _pushpull(
         self, values: Mapping[str, Any], outs: list[Tensor] | None, priority: int, flags: Piggyback | None
     ) -> Handle:
+        """Start a pushpull of `values` and `flags`, and return its handle.
+
+        The results go to `outs`, or are returned by the handle if `outs` is None. Any error other than an aborted round
+        is recorded, and with several workers every later call raises it again.
+        """
         if self._failure is not None and self.failed:
             if outs is not None:
                 self._release_machine([self._key(name) for name in values])
             raise self._failure.fresh()
+
         pushed: dict[Key, Any] = {self._key(name): value for name, value in values.items()}
         if flags is not None:
             pushed[flags.key] = torch.tensor(flags.before_round(), device="cpu")
             if outs is not None:
                 outs = [*outs, torch.from_numpy(flags.table)]
+
         try:
             if outs is not None and isinstance(self.store, DistStore):
                 handle = self._all_reduce(pushed, dict(zip(pushed, outs, strict=True)), priority)
@@ -260,15 +299,19 @@ class BindingKeys:
             if not is_aborted(error):
                 self._failure = error
             raise
+
         handle.observe(self._note_failure)
         return handle
 
     def _all_reduce(self, values: Mapping[Key, Tensor], outs: Mapping[Key, Tensor], priority: int) -> Handle:
+        """Start summing dense tensors over all workers into `outs`, through the hierarchy or host buffers."""
+
         def start(targets: dict[Key, Tensor]) -> Handle:
             return self.store.pushpull_async([*values], [*values.values()], [*targets.values()], priority)
 
         if self._hierarchy is None:
             return through_host(outs, start)
+
         assert isinstance(self.store, DistStore), "no other store has a hierarchy"
         self.store.expect_pushes(values)
         if self._uses_nccl:
@@ -276,9 +319,9 @@ class BindingKeys:
         return self._hierarchy.all_reduce_on_host(values, outs, priority)
 
     def leave_out(self, names: Sequence[str], reason: str, flags: Piggyback | None) -> Handle:
-        """Report that this rank sends no gradients for `names` and no `flags`, so that every rank skips the step.
+        """Abort this round of `names` and `flags` instead of sending them, so that every rank skips the step.
 
-        The handle fails with the error that the other ranks get; with one worker it succeeds.
+        The returned handle fails with the error that the other ranks get. With only one worker, it succeeds.
         """
         handle = Handle("exchange of gradients")
         if self.store.num_workers == 1:
@@ -293,19 +336,20 @@ class BindingKeys:
         return handle
 
     def _release_machine(self, keys: Sequence[Key]) -> None:
-        """End the wait of this machine's other workers for gradients that this one will not send."""
+        """Tell this machine's other workers to stop waiting for gradients that this worker will not send."""
         if self._hierarchy is not None and self._uses_nccl:
             self._hierarchy.leave_out_on_gpus(keys)
         elif self._hierarchy is not None:
             self._hierarchy.leave_out(keys)
 
     def _note_failure(self, handle: Handle) -> None:
+        """Record the error of a finished exchange for `failed`, unless it is only an aborted round."""
         try:
             handle.wait(0)
         except KVStoreError as error:
             if not is_aborted(error):
                 self._failure = error
-        except Exception as error:  # writing the sums failed, to a device for example
+        except Exception as error:  # Writing the sums has failed, for example to a device.
             self._failure = KVStoreError(f"{handle.what} failed: {type(error).__name__}: {error}")
 
     def claim_optimizer(self) -> None:
@@ -325,26 +369,34 @@ class BindingKeys:
 
 
 def check_settings(store: KVStore, binding: str, compression: Compression | None, **settings: object) -> None:
-    """Raise MismatchError on all ranks, with names and values, unless they all create a binding with these settings."""
+    """Check that all ranks create this binding with the same compression and settings. This is a collective.
+
+    Otherwise, all ranks raise a MismatchError that lists the differing names and values.
+    """
     params = None if compression is None else params_to_strings(parse_params(compression))
     store.group.check_settings(binding, {"compression_params": params, **settings})
 
 
 def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
-    """Return the store itself, or the one of that name. A dist store that this process has joined is used again.
+    """Return the store that `kvstore` is, wraps or names. A dist store that this process has joined is reused.
 
-    `for_sums` says that the caller's optimizer runs on the worker, and so needs the sum of all workers' gradients.
+    Args:
+        kvstore: A store, or the name of a store type.
+        for_sums: Whether the caller's optimizer runs on the worker, and so needs the sum of all workers' gradients.
 
     Raises:
-        ParameterError: `kvstore` is neither a store nor a name. Else as `kvstore.create`.
-        NotSupportedError: a gossip store, which has no sums of gradients.
-        ConfigError: sums are needed, but the store is asynchronous.
+        ParameterError: `kvstore` is neither a store nor a name. The errors of `kvstore.create` also apply.
+        NotSupportedError: It is a gossip store, which does not sum gradients.
+        ConfigError: Sums are needed, but the store is asynchronous.
     """
     if isinstance(kvstore, MXNetStore):
         kvstore = kvstore.store
-    kvstore = getattr(kvstore, "store_of_all", kvstore)  # `LocalSteps.kvstore` in a replica of several processes
+
+    # `LocalSteps.kvstore` has this attribute in a replica of several processes.
+    kvstore = getattr(kvstore, "store_of_all", kvstore)
     if not isinstance(kvstore, str | BaseStore):
         raise refused("kvstore", repr(kvstore), "a store, or the name of one, such as 'dist_sync'")
+
     name = store_name(kvstore) if isinstance(kvstore, str) else kvstore.type
     if name == "dist_gossip":
         raise NotSupportedError(
@@ -356,6 +408,7 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
             f"a {name!r} store applies each push immediately, on its servers: use a Trainer with the name of a store "
             "optimizer, such as 'sgd', or a 'dist_sync' store"
         )
+
     if isinstance(kvstore, KVStore):
         return kvstore
     store = joined(name) or create(name)
@@ -372,9 +425,10 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
 
 
 def propagating(params: Compression | None) -> Compression | None:
-    """Return the same compression, but let NaN and infinity reach all ranks, whose GradScaler then skips the step.
+    """Return `params` with `on_nonfinite="propagate"` as the default, so that NaN and Inf reach all ranks.
 
-    Codecs that accumulate, such as ef21, still refuse them, because they would stay in the servers' sums.
+    Every rank's `GradScaler` then skips the step. The settings of codecs that accumulate, such as ef21, are returned
+    unchanged, because such values would stay in the servers' sums.
     """
     if params is None or codec_class(parse_params(params).type).accumulates:
         return params
@@ -382,16 +436,17 @@ def propagating(params: Compression | None) -> Compression | None:
 
 
 def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str = BROADCAST) -> None:
-    """Give all ranks rank 0's values, in place. What all ranks share is not sent, so do not pull these keys.
+    """Copy rank 0's values to all ranks, in place, through keys that begin with `prefix`.
 
-    Sparse tensors, such as a graph's adjacency matrix, are left alone.
+    Values on which all ranks agree are not sent to the servers, so do not pull these keys. Sparse tensors, such as a
+    graph's adjacency matrix, are skipped.
     """
     if values := {prefix + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}:
         store.sync_initial_values(list(values), list(values.values()), in_place=True)
 
 
 def broadcast_in_any_precision(store: KVStore, tensors: Mapping[str, Tensor]) -> None:
-    """`broadcast_tensors` for floating-point dtypes that may differ. Each rank rounds rank 0's values to its own."""
+    """Copy rank 0's values to all ranks, whose floating-point dtypes may differ. Each rank rounds to its own."""
     own = {BROADCAST + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}
     dtypes = store.differing_dtypes(own)
     converted = {key: own[key].to("cpu", getattr(torch, dtype.name)) for key, dtype in dtypes.items()}

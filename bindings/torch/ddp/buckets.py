@@ -15,7 +15,7 @@ from kvstore.values.dtypes import DTYPES
 from torch import Tensor, nn
 
 Hook: TypeAlias = Callable[[Any, Any], Any]
-"""(state, torch.distributed.GradBucket) -> a future of the bucket's buffer."""
+"""A DDP communication hook: (state, torch.distributed.GradBucket) -> a future of the bucket's buffer."""
 Patterns: TypeAlias = str | Iterable[str]
 Factory = TypeVar("Factory", bound=Callable[..., Any])
 
@@ -28,12 +28,16 @@ def hook_factory(factory: Factory) -> Factory:
     name = factory.__name__
 
     class Parameters(dict[str, inspect.Parameter]):
+        """A signature's parameters, which raise an explanatory error when DDP looks up 'bucket'."""
+
         def __missing__(self, key: str) -> NoReturn:
             if key == "bucket":
                 raise refused("hook", f"the function {name}", f"its result: register_comm_hook(None, {name}(...))")
             raise KeyError(key)
 
     class Signature(inspect.Signature):
+        """A signature whose `parameters` explain the mistake of registering the factory as a hook."""
+
         @property
         def parameters(self) -> Mapping[str, inspect.Parameter]:  # type: ignore[override]
             return Parameters(super().parameters)
@@ -43,25 +47,30 @@ def hook_factory(factory: Factory) -> Factory:
 
 
 class Names:
-    """The names of parameters, and which of them are exempt from compression.
+    """Maps parameters to their names, and knows which of them are exempt from compression.
 
-    DDP gives hooks no names. Without a model, parameters are numbered as they first appear, which is in the
-    same order on all ranks.
+    DDP does not give names to hooks. Without a model, parameters are numbered in order of first appearance, which is
+    the same on all ranks.
     """
 
     def __init__(self, model: nn.Module | None = None, exempt: Patterns = ()) -> None:
-        """Raises ParameterError: `exempt` without a model, or a pattern that matches no parameter."""
+        """Read the names from `model`, and match them against the glob patterns in `exempt`.
+
+        Raises ParameterError if `exempt` is given without a model, or if a pattern matches no parameter.
+        """
         patterns = list(exempt) if isinstance(exempt, Iterable) and not isinstance(exempt, str) else [exempt]
         if not isinstance(model, nn.Module) and (model is not None or patterns):
             given = model if model is None else type(model).__name__
             raise refused("model", given, "the module that is trained, whose parameter names `exempt` refers to")
+
         if isinstance(model, nn.parallel.DistributedDataParallel):
             model = model.module
         named = {} if model is None else dict(model.named_parameters(remove_duplicate=False))
         self.is_numbered = model is None
-        self._names: dict[Tensor, str] = {}  # tensors hash by identity
+        self._names: dict[Tensor, str] = {}  # Tensors hash by identity.
         for name, parameter in named.items():
             self._names.setdefault(parameter, name)
+
         self.exempt: set[str] = set()
         for pattern in patterns:
             matches = [name for name in named if isinstance(pattern, str) and fnmatchcase(name, pattern)]
@@ -71,7 +80,10 @@ class Names:
             self.exempt.update(self._names[named[name]] for name in matches)
 
     def name(self, parameter: Tensor) -> str:
-        """Return a parameter's name; a tied one has its first. Raises ConfigError if the model does not have it."""
+        """Return a parameter's name, or the first name of a tied one.
+
+        Raises ConfigError if the model does not have it.
+        """
         if self.is_numbered:
             return self._names.setdefault(parameter, f"ddp.{len(self._names)}")
         if parameter not in self._names:
@@ -82,7 +94,10 @@ class Names:
         return self._names[parameter]
 
     def gradient(self, name: str, shape: Iterable[int], flat: Tensor) -> Gradient:
-        """Describe a gradient in `flat`. Raises NotSupportedError for a dtype that cannot be averaged."""
+        """Return the `Gradient` that describes parameter `name`, with the dtype of the bucket `flat`.
+
+        Raises NotSupportedError for a dtype that cannot be averaged.
+        """
         shape = tuple(shape)
         dtype = str(flat.dtype).removeprefix("torch.")
         if dtype not in FLOATS:
@@ -94,17 +109,17 @@ class Names:
         return Gradient(name, shape, DTYPES[dtype], name in self.exempt)
 
     def read(self, bucket: Any) -> tuple[Tensor, list[Gradient]]:
-        """Return a bucket's buffer as real numbers, and the gradients that lie in it one after the other.
+        """Return a bucket's buffer as real numbers, and descriptions of the gradients that lie in it, in order.
 
-        `bucket.gradients()` will not do: it ignores strides, and covers only half of a complex gradient.
-
-        A sparse gradient has a bucket of its own, which is not read here. Raises as `name` and `gradient`.
+        `bucket.gradients()` is not usable here: it ignores strides, and covers only half of a complex gradient. A
+        sparse gradient has a bucket of its own, which is not read here. Raises the errors of `name` and `gradient`.
         """
         flat = bucket.buffer().detach()
         parameters = bucket.parameters()
         names = [self.name(parameter) for parameter in parameters]
         flat = flat.view(flat.real.dtype) if flat.is_complex() else flat
         gradients = [self.gradient(*pair, flat) for pair in zip(names, map(_shape_in_memory, parameters), strict=True)]
+
         if sum(gradient.n for gradient in gradients) != flat.numel():
             text = f"the bucket size of {flat.numel()} does not match the total size of its parameters {names}"
             raise NotSupportedError(text, key=names[0])
@@ -112,7 +127,11 @@ class Names:
 
 
 def _shape_in_memory(parameter: Tensor) -> tuple[int, ...]:
-    """Return the dimensions in the order of the bucket, which is the parameter's own if that has no gaps."""
+    """Return the shape that the parameter's gradient has in a DDP bucket.
+
+    A permuted but dense parameter, such as a channels-last one, has its dimensions in memory order. A complex
+    parameter's last dimension is doubled.
+    """
     order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
     permuted = parameter.detach().permute(order)
     shape = tuple(permuted.shape if permuted.is_contiguous() and not parameter.is_contiguous() else parameter.shape)

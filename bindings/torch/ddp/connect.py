@@ -1,9 +1,9 @@
 """Finds the machines of a process group, and opens the channels of the all-reduce between its ranks.
 
-Exchanges run in a background thread while backward goes on. They would interleave differently on each rank with the
-collectives of DDP, SyncBatchNorm or the program, which one communicator does not allow, and NCCL not even several. So
-the background has communicators of its own, and never NCCL's. They are built from the group's store, because
-`new_group` would need the processes outside the group too.
+Exchanges run in a background thread while backward continues. On each rank, they would interleave differently with the
+collectives of DDP, SyncBatchNorm or the script. That is not allowed on one communicator, and with NCCL not even on
+several. So the background thread has its own communicators, and never uses NCCL. They are built from the group's store,
+because `new_group` would also need the processes outside the group.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvstore.torch_internals import store_of
 from torch import Tensor
 
 _EXIT_SECONDS = 10.0
-"""How long a process that exits waits for its own last sums within the machine."""
+"""How long an exiting process waits for its last within-machine sums to finish."""
 
 _NCCL: WeakKeyDictionary[Any, Channel] = WeakKeyDictionary()
 """The channel within this machine for each NCCL group. All its hooks share it until the process exits, because the
@@ -42,16 +42,20 @@ garbage collector would close it at a different time on each rank."""
 
 
 def connect(group: Any, device: torch.device) -> tuple[BaseChannel, Machine | None]:
-    """Return a channel among all ranks, and this rank's machine unless the layout is flat.
+    """Open a channel among all ranks of `group`. Return it with this rank's `Machine`, or None for a flat layout.
 
-    Every rank calls it, where it may issue collectives on `group`. `device` holds the gradients. Raises as `fastest`.
+    Every rank must call this at a point where it may issue collectives on `group`. `device` holds the gradients. Raises
+    the errors of `fastest`.
     """
     with reporting(group.rank()):
         return _Connector(group, sending_device(group, device)).connect()
 
 
 def connect_within(size: int, device: torch.device) -> tuple[Channel, Channel]:
-    """Return the `sums` and `messages` of a `Machine` that is the default process group of `size`, or one process."""
+    """Open the `sums` and `messages` channels of a `Machine` that consists of the whole default process group.
+
+    `size` is the number of its processes. If it is 1, no process group is needed.
+    """
     if size == 1:
         return lone_channel(), lone_channel()
     group = dist.group.WORLD
@@ -60,7 +64,7 @@ def connect_within(size: int, device: torch.device) -> tuple[Channel, Channel]:
 
 
 def lone_channel() -> Channel:
-    """Return a channel of this process alone. It needs no process group."""
+    """Return a channel whose only rank is this process. It needs no process group."""
     return Channel(_Alone())
 
 
@@ -75,16 +79,23 @@ class _Alone:
 
 
 def find_machines(group: Any, device: torch.device) -> list[list[int]]:
-    """Return `Group.find_hosts` for a process group, or for the default one. Each agent of torchrun is a machine."""
+    """Return the ranks on each machine, for `group` or else the default process group. This is a collective.
+
+    Each agent of torchrun counts as a machine.
+    """
     if group is None:
         group = dist.group.WORLD
     return _UserGroup(group, sending_device(group, device)).find_hosts(node_name())
 
 
 class _UserGroup(Channel):
-    """The user's process group. It need not have an all-to-all, for which NCCL would connect every pair of ranks."""
+    """A channel over the user's process group, which gathers without an all-to-all.
+
+    The group may not support all-to-all, and NCCL would connect every pair of ranks for it.
+    """
 
     def _all_gather_tensor(self, message: Tensor) -> list[Tensor]:
+        """Return every rank's `message` on the CPU, using `dist.all_gather` on the group's device."""
         own = message.to(self.device)
         messages = [torch.empty_like(own) for _ in range(self.size)]
         dist.all_gather(messages, own, group=self.backend)
@@ -92,22 +103,31 @@ class _UserGroup(Channel):
 
 
 class _Connector:
+    """Opens new gloo and NCCL communicators among the ranks of a process group, through the group's store.
+
+    Creating an instance is a collective: it finds the machines, and agrees on a random name for the store's keys.
+    """
+
     def __init__(self, group: Any, device: torch.device) -> None:
         self._group = group
         self._device = device
         self._timeout = group_timeout(group)
         self._machines = find_machines(group, device)
-        name = torch.tensor([secrets.randbits(63)], device=device)  # the store may have the keys of an earlier run
+
+        # The store may still have the keys of an earlier run, so use a new prefix.
+        name = torch.tensor([secrets.randbits(63)], device=device)
         dist.broadcast(name, group=group, group_src=0)
         self._name = str(int(name))
 
     def connect(self) -> tuple[BaseChannel, Machine | None]:
+        """Open the channel among all ranks and, unless the layout is flat, the channels of this rank's `Machine`."""
         layout = Layout.of(self._machines)
         everyone = self._gloo("all", range(layout.world_size))
         if layout.world_size == 2:
             everyone = PairChannel(everyone.backend, ranks=everyone.ranks)
         if layout.is_flat:
             return fastest(everyone, self._timeout), None
+
         machine, local_rank = layout.place(self._group.rank())
         local = layout.machines[machine]
         rail = None
@@ -117,7 +137,7 @@ class _Connector:
         return everyone, Machine(layout, sums, messages, rail)
 
     def connect_within(self, ranks: Sequence[int], messages_timeout: timedelta) -> tuple[Channel, Channel]:
-        """Return the `sums` and `messages` of the machine with these ranks."""
+        """Open the `sums` and `messages` channels among these ranks. `sums` uses NCCL if the user's group does."""
         if uses_nccl(self._group, self._device):
             sums = self._nccl(ranks)
         else:
@@ -125,29 +145,33 @@ class _Connector:
         return sums, self._gloo("messages", ranks, messages_timeout)
 
     def _place(self, purpose: str, ranks: Sequence[int]) -> tuple[Any, int, int]:
-        """Return the store, rank and size for a new backend."""
+        """Return the prefixed store, this process's rank and the size for a new backend among `ranks`."""
         parent = store_of(self._group)
         store = dist.PrefixStore(f"gradkv/{self._name}/{purpose}/{ranks[0]}/", parent)
         return store, ranks.index(self._group.rank()), len(ranks)
 
     def _gloo(self, purpose: str, ranks: Sequence[int], timeout: timedelta | None = None) -> Channel:
+        """Open a channel over a new gloo backend among `ranks`. Raises PeerLostError if they cannot connect."""
         timeout = timeout or self._timeout
         options: Any = timeout
         if "gloo" not in dist.get_backend_config(self._group):
-            # Gloo would listen at the address of the host name, which often is a loopback address.
+            # Gloo would listen on the address of the host name, which often is a loopback address.
             with suppress(AddressError):
                 options = gloo_options(self._host(), timeout)
+
         try:
             backend = dist.ProcessGroupGloo(*self._place(purpose, ranks), options)
-        except RuntimeError as error:  # all ranks have just made a collective call, so none of them hangs
+        except RuntimeError as error:  # All ranks have just made a collective call, so none of them hangs.
             raise PeerLostError(
                 f"rank {self._group.rank()} could not open the hook's connections among ranks {listed_ranks(ranks)}. "
                 "Unless one of them has ended, they cannot reach each other at the addresses on which they listen: set "
                 f"GLOO_SOCKET_IFNAME on each machine to the interface that leads to the others. Gloo reported: {error}"
             ) from error
+
         return Channel(backend, ranks=ranks)
 
     def _host(self) -> str:
+        """Return the address on which gloo should listen, avoiding a loopback address if there are several machines."""
         host = own_host(self._name)
         if is_loopback(host) and len(self._machines) > 1 and not chosen_interface():
             with suppress(AddressError):
@@ -155,6 +179,7 @@ class _Connector:
         return host
 
     def _nccl(self, ranks: Sequence[int]) -> Channel:
+        """Return the group's shared NCCL channel among `ranks`, and open it first if it is missing or closed."""
         if self._group not in _NCCL or _NCCL[self._group].backend is None:
             store, rank, _ = self._place("sums", ranks)
             _NCCL[self._group] = nccl_channel(store, rank, ranks, self._device, self._timeout)
@@ -162,7 +187,7 @@ class _Connector:
 
 
 def nccl_channel(store: Any, rank: int, ranks: Sequence[int], device: torch.device, timeout: timedelta) -> Channel:
-    """Return a channel with a new communicator, which lasts until the process exits. `rank` is an index of `ranks`."""
+    """Return a channel over a new NCCL communicator, which lasts until exit. `rank` is an index into `ranks`."""
     # The backend of PyTorch 2.16 is bound to one GPU, which it would otherwise guess from the rank.
     bound = {"device_id": device} if issubclass(dist.ProcessGroupNCCL, getattr(dist, "ProcessGroupNCCL2", ())) else {}
     channel = Channel(dist.ProcessGroupNCCL(store, rank, len(ranks), nccl_options(timeout), **bound), device, ranks)
@@ -171,9 +196,11 @@ def nccl_channel(store: Any, rank: int, ranks: Sequence[int], device: torch.devi
 
 
 def _abort_at_exit(channel: Channel, failed: bool) -> None:
-    """NCCL's orderly shutdown is a collective, and an exit by `sys.exit(1)` looks like any other here. So always abort.
+    """Abort an NCCL channel as the process exits, after waiting for its pending sums unless the script `failed`.
 
-    The other ranks may still need this rank's last sums. Its stream waits for those, so it gets time to finish.
+    NCCL's orderly shutdown is a collective, and an exit by `sys.exit(1)` looks like any other here, so the channel is
+    always aborted. The other ranks may still need this rank's last sums, so its stream gets `_EXIT_SECONDS` to finish
+    them.
     """
     if channel.backend is not None and not failed:
         done = torch.cuda.current_stream(channel.device).record_event()

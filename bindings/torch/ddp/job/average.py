@@ -1,8 +1,8 @@
 """`JobAverage`: averages a model's gradients over all processes of a `Job`, at the end of backward.
 
-Each machine has a DDP of its own, or none. Its buckets, their order and its record of unused parameters are that
-machine's alone. So the gradients are taken from the parameters, in the model's order, once DDP has finished with them.
-The `Reducer` sums them within the machine, and its one rail is the leaders' channel through the store.
+Each machine has its own DDP wrapper, or none. The buckets, their order and the record of unused parameters differ
+between machines. So the gradients are taken from the parameters, in the model's order, once DDP has finished with them.
+The `Reducer` sums them within the machine, and its only rail is the leaders' channel through the store.
 """
 
 from __future__ import annotations
@@ -36,85 +36,105 @@ SHARD_THE_DATA = (
     "share_data=True to CompressionCallback, call kvstore.bindings.accelerate.share_data, or give DistributedSampler "
     "the rank and the number of processes from kvstore.bindings.torch.rank_in_job()"
 )
+"""The advice that is appended to the warning about identical batches."""
 BATCH_ELEMENTS = 2**25
-"""Gradients are copied into flat tensors of about this size, one after the other, which bounds the extra memory."""
+"""Gradients are copied into flat tensors of about this size, one at a time, which bounds the extra memory."""
 
 _SAMPLED_WEIGHTS = 1024
+"""The approximate number of weights that the machines compare."""
 _SAME_CHECKPOINT = 1e-4
-"""The relative distance up to which weights come from the same step. Different devices may round differently."""
+"""The largest relative distance between weights of the same checkpoint. Devices may round differently."""
 _DRIFT = 0.05
-"""The distance between the machines' weights, relative to how far they have been trained, that rounding explains."""
+"""The largest distance between machines' weights that rounding explains, relative to how far they have trained."""
 _LONGEST_INTERVAL = 1024
+"""The maximum number of steps between two checks for drift."""
 
 
 class JobAverage:
-    """Every process of the job creates it before its first training step, and calls `average` after each backward."""
+    """Averages one model's gradients over all processes of a job, within and then between machines.
+
+    Every process creates one and calls `start` before its first training step, and calls `average` after each backward
+    pass.
+    """
 
     def __init__(self, job: Job, model: nn.Module, policy: CompressionPolicy, names: Names) -> None:
-        """`model`: a DDP wrapper, or the module itself on a machine of one process.
+        """Join the job, and open the channels. `model` is a DDP wrapper, or the bare module in a lone process.
 
         Raises:
-            NotSupportedError: the job or the wrapper has a feature that needs more than this. Else as `Job.join`.
+            NotSupportedError: The job uses periodic checkpoints, resumes, or has a store that averages. The errors of
+                `Job.join` also apply.
         """
         ignored: set[str] = set()
         if isinstance(model, nn.parallel.DistributedDataParallel):
             ignored = set(model.parameters_to_ignore)
             model = model.module
+
         job.join()
         job.local.run_on_all_ranks(partial(_check_store, job))
+
         self._job = job
         self._names = names
         self._parameters = {names.name(p): p for name, p in model.named_parameters() if name not in ignored}
         # Buffers are numbered, because `torch.compile` on some machines would change their names.
         buffers = [buffer for name, buffer in model.named_buffers() if name not in ignored]
         self._buffers = {f"buffer {number}": buffer for number, buffer in enumerate(buffers)}
+
         rail = job.rail()
         self._everyone = JobChannel(job, rail)
         self._device = next(iter(self._parameters.values())).device
         machine = Machine(job.layout, *connect_within(job.local.size, self._device), rail)
         self.reducer = Reducer(policy, job.rank, job.layout.world_size, machine, names.exempt, SHARD_THE_DATA)
         self.reducer.connect_by(partial(JobChannel, job, rail))
+
         self._steps = 0
         self._initial_sample: list[float] | None = None
-        """None once the weights have drifted apart."""
+        """A sample of the weights at the start of training. None once the weights have drifted apart."""
 
     def start(self, resumed_at: int) -> None:
-        """Give all machines the first one's weights. `resumed_at`: the step of a loaded checkpoint, else 0.
+        """Check that all machines match, and copy the first machine's weights to all processes.
+
+        `resumed_at` is the step of a loaded checkpoint, or 0. Buffers are copied only in a fresh run.
 
         Raises:
-            CheckpointError: the machines have loaded different checkpoints. No weight has changed.
-            MismatchError: they differ in their models.
+            CheckpointError: The machines have loaded different checkpoints. No weight has changed.
+            MismatchError: The machines have different models.
         """
         everyone = self._everyone
         check_same_step(everyone, resumed_at)
         trained = {name: str(tuple(p.shape)) for name, p in self._parameters.items() if p.requires_grad}
         everyone.check_settings("the gradient hook", {"trainable parameters": trained})
+
         tensors: dict[str, Tensor] = dict(self._parameters)
         if resumed_at:
             first, *others = everyone.all_gather(self._sample(), "a sample of the weights", list[float]).values()
             if any(math.dist(first, other) > _SAME_CHECKPOINT * math.hypot(*first) for other in others):
                 raise _different_checkpoints(f"all are at step {resumed_at}, but their weights differ")
         else:
-            tensors |= self._buffers  # later on, each machine has its own statistics
+            tensors |= self._buffers  # Later in training, each machine has its own statistics.
+
         self._job.local.run_on_all_ranks(partial(self._equalize_leaders, tensors))
         equalize(self._job.local, tensors, "the initial weights")
         self._initial_sample = self._sample()
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch is not read by mypy
     def average(self) -> float:
-        """Replace each gradient by its mean. A parameter for which no process has a gradient keeps None.
+        """Replace each gradient by its mean over all processes, and return the seconds that this took.
 
-        Returns the seconds that it took. Raises as the futures of `Reducer.submit`, and as the store.
+        A parameter for which no process has a gradient keeps None. Raises the errors of `Reducer.submit`'s futures and
+        of the store.
         """
-        if self._device.type == "cuda":  # the host runs ahead of backward's kernels, whose time is not communication
+        # The host runs ahead of backward's kernels, whose time must not count as communication.
+        if self._device.type == "cuda":
             torch.cuda.current_stream(self._device).synchronize()
+
         started = time.perf_counter()
         self._steps += 1
         self._warn_of_drift()
+
         parameters = {name: p for name, p in self._parameters.items() if p.requires_grad}
         has_gradient = np.packbits([p.grad is not None for p in parameters.values()])
         flags = self._everyone.all_gather_tensor(torch.from_numpy(has_gradient))
-        next(flags)  # they are in flight together with the gradients
+        next(flags)  # Start the exchange of the flags, so that they are in flight together with the gradients.
 
         dense = {}
         missing = set()
@@ -127,6 +147,7 @@ class JobAverage:
                 parameter.grad = mean.result()
             else:
                 dense[name] = torch.view_as_real(parameter.grad) if parameter.is_complex() else parameter.grad
+
         try:
             for batch in _batches(dense):
                 self._average_dense({name: dense[name] for name in batch})
@@ -134,6 +155,7 @@ class JobAverage:
             flags.close()
             raise
 
+        # Restore None for the gradients that no process had.
         is_used = np.unpackbits(np.bitwise_or.reduce(torch.stack(finish(flags)).numpy()))
         for (name, parameter), used in zip(parameters.items(), is_used, strict=False):
             if name in missing and not used:
@@ -141,6 +163,7 @@ class JobAverage:
         return time.perf_counter() - started
 
     def _average_dense(self, gradients: Mapping[str, Tensor]) -> None:
+        """Average gradients of one dtype in place, by all-reducing a flat copy of them. This blocks."""
         flat = torch.cat([gradient.reshape(-1) for gradient in gradients.values()])
         described = [self._names.gradient(name, gradient.shape, flat) for name, gradient in gradients.items()]
         self.reducer.submit(flat, described).result()
@@ -148,20 +171,27 @@ class JobAverage:
             gradient.copy_(mean.view(gradient.shape))
 
     def _equalize_leaders(self, tensors: Mapping[str, Tensor]) -> None:
+        """Equalize the tensors among the machines' leaders, through the store. Followers do nothing."""
         if self._job.store is not None:
             equalize(self._job.store.group, tensors, "the initial weights")
 
     def _warn_of_drift(self) -> None:
-        """Equal gradients keep the weights equal only if all optimizers take the same steps, so check that."""
+        """Compare a sample of the weights across processes if a check is due, and warn once if they differ.
+
+        Equal gradients keep the weights equal only if all optimizers take the same steps. Checks are collectives, and
+        are due at steps 2, 4, 8, ... and at every `_LONGEST_INTERVAL` steps.
+        """
         is_power_of_two = self._steps & (self._steps - 1) == 0
         is_due = self._steps > 1 and (is_power_of_two or self._steps % _LONGEST_INTERVAL == 0)
         if not is_due or self._initial_sample is None:
             return
+
         samples = self._everyone.all_gather(self._sample(), "a sample of the weights", list[float])
         limit = _DRIFT * math.dist(samples[0], self._initial_sample)
         apart = [rank for rank, sample in samples.items() if math.dist(samples[0], sample) > limit]
         if not apart:
             return
+
         self._initial_sample = None
         if self._job.is_leader:
             log.warning(
@@ -173,7 +203,7 @@ class JobAverage:
             )
 
     def _sample(self) -> list[float]:
-        """Return some weights, the same in every call. They are finite, as JSON requires."""
+        """Return a fixed, evenly spaced sample of the weights. NaN and Inf are replaced, as JSON requires."""
         chosen = [p.detach() for p in self._parameters.values() if p.numel() and p.is_floating_point()]
         sample = []
         for weights in chosen:
@@ -183,7 +213,10 @@ class JobAverage:
 
 
 def check_ddp(ddp: Any) -> None:
-    """Raise NotSupportedError if this wrapper would leave out the steps, or the ends of steps, that others take."""
+    """Raise NotSupportedError if the DDP wrapper uses `join` or `skip_all_reduce_unused_params`.
+
+    With either, one machine would skip steps, or the ends of steps, that the other machines take.
+    """
     if is_under_join(ddp):
         raise NotSupportedError(
             "DDP's join() covers only the processes of one machine, so the other machines of this `gradkv launch` job "
@@ -197,7 +230,7 @@ def check_ddp(ddp: Any) -> None:
 
 
 def check_same_step(everyone: JobChannel, step: int) -> None:
-    """Raise CheckpointError in all processes unless they start at the same step."""
+    """Raise CheckpointError in all processes unless they start at the same step. This is a collective."""
     steps = everyone.all_gather(step, "the step of the checkpoint", int)
     if len(set(steps.values())) > 1:
         found = ", ".join(f"rank {rank} at step {other}" for rank, other in steps.items())
@@ -205,6 +238,7 @@ def check_same_step(everyone: JobChannel, step: int) -> None:
 
 
 def _check_store(job: Job) -> None:
+    """Raise NotSupportedError if the job's store writes periodic checkpoints, resumes, or averages."""
     if job.store is None:
         return
     if job.store.checkpoints.periodic or job.store.checkpoints.resuming:
@@ -220,6 +254,7 @@ def _check_store(job: Job) -> None:
 
 
 def _different_checkpoints(detail: str) -> CheckpointError:
+    """Return the error for machines that resume from different checkpoints."""
     return CheckpointError(
         f"the machines resume from different checkpoints: {detail}. Copy one machine's checkpoint to the others, and "
         "resume from it on all of them"
@@ -227,7 +262,7 @@ def _different_checkpoints(detail: str) -> CheckpointError:
 
 
 def _batches(gradients: Mapping[str, Tensor]) -> Iterator[Sequence[str]]:
-    """Yield the names of the gradients that share a flat tensor. These have one dtype."""
+    """Yield the names of the gradients in groups of one dtype and of about `BATCH_ELEMENTS` at most."""
     for dtype in dict.fromkeys(gradient.dtype for gradient in gradients.values()):
         batch: list[str] = []
         elements = 0

@@ -24,34 +24,41 @@ _OWN_SHARDS = "or leave share_data out, and shard the data by kvstore.bindings.t
 
 
 def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any:
-    """Return a loader of this process's share of `loader`, which covers the whole dataset. Every process calls it.
+    """Return a new loader for this process's share of the dataset. Every process of the job must call this.
 
     Args:
-        seed: of the order of samples. The first machine's is used.
-        shuffle: whether to shuffle a dataset even if the loader does not.
+        job: The job among whose processes the samples are divided.
+        loader: A `DataLoader` over the whole dataset. Its options are kept.
+        seed: The seed of the sample order. The first machine's seed is used.
+        shuffle: Whether to shuffle a map-style dataset even if the loader does not.
 
     Raises:
-        ConfigError: the loader has a sampler whose order cannot be divided.
-        MismatchError: the processes differ in their data or their batch size. Else as `Job.join`.
+        ConfigError: The loader has a sampler whose order cannot be divided.
+        MismatchError: The processes differ in their data or their batch size. The errors of `Job.join` also apply.
     """
     job.join()
     if not isinstance(loader, DataLoader):
         raise ConfigError(f"share_data needs a DataLoader, but got a {type(loader).__name__}: use one, {_OWN_SHARDS}")
+
     dataset = loader.dataset
     is_stream = isinstance(loader.dataset, IterableDataset)
     if not is_stream:
         shuffle = _shuffles(loader) or shuffle
+
+    # All processes must read the same data in the same way.
     settings = {
         "samples": len(dataset) if isinstance(dataset, Sized) else None,
         "batch_size": loader.batch_size,
         "drop_last": loader.drop_last,
         "shuffle": shuffle,
-        "num_workers": max(loader.num_workers, 1) if is_stream else None,  # each has its own part of a stream
+        # Each loader worker has its own part of a stream.
+        "num_workers": max(loader.num_workers, 1) if is_stream else None,
     }
     everyone = JobChannel(job, job.rail())
     everyone.check_settings("share_data", settings)
     if not is_stream:
         compare_in(everyone, Subject.DATA, Part(samples=summarize_samples(loader), accepts=accepts_mismatch()))
+
     seed = everyone.all_gather(seed, "the seed of the data", int)[0]
     options = {name: getattr(loader, name) for name in (*LOADER_OPTIONS, "batch_size", "drop_last")}
     if is_stream:
@@ -60,7 +67,10 @@ def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any
 
 
 def _shuffles(loader: Any) -> bool:
-    """Raises ConfigError unless the loader draws every sample once, in batches of one size."""
+    """Return whether the loader's sampler shuffles.
+
+    Raises ConfigError unless the loader draws every sample once, in batches of one size.
+    """
     sampler = loader.sampler
     batch_sampler = loader.batch_sampler
     if batch_sampler is not None and (type(batch_sampler) is not BatchSampler or loader.batch_size is None):
@@ -71,6 +81,7 @@ def _shuffles(loader: Any) -> bool:
         return bool(sampler.shuffle)
     elif isinstance(sampler, RandomSampler) and not sampler.replacement and len(sampler) == len(loader.dataset):
         return True
+
     raise ConfigError(
         f"share_data cannot divide the order of a {type(sampler).__name__} among the machines: use "
         f"DataLoader(dataset, batch_size, shuffle=...), {_OWN_SHARDS}"
@@ -78,7 +89,10 @@ def _shuffles(loader: Any) -> bool:
 
 
 class _StreamShard(IterableDataset):  # type: ignore[misc]  # torch is not read by mypy
-    """One sample of every `size` in a stream. A last, incomplete group is left out, so all shards are equally long."""
+    """One rank's share of an iterable dataset: sample number `rank` of each group of `size` samples.
+
+    An incomplete last group is dropped, so all shards are equally long.
+    """
 
     def __init__(self, stream: Any, rank: int, size: int) -> None:
         self._stream = stream

@@ -29,21 +29,24 @@ from torch import Tensor
 
 KEY_PREFIX = "codec_hook/"
 ROUND_BYTES = 2**22
-"""What a worker pushes to the common key in one round at most. A longer message takes several rounds."""
+"""The most bytes that a worker pushes to the common key in one round. A longer message takes several rounds."""
 
 _ROW_BYTES = 512
 _WIDTH = _ROW_BYTES // 8
 _ROW_ID_BYTES = 4
 _SEGMENT_ELEMENTS = 2**22
-"""A megabyte at two bits per element. Two segments are in flight, so one is uploaded while the other is downloaded."""
+"""The segment size, which is one megabyte at two bits per element.
+
+Two segments are in flight, so one is uploaded while the other is downloaded.
+"""
 _NOTHING = np.empty(0, np.uint8)
 
 _BUSY_LANES: WeakKeyDictionary[KVStore, list[bool]] = WeakKeyDictionary()
-"""For each lane that a store has, whether an exchange is using it. All channels of the store share the lanes."""
+"""For each lane of a store, whether an exchange is using it. All channels of the store share the lanes."""
 
 
 class _Table:
-    """A row-sparse key in which each of `workers` has room for `capacity` bytes."""
+    """A row-sparse key that carries bytes. Each worker has its own range of rows, with `capacity` bytes."""
 
     def __init__(self, key: str, workers: int, least_bytes: int) -> None:
         self.key = key
@@ -52,7 +55,7 @@ class _Table:
         self.shape = (workers * self._rows, _WIDTH)
 
     def rows_of(self, sender: int, data: NDArray, turn: int) -> RowSparse:
-        """Return the rows that carry the part of `data` for this round of an exchange."""
+        """Return the rows in which `sender` pushes its part of `data` for round `turn` of an exchange."""
         part = data[turn * self.capacity : (turn + 1) * self.capacity]
         count = math.ceil(len(part) / _ROW_BYTES)
         padded = np.zeros(count * _ROW_BYTES, np.uint8)
@@ -60,16 +63,16 @@ class _Table:
         return RowSparse(sender * self._rows + np.arange(count), padded.view("<i8").reshape(count, _WIDTH), self.shape)
 
     def bytes_of(self, sender: int, pulled: RowSparse) -> NDArray:
-        """Return what a worker has pushed in a round, with its padding."""
+        """Return the bytes that `sender` has pushed, padded to whole rows, from the `pulled` rows of a round."""
         start, stop = np.searchsorted(pulled.indices, [sender * self._rows, (sender + 1) * self._rows])
         found: NDArray = pulled.values[start:stop].reshape(-1).view(np.uint8)
         return found
 
 
 class StoreChannel(BaseChannel):
-    """The channel among all workers of a synchronous store. They use its channels in the same order.
+    """A channel among all workers of a synchronous store, which sends messages through the servers.
 
-    `ranks`: see `BaseChannel`.
+    All workers must use a store's channels in the same order. See `BaseChannel` for `ranks`.
     """
 
     ordered = True
@@ -84,11 +87,16 @@ class StoreChannel(BaseChannel):
         return _SEGMENT_ELEMENTS
 
     def close(self) -> None:
-        """The store stays open. It tells the other workers when this process fails or exits."""
+        """Do nothing. The store stays open, and tells the other workers when this process fails or exits."""
 
     def exchange(
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
     ) -> Steps[list[Tensor]]:
+        """Exchange the messages through a free lane, in as many rounds as the longest message needs.
+
+        This yields once, after starting the first round. `tag` and `sizes` are unused, because headers carry the
+        lengths.
+        """
         own = messages[self.rank]
         lane = self._take_lane()
         common, personal = self._tables(lane)
@@ -97,7 +105,7 @@ class StoreChannel(BaseChannel):
         yield None
         pulled = [wait()]
 
-        # A header is whether the message is the same for all receivers, and then its length for each of them.
+        # A header holds whether the message is the same for all receivers, and then its length for each receiver.
         header_bytes = 8 * (1 + self.size)
         headers = [common.bytes_of(rank, pulled[0][common])[:header_bytes].view("<i8") for rank in range(self.size)]
         rounds = 1
@@ -108,10 +116,12 @@ class StoreChannel(BaseChannel):
                 rounds = max(rounds, math.ceil((header_bytes + max(lengths)) / common.capacity))
             else:
                 rounds = max(rounds, math.ceil(max(lengths) / personal[0].capacity))
+
         for turn in range(1, rounds):
             pulled.append(self._start_round(outgoing, turn, common, personal)())
         self._busy[lane] = False
 
+        # Reassemble each sender's message from the rows of all rounds.
         received = [own] * self.size
         for sender in self._peers:
             is_common = headers[sender][0]
@@ -122,11 +132,16 @@ class StoreChannel(BaseChannel):
         return received
 
     def _outgoing(self, messages: Sequence[Tensor], common: _Table, personal: list[_Table]) -> dict[_Table, NDArray]:
-        """Return the bytes that this worker sends to each key of a lane."""
+        """Return the bytes that this worker pushes to each key of a lane.
+
+        The common key gets the header, followed by the message if all peers get the same one. Otherwise, each peer's
+        key gets that peer's message.
+        """
         first = messages[self._peers[0]]
         is_common = all(messages[peer] is first for peer in self._peers)
         lengths = [len(messages[rank]) if rank != self.rank else 0 for rank in range(self.size)]
         header = np.array([is_common, *lengths], "<i8").view(np.uint8)
+
         outgoing = dict.fromkeys(personal, _NOTHING)
         if is_common:
             return outgoing | {common: np.concatenate([header, first.cpu().numpy()])}
@@ -135,16 +150,21 @@ class StoreChannel(BaseChannel):
     def _start_round(
         self, outgoing: dict[_Table, NDArray], turn: int, common: _Table, personal: list[_Table]
     ) -> Callable[[], dict[_Table, RowSparse]]:
-        """Push to all keys of a lane. Return a function that waits for the rows of those that this worker reads."""
+        """Push round `turn` of the outgoing bytes to all keys of a lane.
+
+        Return a function that waits for the rows of the keys that this worker reads: the common key and its own.
+        """
         rows = {table: table.rows_of(self.rank, data, turn) for table, data in outgoing.items()}
         self.bytes_sent += sum(len(part.indices) for part in rows.values()) * (_ROW_BYTES + _ROW_ID_BYTES)
         read = [common, *personal[self.rank : self.rank + 1]]
         unread: dict[Key, RowSparse] = {table.key: part for table, part in rows.items() if table not in read}
+
         if unread:
             self._store.push([*unread], [*unread.values()])
         handle = self._store.pushpull_async([table.key for table in read], [rows[table] for table in read])
 
         def wait() -> dict[_Table, RowSparse]:
+            """Wait for the pulled rows, and return them by table. Add advice to the error if a peer has left."""
             try:
                 return dict(zip(read, handle.wait(), strict=True))
             except PeerLeftError as error:
@@ -157,7 +177,10 @@ class StoreChannel(BaseChannel):
         return wait
 
     def _take_lane(self) -> int:
-        """Return the first free lane, which is the same on all workers. If there is none, they define a new one."""
+        """Mark the first free lane as busy, and return its number, which is the same on all workers.
+
+        If no lane is free, this defines the keys of a new one.
+        """
         lane = next(number for number in itertools.count() if number == len(self._busy) or not self._busy[number])
         if lane == len(self._busy):
             common, personal = self._tables(lane)
@@ -169,7 +192,10 @@ class StoreChannel(BaseChannel):
         return lane
 
     def _tables(self, lane: int) -> tuple[_Table, list[_Table]]:
-        """Return a lane's common key, and that of each receiver. With two workers, every message has one receiver."""
+        """Return a lane's common key, and the key of each receiver.
+
+        With two workers there are no receivers' keys, because every message has only one receiver.
+        """
         common = _Table(f"{KEY_PREFIX}{lane}", self.size, ROUND_BYTES)
         receivers = range(self.size if self.size > 2 else 0)
         return common, [_Table(f"{common.key}/to {rank}", self.size, ROUND_BYTES // self.size) for rank in receivers]

@@ -28,58 +28,64 @@ from torch import Tensor
 Pieces: TypeAlias = Sequence[Piece]
 
 _MOST_BYTES_PER_ELEMENT = 8
+"""An upper bound on the encoded size of one element, used to reject oversized messages."""
 _MOST_HEADER_BYTES = 4096
+"""An upper bound on the overhead of one message, and of each piece in it."""
 
 
 class Received(NamedTuple):
-    """A rail's pieces of a segment, and the last message for them from each rank of that rail."""
+    """A rail's pieces of a segment, and the final message for those pieces from each rank of that rail."""
 
     pieces: Pieces
     messages: Sequence[Tensor]
 
 
 class Coder(Protocol):
-    """Converts between pieces of one flat tensor and messages, which are 1-d tensors of bytes in host memory."""
+    """Converts between pieces of one flat tensor and messages, which are 1-d byte tensors in host memory."""
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
-        """Whether a message of these pieces has the same size on every rank, and in both stages."""
+        """Return whether a message of these pieces has the same size on every rank, and in both stages."""
 
     def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
-        """Return a message for each group of this rank's pieces."""
+        """Encode this rank's values of the pieces, and return one message for each group."""
 
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
-        """Average the messages of all ranks for the pieces that this rank owns, and encode the mean."""
+        """Average all ranks' messages for the pieces that this rank owns, and return the encoded mean."""
 
     def write(self, rails: Sequence[Received]) -> None:
-        """Decode what `encode_mean` returned on each rank into the flat tensor."""
+        """Decode the means that each rank's `encode_mean` returned, and write them into the flat tensor."""
 
     def write_mean(self, rails: Sequence[Received]) -> None:
-        """Average the messages of all ranks into the flat tensor."""
+        """Decode and average the messages of all ranks, and write the mean into the flat tensor."""
 
     def finish(self) -> int | None:
-        """Call it after the last write. Return a rank whose gradient held NaN or infinity, the same on all ranks."""
+        """Return a rank whose gradient held NaN or Inf, the same on all ranks, or None. Call this after all writes."""
 
 
 def all_reduce(
     segments: Sequence[Pieces], coder: Coder, channel: BaseChannel | None, machine: Machine | None
 ) -> Steps[None]:
-    """Replace the segments' elements by their mean over `channel`. The first step takes all the tags it needs.
+    """Replace the segments' elements by their mean over the ranks of `channel`, as a generator of `Steps`.
 
-    With a `machine`, the channel is this rank's rail, if it is on one.
+    The generator's first step takes all the tags that it needs. With a `machine`, `channel` is this rank's rail, or
+    None if it is on no rail, and the rails' messages are all-gathered within the machine before they are decoded.
     """
     gathering: deque[tuple[Pieces, Future[list[list[Tensor]]]]] = deque()
 
     def write_gathered() -> None:
+        """Decode and write, in order, the segments whose all-gather within the machine has completed."""
         while gathering and gathering[0][1].done():
             pieces, arrival = gathering.popleft()
             rails = enumerate(arrival.result())
             _write([Received(_of_rail(pieces, rail), messages) for rail, messages in rails], coder)
 
     def average(pieces: Pieces) -> Steps[None]:
+        """Exchange one segment. Write its mean at once, or queue it for the all-gather within the machine."""
         if machine is None:
             messages = yield from _exchange(pieces, coder, channel)
             _write([Received(pieces, messages)], coder)
             return
+
         tag = machine.tag()
         messages = yield from _exchange(_of_rail(pieces, machine.local_rank), coder, channel)
         gathering.append((pieces, machine.all_gather(tag, messages)))
@@ -90,22 +96,31 @@ def all_reduce(
         _run_in_fixed_order(steps)
     else:
         yield from _run_overlapped(steps)
+
     while gathering:
         yield gathering[0][1]
         write_gathered()
 
 
 def _run_in_fixed_order(segments: Sequence[Steps[None]]) -> None:
+    """Run the segments' generators to completion as a pipeline, in an order that does not depend on timing.
+
+    Each pass starts one new segment, and advances every running segment by one step.
+    """
     waiting = [*reversed(segments)]
     running = [waiting.pop()] if waiting else []
-    for steps in running * 2:  # the link is idle, so the first segment does not wait until the second is encoded
+
+    # The link is idle, so the first segment advances twice instead of waiting until the second is encoded.
+    for steps in running * 2:
         next(steps, None)
+
     while waiting or running:
         started = [waiting.pop()] if waiting else []
         running = [steps for steps in (*started, *running) if next(steps, False) is None]
 
 
 def _run_overlapped(segments: Sequence[Steps[None]]) -> Steps[None]:
+    """Start all segments, and then advance them in turn, yielding the future that each one waits for."""
     running = deque((steps, next(steps, None)) for steps in segments)
     while running:
         steps, arrival = running.popleft()
@@ -115,14 +130,20 @@ def _run_overlapped(segments: Sequence[Steps[None]]) -> Steps[None]:
 
 
 def _exchange(pieces: Pieces, coder: Coder, channel: BaseChannel | None) -> Steps[list[Tensor]]:
-    """Return the message of each rank of the channel from which `_write` gets the mean of the pieces."""
+    """Encode and exchange the pieces, and return each rank's final message, from which `_write` gets the mean.
+
+    Pieces without an owner take one all-gather, and the others two stages. Return [] without pieces or a channel.
+    """
     if not pieces or channel is None:
         return []
     return (yield from (_gather if pieces[0].owner == EVERY_RANK else _two_stages)(pieces, coder, channel))
 
 
 def _write(rails: Sequence[Received], coder: Coder) -> None:
-    """Decode the rails of a segment in one call: on a device, a call's launches do not depend on its size."""
+    """Decode the final messages of a segment's rails, and write the means into the flat tensor.
+
+    All rails are decoded in one call, because on a device the number of launches does not depend on a call's size.
+    """
     rails = [rail for rail in rails if rail.pieces]
     if rails[0].pieces[0].owner == EVERY_RANK:
         coder.write_mean(rails)
@@ -131,21 +152,25 @@ def _write(rails: Sequence[Received], coder: Coder) -> None:
 
 
 def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
+    """Send each piece to its owner, average the owned pieces, and return every owner's encoded mean."""
     rank = channel.rank
     ranks = channel.size
     first = channel.tag()
     second = channel.tag()
+
     most = _most_bytes(pieces)
     groups = by_owner(pieces, ranks)
     messages = coder.encode(groups)
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
     messages = yield from channel.exchange(first, messages, sizes and [sizes[rank]] * ranks, most)
+
     mean = coder.encode_mean(groups[rank], messages)
     del messages
     return (yield from channel.exchange(second, [mean] * ranks, sizes, most))
 
 
 def _gather(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
+    """Encode all pieces as one message, all-gather it, and return every rank's message."""
     messages = coder.encode([pieces]) * channel.size
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
     return (yield from channel.exchange(channel.tag(), messages, sizes, _most_bytes(pieces)))
@@ -156,9 +181,10 @@ def _of_rail(pieces: Pieces, rail: int) -> Pieces:
 
 
 def by_owner(pieces: Pieces, ranks: int) -> list[Pieces]:
-    """Return the pieces that each rank owns."""
+    """Return the list of pieces that each rank owns, indexed by rank."""
     return [[piece for piece in pieces if piece.owner == owner] for owner in range(ranks)]
 
 
 def _most_bytes(pieces: Pieces) -> int:
+    """Return the largest valid size of a message with these pieces, in bytes."""
     return _MOST_HEADER_BYTES + sum(_MOST_BYTES_PER_ELEMENT * piece.n + _MOST_HEADER_BYTES for piece in pieces)

@@ -1,4 +1,4 @@
-"""What the all-reduce needs of the network, all-to-all exchanges of bytes, and the collectives that provide them."""
+"""The all-reduce's network interface, all-to-all exchanges of bytes, and its implementation with collectives."""
 
 from __future__ import annotations
 
@@ -23,23 +23,33 @@ from torch import Tensor
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Future[Any] | None, None, T]
-"""Work that yields before each wait for other ranks: a future that is done when the wait is over, if there is one."""
+"""A generator that yields before each wait for other ranks, and finally returns its result.
+
+It yields a future that is done when the wait is over, or None if there is no such future.
+"""
 
 PIECE_BYTES = 2**24
-"""A transfer is sent in pieces of this size, because a collective's timeout covers all of it, however it progresses."""
+"""A transfer is sent in pieces of this size, because a collective's timeout ignores any progress within it."""
 
 _PROBES = 3
+"""The number of exchanges that are timed to measure the round trip."""
 _LENGTH = struct.Struct("<I")
 _SHORT_TEXT_BYTES = 256
+"""A text of up to this many bytes is all-gathered in a single round trip."""
 _MOST_TEXT_BYTES = 2**26
+"""The largest text that `all_gather_json` accepts from a rank."""
 _LEAST_SEGMENT = 2**19
+"""The minimum size of a segment, in elements."""
 _SEGMENT_PER_SECOND = 2e8
-"""With collectives, each segment costs about two round trips. So it has at least the elements that one core encodes
-and decodes in that time."""
+"""The elements of a segment for each second of round-trip time.
+
+With collectives, each segment costs about two round trips. So it has at least as many elements as one core encodes and
+decodes in that time.
+"""
 
 
 def finish(steps: Steps[T]) -> T:
-    """Run the steps to their end, blocking in each wait."""
+    """Run a `Steps` generator to its end, blocking in each wait, and return its result."""
     try:
         while True:
             next(steps)
@@ -49,10 +59,10 @@ def finish(steps: Steps[T]) -> T:
 
 
 class BaseChannel(Group):
-    """Exchanges messages, 1-d tensors of bytes, among all its ranks. The collectives of a `Group` are built on that.
+    """Exchanges messages, which are 1-d byte tensors, among its ranks, and builds a `Group`'s collectives on that.
 
-    A channel numbers its ranks from 0. `ranks` are their numbers in the user's process group, by which the errors of
-    an exchange name them; None if these are the same.
+    A channel numbers its ranks from 0. `ranks` are their numbers in the user's process group, which error messages use.
+    It defaults to the channel's own numbers.
     """
 
     longest_text = _MOST_TEXT_BYTES // 8
@@ -69,65 +79,83 @@ class BaseChannel(Group):
         self._tags = itertools.count()
 
     def tag(self) -> int:
-        """Return the name of a later exchange. All ranks ask for tags in the same order."""
+        """Return a new number that identifies a later exchange. All ranks must take tags in the same order."""
         return next(self._tags)
 
     @abstractmethod
     def exchange(
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
     ) -> Steps[list[Tensor]]:
-        """Send `messages[r]` to each rank r. Return all ranks' messages for this one, on the device of those sent.
+        """Send `messages[r]` to each rank r, and return the message that each rank has sent to this one.
+
+        The received messages are on the same device as the sent ones.
 
         Args:
-            sizes: of the messages to receive, if all ranks know theirs.
-            most: the largest size that is valid.
+            tag: Identifies the exchange. It comes from `tag`.
+            messages: One message for each rank, including this one.
+            sizes: The sizes of the messages to receive, if all ranks know theirs.
+            most: The largest valid message size, in bytes.
 
         Raises:
-            PeerLostError, OperationTimeoutError: another rank has ended, or does not take part.
-            PayloadError: a message is too large.
+            PeerLostError, OperationTimeoutError: Another rank has ended, or does not take part.
+            PayloadError: A message is too large.
         """
 
     def exchange_numbers(self, numbers: Sequence[Sequence[int]]) -> Steps[list[list[int]]]:
-        """As `exchange` with the next tag, for integers of 32 bits: equally many to and from each rank."""
+        """Send the int32 values `numbers[r]` to each rank r, and return the values received from each rank.
+
+        All rows must be equally long on all ranks. This takes the next tag.
+        """
         rows = torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
         received = yield from self.exchange(self.tag(), rows.unbind(), [rows.shape[1]] * len(rows), rows.shape[1])
         found: list[list[int]] = torch.stack(received).view(torch.int32).tolist()
         return found
 
     def all_gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
-        """Return the numbers of each rank. Blocks, and raises as `exchange`."""
+        """Return every rank's list of int32 numbers. This blocks, and raises the errors of `exchange`."""
         return finish(self.exchange_numbers([numbers] * self.size))
 
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
-        """A text's beginning is sent together with its length, so short texts take only one round trip."""
+        """All-gather a byte string of any length, and return the strings by rank.
+
+        The beginning of a text is sent together with its length, so short texts take only one round trip.
+        """
         beginning = text[:_SHORT_TEXT_BYTES]
         rest = text[_SHORT_TEXT_BYTES:]
         messages = self._all_gather_padded(_LENGTH.pack(len(text)) + beginning, _LENGTH.size + _SHORT_TEXT_BYTES)
         lengths = [_LENGTH.unpack_from(message)[0] for message in messages]
         texts = [message[_LENGTH.size :] for message in messages]
+
         longest = max(lengths)
         if longest > _MOST_TEXT_BYTES:
             raise too_large(self.ranks[lengths.index(longest)], longest, _MOST_TEXT_BYTES)
         if longest > _SHORT_TEXT_BYTES:
             for rank, message in enumerate(self._all_gather_padded(rest, longest - _SHORT_TEXT_BYTES)):
                 texts[rank] += message
+
         return Gathered({rank: texts[rank][:length] for rank, length in enumerate(lengths)})
 
     def _all_gather_padded(self, data: bytes, size: int) -> list[bytes]:
+        """Pad `data` with spaces to `size` bytes, and return every rank's padded bytes."""
         message = torch.frombuffer(bytearray(data.ljust(size)), dtype=torch.uint8)
         return [other.numpy().tobytes() for other in self._all_gather_tensor(message)]
 
     def _all_gather_tensor(self, message: Tensor) -> list[Tensor]:
-        """Return each rank's message. All have the same size, and are in host memory."""
+        """Return every rank's message. All messages must have the same size, and are in host memory."""
         return finish(self.exchange(self.tag(), [message] * self.size, [len(message)] * self.size, len(message)))
 
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
-        """Every rank takes part in every piece, so none runs into the timeout of its next collective meanwhile."""
+        """Send the senders' bytes to the `receivers` in pieces. Return the bytes by sender, or {} on other ranks.
+
+        `sizes` has the length of each sender's `data`. Every rank takes part in every piece, so that none runs into the
+        timeout of its next collective meanwhile.
+        """
         received: dict[int, NDArray] = {}
         if self.rank in receivers:
             received = {sender: np.empty(size, np.uint8) for sender, size in sizes.items()}
+
         nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
         for start in range(0, max(sizes.values()), PIECE_BYTES):
             piece = slice(start, start + PIECE_BYTES)
@@ -136,9 +164,11 @@ class BaseChannel(Group):
                 outgoing = torch.from_numpy(data[piece])
                 for receiver in receivers:
                     messages[receiver] = outgoing
+
             expected = [0] * self.size
             for sender, buffer in received.items():
                 expected[sender] = len(buffer[piece])
+
             arrived = finish(self.exchange(self.tag(), messages, expected, PIECE_BYTES))
             for sender, buffer in received.items():
                 buffer[piece] = arrived[sender].numpy()
@@ -146,17 +176,20 @@ class BaseChannel(Group):
 
     @abstractmethod
     def segment_elements(self) -> float:
-        """Return the size of the segments by which encoding overlaps with the transfer. It does not affect results."""
+        """Return the number of elements in a segment, the unit in which encoding overlaps with the transfer.
+
+        The size does not affect the results.
+        """
 
     @abstractmethod
     def close(self) -> None:
-        """Release the connections, so that ranks that still wait for this one fail too. A group stays open."""
+        """Release the connections, so that ranks that still wait for this one fail too. A process group stays open."""
 
 
 class Channel(BaseChannel):
-    """Exchanges messages by the collectives of a c10d backend or a process group.
+    """A channel that exchanges messages through the collectives of a c10d backend or a process group.
 
-    Messages are sent from `device`; None is the host.
+    Messages are sent from `device`, which defaults to the CPU.
     """
 
     ordered = True
@@ -170,17 +203,22 @@ class Channel(BaseChannel):
     def exchange(
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
     ) -> Steps[list[Tensor]]:
+        """Exchange the messages in one all-to-all. If `sizes` is None, first exchange and validate the sizes."""
         if sizes is None:
             sizes = [size for (size,) in (yield from self.exchange_numbers([[len(own)] for own in messages]))]
             for rank, size in enumerate(sizes):
                 if not 0 <= size <= most:
                     raise too_large(self.ranks[rank], size, most)
+
         wait = self._start(messages, sizes)
         yield None
         return wait()
 
     def all_to_all(self, sent: Tensor, sending: Sequence[int], receiving: Sequence[int]) -> Callable[[], Tensor]:
-        """Begin to send so many bytes to each rank. Return a function that waits for the bytes of all, on `device`."""
+        """Start an all-to-all of the bytes in `sent`, split by rank into the sizes `sending` and `receiving`.
+
+        Return a function that waits for the received bytes, and returns them as one tensor on `device`.
+        """
         received = torch.empty(sum(receiving), dtype=torch.uint8, device=self.device)
         self.bytes_sent += sent.numel() - sending[self.rank]
         with reporting(self.name):
@@ -196,37 +234,45 @@ class Channel(BaseChannel):
         return wait
 
     def round_trip(self) -> float:
-        """Measure the seconds that a tiny exchange takes at best: one figure, which all ranks agree on."""
+        """Measure, store and return the round-trip time in seconds. This is a collective.
+
+        Each rank takes its fastest of a few tiny exchanges, and all ranks use the largest of these times.
+        """
         best = math.inf
         for _ in range(_PROBES):
             start = time.perf_counter()
             self.all_gather_numbers([0])
             best = min(best, time.perf_counter() - start)
+
         microseconds = self.all_gather_numbers([int(min(best, 60) * 1e6)])
         self._round_trip = max(own for (own,) in microseconds) / 1e6
         return self._round_trip
 
     def segment_elements(self) -> float:
+        """Return a segment size in proportion to the round-trip time. The first call measures it, as a collective."""
         return max(_SEGMENT_PER_SECOND * (self._round_trip or self.round_trip()), _LEAST_SEGMENT)
 
     def close(self) -> None:
+        """Drop the backend. If it is a bare backend on a device, such as NCCL's, abort it."""
         backend = self.backend
         self.backend = None
         if self.device.type != "cpu" and not isinstance(backend, dist.ProcessGroup | None):
             backend.abort()
 
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
-        """Issue the collective, and return a function that waits for its result."""
+        """Start the all-to-all of `messages`, and return a function that waits for the message from each rank."""
         own = messages[self.rank]
         if self.size == 1:
             return lambda: [own]
-        # This rank's message for itself stays where it is.
+
+        # This rank's message to itself is not sent.
         sending = [message.numel() for message in messages]
         receiving = list(sizes)
         sending[self.rank] = receiving[self.rank] = 0
         arrived = self.all_to_all(torch.cat([*messages[: self.rank], *messages[self.rank + 1 :]]), sending, receiving)
 
         def wait() -> list[Tensor]:
+            """Wait for the all-to-all, and return its bytes split by sender, with this rank's own message in place."""
             parts = list(arrived().to(own.device).split(receiving))
             parts[self.rank] = own
             return parts
@@ -235,6 +281,7 @@ class Channel(BaseChannel):
 
 
 def timed_out(rank: int, detail: str) -> OperationTimeoutError:
+    """Return the error for a rank that has timed out in the all-reduce."""
     return OperationTimeoutError(
         f"rank {rank} timed out in the all-reduce of gradients: another rank hangs, or makes fewer backward passes. "
         f"If it is merely slow, raise the process group's timeout. {detail}"
@@ -242,6 +289,7 @@ def timed_out(rank: int, detail: str) -> OperationTimeoutError:
 
 
 def lost_connection(rank: int, detail: str) -> PeerLostError:
+    """Return the error for a rank that has lost its connection to another rank in the all-reduce."""
     return PeerLostError(
         f"rank {rank} lost the connection to another rank in the all-reduce of gradients: see that rank's output for "
         f"the cause, and restart the job. {detail}"
@@ -249,12 +297,13 @@ def lost_connection(rank: int, detail: str) -> PeerLostError:
 
 
 def too_large(rank: int, size: int, most: int) -> PayloadError:
+    """Return the error for a rank that announces a message of more than `most` bytes."""
     return PayloadError(f"rank {rank} announces {size} bytes, but the maximum is {most}", rank=rank)
 
 
 @contextmanager
 def reporting(rank: int) -> Iterator[None]:
-    """Turn the error of a collective into OperationTimeoutError or PeerLostError."""
+    """Convert a collective's RuntimeError in the block to OperationTimeoutError or PeerLostError."""
     try:
         yield
     except RuntimeError as error:
@@ -265,14 +314,14 @@ def reporting(rank: int) -> Iterator[None]:
 
 
 def uses_nccl(group: Any, device: torch.device) -> bool:
-    """Whether the group sends tensors of this device by NCCL."""
+    """Return whether the process group sends tensors of this device through NCCL."""
     return f"{device.type}:nccl" in dist.get_backend_config(group).split(",")
 
 
 def sending_device(group: Any, device: torch.device) -> torch.device:
-    """Return where the group takes the bytes of tensors on `device`: there, on the CPU, or else on its own device.
+    """Return the device from which the group can send data: `device`, else the CPU, else the group's own device.
 
-    A model may be on the CPU although the group has only NCCL: it is offloaded, or training has ended.
+    A model may be on the CPU even though the group has only NCCL, because it is offloaded or training has ended.
     """
     device_types = [backend.partition(":")[0] for backend in dist.get_backend_config(group).split(",")]
     if device.type in device_types:

@@ -1,4 +1,4 @@
-"""What the ranks compare in their first steps: settings, which must be equal, and gradients, which should not be."""
+"""Checks of the first steps: the ranks' settings must be equal, and their gradients should not be."""
 
 from __future__ import annotations
 
@@ -21,22 +21,29 @@ from torch import Tensor
 log = logging.getLogger("kvstore")
 
 Settings: TypeAlias = dict[str, dict[str, str]]
-"""What must be the same on every rank: kind -> name -> value."""
+"""The settings that must be the same on every rank: kind -> name -> value."""
 
 _MOST_EXCHANGES = 16
+"""The maximum number of all-gathers that the check for identical batches makes."""
 
 
 def settings_of(
     params: Params, exempt: Collection[str], gradients: Sequence[Gradient], entries: Mapping[str, Entry]
 ) -> Settings:
-    """Describe a hook with these entries in its plan, whose next tensor holds `gradients`."""
+    """Return the hook's settings that all ranks must agree on, as strings.
+
+    They cover the compression, the exempt parameters, the `gradients` of the next bucket, and the step and chunks of
+    each of the plan's `entries`.
+    """
     exempt_names = {*exempt, *(gradient.name for gradient in gradients if gradient.exempt)}
     parameters = {}
     for place, gradient in enumerate(gradients):
         parameters[str(place)] = f"{gradient.name!r} ({gradient.dtype.name}, shape {gradient.shape})"
+
     states = {}
     for name, entry in sorted(entries.items()):
         states[name] = f"at step {entry.round} (chunks {zlib.crc32(repr(entry.cuts).encode()):08x})"
+
     return {
         "compression_params": dict(sorted(params_to_strings(params).items())),
         "exempt": dict.fromkeys(sorted(exempt_names), "yes"),
@@ -52,37 +59,41 @@ class FingerprintExchange:
     """
 
     def __init__(self, world_size: int, remedy: str = "") -> None:
-        """`remedy` is added to the warning."""
+        """Create the check, which is skipped with one rank. `remedy` is appended to the warning."""
         self._remedy = remedy
         self._exchanges_left = 0
         if world_size > 1:
             self._exchanges_left = _MOST_EXCHANGES
         self._fingerprints: dict[int, Fingerprints] = {}
         self._watched: str | None = None
-        """A parameter of the bucket that is compared again in the next step. DDP may rebuild its buckets."""
+        """A parameter of the bucket to compare again in the next step. It is a name, since DDP may rebuild buckets."""
 
     @property
     def is_done(self) -> bool:
         return not self._exchanges_left
 
     def wants(self, gradients: Sequence[Gradient]) -> bool:
-        """Whether the tensor with these gradients has to be compared."""
+        """Return whether the bucket with these gradients should be passed to `compare`."""
         if self.is_done:
             return False
         return self._watched is None or any(gradient.name == self._watched for gradient in gradients)
 
     def compare(self, channel: BaseChannel, flat: Tensor, gradients: Sequence[Gradient]) -> None:
-        """Compare a tensor before it is summed. Blocks, and raises as `exchange`."""
+        """All-gather the fingerprints of a bucket before it is summed, and warn on rank 0 of identical batches.
+
+        The check ends once the result is clear. This blocks, and raises the errors of `exchange`.
+        """
         self._exchanges_left -= 1
         found = _all_gather_fingerprints(channel, flat)
         if len(found) < 2:
-            self._watched = None  # zeros or constants, so the next bucket is tried
+            self._watched = None  # The bucket holds zeros or constants, so try the next one.
             return
 
         bucket = zlib.crc32(repr(gradients).encode())
         for rank, fingerprint in found.items():
             self._fingerprints.setdefault(rank, {})[push_name(bucket, self._exchanges_left)] = fingerprint
         self._watched = max(gradients, key=lambda gradient: gradient.n).name
+
         warning = identical_batches_warning(self._fingerprints)
         if warning and channel.rank == 0:
             log.warning("%s", f"{warning}. {self._remedy}" if self._remedy else warning)
@@ -91,11 +102,15 @@ class FingerprintExchange:
 
 
 def _all_gather_fingerprints(channel: BaseChannel, flat: Tensor) -> dict[int, list[float]]:
-    """Return the fingerprints of the ranks that have one. They are sent as bits, so their size is always the same."""
+    """All-gather the fingerprint of `flat`, and return the fingerprints by rank, for the ranks that have one.
+
+    The floats are sent as their bits, so the size of a message is always the same.
+    """
     own = np.zeros(BLOCKS, np.float32)
     if len(flat):
         sums = block_sums(flat, torch).cpu().numpy()
         own[: len(sums)] = sums
+
     found = {}
     for rank, bits in enumerate(channel.all_gather_numbers(own.view(np.int32).tolist())):
         fingerprint = as_fingerprint(np.array(bits, np.int32).view(np.float32))

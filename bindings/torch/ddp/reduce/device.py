@@ -1,7 +1,8 @@
-"""Encodes and decodes pieces on the gradients' device, all pieces of a segment in one batch.
+"""Encodes and decodes pieces on the gradients' device, with all pieces of a segment in one batch.
 
-A message is the pieces' slots (see `compression.batched.slots`), then the size of each slot if sizes vary, then a mark:
-0, or one more than a rank whose tensor held NaN or infinity. These numbers are int32. A marked tensor becomes all NaN.
+A message has the pieces' slots (see `compression.batched.slots`), then the size of each slot if sizes vary, and then a
+mark. The mark is 0, or one more than a rank whose tensor held NaN or Inf. These numbers are int32. A marked tensor
+becomes all NaN.
 """
 
 from __future__ import annotations
@@ -25,17 +26,22 @@ _NUMBER_BYTES = 4
 
 
 class Batches:
-    """The batch of each layout that is in use. DDP's layout of the first step, for example, is dropped again."""
+    """A cache of one `Batch` for each layout of pieces. Unused layouts, such as DDP's first one, are evicted."""
 
     def __init__(self) -> None:
         self._batches: dict[object, tuple[Batch, int]] = {}
         self._round = 0
 
     def get(self, pieces: Pieces, device: torch.device) -> Batch:
+        """Return the cached `Batch` for these pieces on `device`, and create it if needed.
+
+        The first call of a new round evicts the batches that the two latest rounds have not used.
+        """
         key = (device, *((piece.gradient, piece.n, piece.params) for piece in pieces))
         if pieces[0].round > self._round:
             self._batches = {other: kept for other, kept in self._batches.items() if kept[1] >= self._round - 1}
             self._round = pieces[0].round
+
         if (found := self._batches.get(key)) is None:
             found = Batch([(piece.params, piece.context(0)) for piece in pieces], device), self._round
         self._batches[key] = found[0], self._round
@@ -60,34 +66,43 @@ class DeviceCoder:
         return self._encode(groups, torch.cat(self._views([*chain(*groups)])), self._rank)
 
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
+        """Average the ranks' messages for the owned pieces, and encode the mean. Without pieces, send only the mark."""
         if not pieces:
             self._unpack([pieces] * len(messages), messages)
             return _numbers([self._mark])
         return self._encode([pieces], self._mean([Received(pieces, messages)]), self._world_size)[0]
 
     def write(self, rails: Sequence[Received]) -> None:
+        """Decode the owners' encoded means, one slab of rails at a time, and write them into the flat tensor."""
         for together in _slabs(rails):
             groups = [owned for rail in together for owned in by_owner(rail.pieces, len(rail.messages))]
             messages = [message for rail in together for message in rail.messages]
             self._write([*chain(*groups)], self._decode(groups, messages))
 
     def write_mean(self, rails: Sequence[Received]) -> None:
+        """Decode and average all ranks' messages, one slab of rails at a time, into the flat tensor."""
         for together in _slabs(rails):
             self._write([piece for rail in together for piece in rail.pieces], self._mean(together))
 
     def finish(self) -> int | None:
+        """If a rank had NaN or Inf, fill the flat tensor with NaN and return that rank. Otherwise, return None."""
         if not self._mark:
             return None
         self._flat.fill_(math.nan)
         return self._mark - 1
 
     def _views(self, pieces: Pieces) -> list[Tensor]:
+        """Return each piece's slice of the flat tensor."""
         return [self._flat[piece.start : piece.start + piece.n] for piece in pieces]
 
     def _encode(self, groups: Sequence[Pieces], values: Tensor, rank: int) -> list[Tensor]:
-        """Encode this rank's gradients, or the mean, which counts as coming from one rank more."""
+        """Encode `values`, the concatenated pieces of all groups, and return one host message for each group.
+
+        `rank` is this rank for its own gradients. A mean is encoded as if it came from rank `world_size`.
+        """
         pieces = [*chain(*groups)]
         data, sizes = self._encode_to_host(pieces, values, rank)
+
         bounds = list(pairwise([0, *accumulate(map(len, groups))]))
         slots = data.split([sum(sizes[first:end]) for first, end in bounds])
         return [
@@ -96,15 +111,17 @@ class DeviceCoder:
         ]
 
     def _encode_to_host(self, pieces: Pieces, values: Tensor, rank: int) -> Encoded:
-        """Return the slots in host memory, mostly after a single wait for the device.
+        """Encode the pieces on the device, update their residuals, and return the slots in host memory.
 
-        It assumes that the values are finite and that no row is all zeros. What decides that comes to the host with
-        the slots, and if either was wrong, it encodes again.
+        The first attempt assumes that the values are finite and that no row is all zeros, so it usually waits for the
+        device only once. The checks of both assumptions reach the host with the slots. If either was wrong, this
+        encodes again. NaN or Inf in this rank's gradients is replaced by zero, and sets the mark.
         """
         batch = self._batches.get(pieces, values.device)
         contexts = [piece.context(rank) for piece in pieces]
         keys = [piece.key if rank == self._rank else mean_key(piece) for piece in pieces]
         residual = self._residual(pieces, keys) if batch.feedback else None
+
         with assuming_live_rows() as assumptions:
             data, sizes = batch.encode(values, contexts, residual)
         is_finite, data, *row_codes = to_host([all_finite(values), data, *(codes for _, codes in assumptions)])
@@ -115,31 +132,37 @@ class DeviceCoder:
                 coder.expects_zero_rows = True
         elif rank == self._rank:
             self._mark = max(self._mark, rank + 1)
-            values.nan_to_num_(0, 0, 0)  # the residual has to stay finite
+            values.nan_to_num_(0, 0, 0)  # The residual has to stay finite.
         if mistaken or not is_finite:
             residual = self._residual(pieces, keys) if batch.feedback else None
             data, sizes = batch.encode(values, contexts, residual)
             (data,) = to_host([data])
+
         if residual is not None:
             self._memory.residuals.update(zip(keys, residual.split([piece.n for piece in pieces]), strict=True))
         return Encoded(data, sizes)
 
     def _residual(self, pieces: Pieces, keys: Sequence[str]) -> Tensor:
-        """Return a copy of the pieces' residuals, in one tensor."""
+        """Return a copy of the pieces' residuals in one tensor, with zeros for pieces that have none yet."""
         zeros = self._flat.new_zeros(max(piece.n for piece in pieces), dtype=torch.float32)
         kept = [self._memory.residual(key, zeros.device) for key in keys]
         return torch.cat([zeros[: p.n] if part is None else part for p, part in zip(pieces, kept, strict=True)])
 
     def _unpack(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> tuple[Tensor, list[int] | None]:
-        """Return the slots of all messages, joined, and their sizes if they vary. Take over the largest mark."""
+        """Return the joined slots of all messages, and the slots' sizes, or None if these are fixed.
+
+        This also adopts the largest mark among the messages.
+        """
         counts = [0 if self.has_fixed_size(group) else len(group) for group in groups]
         parts = [
             message.split([len(message) - _NUMBER_BYTES * (count + 1), _NUMBER_BYTES * count, _NUMBER_BYTES])
             for message, count in zip(messages, counts, strict=True)
         ]
+
         slots, listed, marks = zip(*parts, strict=True)
         self._mark = max(self._mark, *torch.cat(marks).view(torch.int32).tolist())
         data = torch.cat(slots)
+
         if not any(counts):
             return data, None
         numbers = iter(torch.cat(listed).view(torch.int32).tolist())
@@ -151,19 +174,21 @@ class DeviceCoder:
         return data, sizes
 
     def _decode(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> Tensor:
-        """Return the means that the owners of the groups have encoded."""
-        pieces, (data, sizes) = [*chain(*groups)], self._unpack(groups, messages)
+        """Decode the means that the owners of the groups have encoded, as one tensor in the gradients' dtype."""
+        pieces = [*chain(*groups)]
+        (data, sizes) = self._unpack(groups, messages)
         batch = self._batches.get(pieces, self._flat.device)
         values = self._flat.new_empty(batch.n, dtype=torch.float32)
         batch.decode(data, [piece.context(self._world_size) for piece in pieces], values, sizes)
         return self._converted(values)
 
     def _mean(self, rails: Sequence[Received]) -> Tensor:
-        """Return the mean of the rails' pieces, one rail after another."""
+        """Decode all ranks' messages, and return the mean of the rails' pieces as one tensor, rail after rail."""
         pieces = [piece for rail in rails for piece in rail.pieces]
         ranks = len(rails[0].messages)
         messages = [rail.messages[rank] for rank in range(ranks) for rail in rails]
         data, sizes = self._unpack([rail.pieces for rail in rails] * ranks, messages)
+
         batch = self._batches.get(pieces, self._flat.device)
         total = self._flat.new_empty(batch.n, dtype=torch.float32)
         senders = [[piece.context(rank) for piece in pieces] for rank in range(ranks)]
@@ -171,13 +196,16 @@ class DeviceCoder:
         return self._converted(total.div_(ranks))
 
     def _converted(self, values: Tensor) -> Tensor:
-        """Return the values in the gradients' dtype. The noise of a codec must not make a float16 infinite."""
+        """Return the values in the gradients' dtype. For float16, clamp them so that codec noise cannot overflow."""
         if self._flat.dtype == torch.float16:
             values.clamp_(torch.finfo(torch.float16).min, torch.finfo(torch.float16).max)
         return values.to(self._flat.dtype)
 
     def _write(self, pieces: Pieces, values: Tensor) -> None:
-        """Put the values of the pieces in their places: one operation for each run of adjacent pieces, mostly one."""
+        """Copy the pieces' values into the flat tensor, with one operation for each run of adjacent pieces.
+
+        Usually there is only one run.
+        """
         parts = dict(zip((piece.start for piece in pieces), values.split([piece.n for piece in pieces]), strict=True))
         for start in sorted(parts):
             run = []
@@ -190,9 +218,10 @@ class DeviceCoder:
 
 
 def least_segment(pieces: Pieces) -> int:
-    """Return the size at which a rail's segment should end, so that it fits a slab with its last piece and padding.
+    """Return the number of elements after which a rail's segment should end, so that it fits into one slab.
 
-    What spills into a second slab takes as many launches as the first, however little it is.
+    This leaves room for the last piece and for padding. Any data that spills into a second slab, however little, takes
+    as many launches as the first slab.
     """
     largest = max((piece.n for piece in pieces), default=0)
     padding = batching.SLAB // 32
@@ -200,7 +229,10 @@ def least_segment(pieces: Pieces) -> int:
 
 
 def _slabs(rails: Sequence[Received]) -> Iterator[list[Received]]:
-    """Yield the rails that are decoded together. A segment may have a slab for each rail, so this bounds the memory."""
+    """Yield the rails in groups of about one slab, which are decoded together.
+
+    A segment may have a whole slab for each rail, so this bounds the memory.
+    """
     together: list[Received] = []
     load = 0
     for rail in rails:
@@ -215,6 +247,7 @@ def _slabs(rails: Sequence[Received]) -> Iterator[list[Received]]:
 
 
 def _numbers(numbers: Sequence[int]) -> Tensor:
+    """Return the numbers as the bytes of an int32 tensor."""
     return torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
 
 

@@ -30,11 +30,18 @@ from kvstore.values.arrays import host_view
 from torch import Tensor
 
 _LABEL_BYTES = 16 + FIXED_META_BYTES
-"""The room for each label in a message of a fixed size."""
+"""The bytes reserved for each label in a message of fixed size."""
 
 
 class _Label(msgspec.Struct, array_like=True):
-    """How to read one payload. `nonfinite` is the rank that had NaN or infinity in the piece, or -1."""
+    """The header entry that describes one piece's payload.
+
+    Attributes:
+        nbytes: The size of the payload.
+        compressed: False if the payload holds uncompressed values.
+        nonfinite: The rank that had NaN or Inf in the piece, or -1.
+        meta: The codec's metadata for the payload.
+    """
 
     nbytes: int
     compressed: bool
@@ -52,7 +59,7 @@ class HostCoder:
     def __init__(self, flat: Tensor, memory: Memory, watch: SentWatch, rank: int, world_size: int) -> None:
         self._flat = flat
         self._in_place: Array | None = flat.numpy() if flat.dtype in (torch.float32, torch.float64) else None
-        """The tensor's memory, if means can be summed in its dtype. NumPy slices it faster than PyTorch does."""
+        """The tensor as a NumPy array, which is faster to slice. None if means cannot be summed in its dtype."""
         self._memory = memory
         self._watch = watch
         self._rank = rank
@@ -63,6 +70,7 @@ class HostCoder:
         return _has_fixed_size(pieces)
 
     def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
+        """Encode all pieces in parallel threads, and pack one message for each group."""
         values = host_view(self._flat, "bucket")
         tasks = [
             partial(self._encode, piece, values[piece.start : piece.start + piece.n])
@@ -76,6 +84,7 @@ class HostCoder:
         return _pack(pieces, in_parallel([partial(self._encode_mean, *pair) for pair in _by_piece(pieces, messages)]))
 
     def _encode_mean(self, piece: Piece, received: Sequence[_Part]) -> _Part:
+        """Average the ranks' parts of one piece, and encode the mean. A label of NaN or Inf is passed on."""
         mean = _scratch(piece)
         nonfinite = _average(piece, received, mean)
         label, data = self._encode(piece, _converted(mean, piece), second=True)
@@ -83,6 +92,7 @@ class HostCoder:
         return label, data
 
     def write(self, rails: Sequence[Received]) -> None:
+        """Decode the owners' encoded means in parallel threads, and write them into the flat tensor."""
         tasks = []
         for pieces, messages in rails:
             for rank, owned in enumerate(by_owner(pieces, len(messages))):
@@ -91,20 +101,28 @@ class HostCoder:
         in_parallel(tasks)
 
     def write_mean(self, rails: Sequence[Received]) -> None:
+        """Average all ranks' parts of each piece in parallel threads, and write the means into the flat tensor."""
         in_parallel([partial(self._write, piece, parts, 0) for rail in rails for piece, parts in _by_piece(*rail)])
 
     def finish(self) -> int | None:
+        """Return the lowest rank that was reported to have NaN or Inf, or None."""
         return min(self._nonfinite, default=None)
 
     def _encode(self, piece: Piece, values: Array, second: bool = False) -> _Part:
-        """Encode this rank's gradient, or the mean. The mean counts as coming from one rank more, whoever owns it."""
+        """Encode one piece of this rank's gradient, or with `second` its mean, and return the label and payload.
+
+        A mean is encoded as if it came from rank `world_size`, whichever rank owns it. A piece with NaN or Inf gets a
+        label that names this rank.
+        """
         key, rank = (mean_key(piece), self._world_size) if second else (piece.key, self._rank)
         encoder = self._memory.encoder(key, lambda: _encoder(piece, rank))
         prepared = encoder.prepare(values, _for_encoder(piece.params, second), piece.round)
         if not second:
             self._watch.look([prepared])
+
         chunk = encoder.encode_single(prepared)
         data = chunk.payload.data
+
         nonfinite = self._rank if prepared.nonfinite else -1
         if prepared.nonfinite:
             codec = make_codec(piece.params)
@@ -114,9 +132,14 @@ class HostCoder:
             nonfinite = self._rank
         elif chunk.codec != "none" and not is_built_in(piece.params):
             _check_fixed_size(piece, chunk.payload)
+
         return _Label(data.nbytes, chunk.codec != "none", nonfinite, dict(chunk.payload.meta)), data
 
     def _write(self, piece: Piece, parts: Sequence[_Part], first_rank: int) -> None:
+        """Average the parts of one piece, which come from consecutive ranks from `first_rank`, into the flat tensor.
+
+        If a part is labelled as NaN or Inf, the piece becomes NaN, and the rank is recorded for `finish`.
+        """
         span = slice(piece.start, piece.start + piece.n)
         mean = _scratch(piece) if self._in_place is None else self._in_place[span]
         if (nonfinite := _average(piece, parts, mean, first_rank)) >= 0:
@@ -126,11 +149,15 @@ class HostCoder:
 
 
 def _has_fixed_size(pieces: Pieces) -> bool:
+    """Return whether the codecs of all these pieces have a fixed payload size."""
     return all(make_codec(piece.params).fixed_payload_size for piece in pieces)
 
 
 def _check_fixed_size(piece: Piece, payload: Payload) -> None:
-    """Raise ConfigError if a codec sets `fixed_payload_size` wrongly: the other ranks would expect another size."""
+    """Raise ConfigError if a codec claims `fixed_payload_size`, but has produced a payload of another size.
+
+    The other ranks would expect the fixed size.
+    """
     codec = make_codec(piece.params)
     if not codec.fixed_payload_size:
         return
@@ -145,24 +172,29 @@ def _check_fixed_size(piece: Piece, payload: Payload) -> None:
 
 
 def _encoder(piece: Piece, rank: int) -> KeyEncoder:
-    """Return an encoder that makes one chunk of the piece. The whole gradient's shape gives it the row length."""
+    """Return an encoder that treats the piece as one chunk. It takes the row length from the gradient's shape."""
     encoder = KeyEncoder(piece.key, piece.n, piece.gradient.dtype, rank=rank, shape=piece.gradient.shape)
-    encoder.chunk_elements, encoder.chunk_starts = piece.n, range(1)
+    encoder.chunk_elements = piece.n
+    encoder.chunk_starts = range(1)
     return encoder
 
 
 @cache
 def _for_encoder(params: Params, second: bool) -> Params:
-    """NaN is refused only after it has reached all ranks, and the mean has its momentum already."""
+    """Return the codec parameters with NaN and Inf propagated, and without momentum for the `second` stage.
+
+    NaN is refused only after it has reached all ranks, and a mean already includes its momentum.
+    """
     return msgspec.structs.replace(params, on_nonfinite="propagate", momentum=0.0 if second else params.momentum)
 
 
 def _scratch(piece: Piece) -> Array:
+    """Return an uninitialized array for a piece's mean: float64 for float64 gradients, and otherwise float32."""
     return np.empty(piece.n, np.float64 if piece.gradient.dtype == np.float64 else np.float32)
 
 
 def _converted(mean: Array, piece: Piece) -> Array:
-    """Return the mean in the gradient's dtype. The noise of a codec must not make a float16 infinite."""
+    """Return the mean in the gradient's dtype. For float16, saturate it so that codec noise cannot overflow."""
     dtype = piece.gradient.dtype
     if dtype == np.float16:
         return saturated(mean, dtype)
@@ -170,15 +202,20 @@ def _converted(mean: Array, piece: Piece) -> Array:
 
 
 def _average(piece: Piece, parts: Sequence[_Part], out: Array, first_rank: int = 0) -> int:
-    """Write the mean of the parts, which come from consecutive ranks. Return a rank that had NaN or infinity, or -1."""
+    """Decode the parts, which come from consecutive ranks from `first_rank`, and write their mean to `out`.
+
+    Return -1. If a part is labelled as NaN or Inf, fill `out` with NaN instead, and return the rank in that label.
+    """
     for label, _ in parts:
         if label.nonfinite >= 0:
             out.fill(np.nan)
             return label.nonfinite
+
     opened: list[tuple[Codec, Opened]] = []
     for rank, (label, data) in enumerate(parts, first_rank):
         codec = make_codec(piece.params) if label.compressed else codec_named("none")
         opened.append((codec, codec.open(Payload(data, label.meta), piece.context(rank))))
+
     first = opened[0][0]
     if first.linear and all(codec is first for codec, _ in opened):
         first.write_all([payload for _, payload in opened], out)
@@ -186,12 +223,16 @@ def _average(piece: Piece, parts: Sequence[_Part], out: Array, first_rank: int =
         first.write(opened[0][1], out)
         for codec, payload in opened[1:]:
             codec.add(payload, out)
+
     _divide(out, len(parts))
     return -1
 
 
 def _divide(values: Array, count: int) -> None:
-    """Divide in place. The inverse of a power of two is exact, so the faster multiplication gives the same bits."""
+    """Divide `values` by `count` in place.
+
+    For a power of two, the inverse is exact, so the faster multiplication gives the same bits.
+    """
     if count.bit_count() > 1:
         values /= count
     elif count > 1:
@@ -199,15 +240,21 @@ def _divide(values: Array, count: int) -> None:
 
 
 def _aligned(size: int) -> int:
+    """Round `size` up to a multiple of 4."""
     return size + -size % 4
 
 
 def _pack(pieces: Pieces, parts: Sequence[_Part]) -> Tensor:
+    """Return the message with these parts: header length, header and aligned payloads. It is empty without pieces.
+
+    If the payloads have fixed sizes, the header is padded so that the whole message has one too.
+    """
     if not pieces:
         return torch.empty(0, dtype=torch.uint8)
     header = msgspec.msgpack.encode([label for label, _ in parts])
     room = _LABEL_BYTES * len(pieces) if _has_fixed_size(pieces) else _aligned(len(header))
     assert len(header) <= room
+
     message = np.zeros(4 + room + sum(_aligned(label.nbytes) for label, _ in parts), np.uint8)
     message[: 4 + len(header)] = np.frombuffer(len(header).to_bytes(4, "little") + header, np.uint8)
     start = 4 + room
@@ -218,19 +265,22 @@ def _pack(pieces: Pieces, parts: Sequence[_Part]) -> Tensor:
 
 
 def _unpack(message: Tensor, count: int, rank: int) -> list[_Part]:
-    """Return the `count` parts of a message. Raises PayloadError."""
+    """Split the message of `rank` into its `count` labels and payloads. Raises PayloadError if it is malformed."""
     if not count:
         return []
+
     data: Any = message.numpy()
     length = int.from_bytes(data[:4].tobytes(), "little")
     try:
         labels = _HEADER.decode(data[4 : 4 + length])
     except msgspec.DecodeError as error:
         raise PayloadError(f"the message of rank {rank} cannot be read: {error}", rank=rank) from error
+
     start = data.size - sum(_aligned(label.nbytes) for label in labels)
     if len(labels) != count or start < 4 + length:
         text = f"the message of rank {rank} does not hold the {count} pieces expected: all ranks need the same model"
         raise PayloadError(text, rank=rank)
+
     parts = []
     for label in labels:
         parts.append((label, data[start : start + label.nbytes]))
@@ -239,6 +289,6 @@ def _unpack(message: Tensor, count: int, rank: int) -> list[_Part]:
 
 
 def _by_piece(pieces: Pieces, messages: Sequence[Tensor]) -> Iterator[tuple[Piece, tuple[_Part, ...]]]:
-    """Yield each piece with its part of every rank's message."""
+    """Return an iterator over each piece, paired with its part from every rank's message."""
     unpacked = [_unpack(message, len(pieces), rank) for rank, message in enumerate(messages)]
     return zip(pieces, zip(*unpacked, strict=True), strict=True)

@@ -18,11 +18,12 @@ class Layout(NamedTuple):
 
     @classmethod
     def flat(cls, world_size: int) -> Layout:
+        """Return the layout in which each rank counts as a machine of its own."""
         return cls(tuple((rank,) for rank in range(world_size)))
 
     @classmethod
     def of(cls, machines: Sequence[Sequence[int]]) -> Layout:
-        """A single machine gets the flat layout, so that compression can be tried on it."""
+        """Return the layout of these machines. A single machine gets the flat one, so it can try compression."""
         return cls(tuple(map(tuple, machines))) if len(machines) > 1 else cls.flat(sum(map(len, machines)))
 
     @property
@@ -35,13 +36,14 @@ class Layout(NamedTuple):
 
     @property
     def rails(self) -> int:
+        """The number of rails: the ranks of the smallest machine, or 1 with `leaders_only`."""
         return 1 if self.leaders_only else min(map(len, self.machines))
 
     @property
     def weight(self) -> float:
-        """The factor of each machine's sum that makes the mean over machines the mean over ranks."""
+        """The factor on each machine's sum that turns the mean over machines into the mean over ranks."""
         return len(self.machines) / self.world_size
 
     def place(self, rank: int) -> tuple[int, int]:
-        """Return the number of a rank's machine, and its number within that machine."""
+        """Return the index of the machine that has `rank`, and the rank's index within that machine."""
         return next((machine, ranks.index(rank)) for machine, ranks in enumerate(self.machines) if rank in ranks)
