@@ -1,4 +1,4 @@
-"""Decides when a round of a synchronous key is complete, and whose pushes count in it. Pure.
+"""Decides when a round of a synchronous key is complete, and which pushes count in it.
 
 A round is complete when it awaits no worker (`Quorum.awaited`):
 
@@ -21,8 +21,8 @@ A complete round is then applied or aborted (`Attendance.verdict`):
     dwarfs more than half of the round's pseudo-gradients   it is left out
     is empty, and no machine's sum contains its gradient    the round is aborted; with `min_workers` it is left out
 
-Servers need not agree on who was late: each chunk has one server, and all workers copy that server's result. They do
-agree on outliers, because every chunk of a round carries the same magnitudes.
+Servers need not agree on which workers were late: each chunk has one server, and all workers copy that server's result.
+They do agree on outliers, because every chunk of a round carries the same magnitudes.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ NOT_ENTERED = math.inf
 
 
 class PendingRound(NamedTuple):
-    """The next round of a chunk, which has its first push. `settled`: see `Attendance`."""
+    """A chunk's next round, which has at least one push. `settled` has the ranks that it does not wait for."""
 
     key: Key
     chunk: int
@@ -51,11 +51,12 @@ class PendingRound(NamedTuple):
 
 
 class Quorum:
-    """Which workers the rounds of one server wait for. The `roster` says which workers are in the job.
+    """Tracks, for each key of one server, which workers its rounds wait for.
 
     Attributes:
-        min_workers: the job's setting; 0 if every round needs every worker.
-        deadline: the seconds for which a round of `LocalSteps` stays open; None for no limit.
+        roster: Says which workers are in the job.
+        min_workers: The fewest workers with which the job continues, or 0 if every round needs every worker.
+        deadline: How many seconds a round of `LocalSteps` stays open, or None for no limit.
     """
 
     def __init__(self, num_workers: int, roster: RosterCopy) -> None:
@@ -64,10 +65,11 @@ class Quorum:
         self.min_workers = 0
         self.deadline: float | None = None
         self._entry_rounds: dict[Key, dict[int, float]] = {}
-        """By key and rank, the first round that awaits the worker. Workers that were always there are not listed."""
+        """By key and rank, the first round that awaits the worker. Workers that were always present are not listed."""
         self._late: dict[Key, set[int]] = {}
+        """By key, the live workers that have been withdrawn from its rounds."""
         self._open_since: dict[tuple[Key, int, int], float] = {}
-        """By key, chunk and round."""
+        """By key, chunk and round, the time at which `drop_late` first saw the round open."""
 
     @property
     def _minimum(self) -> int:
@@ -75,35 +77,53 @@ class Quorum:
         return max(self.min_workers, 1)
 
     def completeness(self, keys: Sequence[Key], numbers: Sequence[int], ranks: Collection[int]) -> set[bool]:
-        """Return whether these rounds are complete with the pushes of `ranks`. It has both answers if they differ."""
+        """Return the set of answers to whether each of these rounds is complete with the pushes of `ranks`.
+
+        `numbers` has one round number for each of `keys`. The set has both True and False if only some rounds are
+        complete.
+        """
         if len(ranks) == self.num_workers or not any(map(self._entry_rounds.get, keys)):
             return {len(ranks) == self.num_workers}
         return {not self.awaited(key, number, ranks) for key, number in zip(keys, numbers, strict=True)}
 
     def is_complete(self, key: Key, number: int, attendance: Attendance | None) -> bool:
-        """Return whether a round awaits nobody. Counting is enough while all workers take part."""
+        """Return whether round `number` of `key` awaits no worker. `attendance` is None if it has no push yet."""
         if self._entry_rounds.get(key) or (attendance is not None and (attendance.refused or attendance.absent)):
             return not self.awaited(key, number, () if attendance is None else attendance.settled)
+
+        # Fast path: while all workers take part, counting the pushes is enough.
         return attendance is not None and len(attendance.ranks) == self.num_workers
 
     def awaited(self, key: Key, number: int, settled: Collection[int]) -> list[int]:
-        """Return the ranks that round `number` of a key still needs. It is complete if there are none."""
+        """Return the ranks that round `number` of `key` still waits for. The round is complete if there are none.
+
+        `settled` has the ranks whose push has arrived or will not come. A worker is not awaited before its entry round,
+        unless too few workers would be left without it.
+        """
         missing = [rank for rank in range(self.num_workers) if rank not in settled]
         entry_rounds = self._entry_rounds.get(key)
         if not missing or not entry_rounds:
             return missing
+
+        # With too few workers in the rounds, wait also for those that have not entered.
         not_entered = sum(first == NOT_ENTERED for first in entry_rounds.values())
         if self.num_workers - not_entered < self._minimum:
             return missing
+
         awaited = [rank for rank in missing if number >= entry_rounds.get(rank, 0)]
-        if not awaited and not settled:  # the pushes of late workers may be the only ones of this round
+        if not awaited and not settled:  # The pushes of late workers may be the only ones of this round.
             return sorted(self._late.get(key, ()))
         return awaited
 
     def drop_late(self, pending: Iterable[PendingRound], keys: Collection[Key], now: float) -> list[int]:
-        """Withdraw from all `keys` the workers that keep a round open beyond the deadline, and return their ranks."""
+        """Withdraw from all `keys` the workers that keep a round open beyond the deadline, and return their ranks.
+
+        A round's time counts from the first call that lists it in `pending`. No worker is dropped from a round that
+        fewer than `min_workers` active workers have pushed.
+        """
         if self.deadline is None:
             return []
+
         dropped = []
         open_since = {}
         for key, chunk, number, settled in pending:
@@ -111,6 +131,7 @@ class Quorum:
             open_since[key, chunk, number] = since
             if now - since < self.deadline:
                 continue
+
             active = self._active(key)
             if len(settled & active) < self._minimum:
                 continue
@@ -119,20 +140,28 @@ class Quorum:
                 for each in keys:
                     self.withdraw(rank, each)
             dropped += late
+
         self._open_since = open_since
         return dropped
 
     def gone_for_good(self) -> dict[int, Gone]:
-        """Return by rank the workers that rounds await in vain. With `min_workers` a replacement may still come."""
+        """Return, by rank, the workers that have left or were lost, and that rounds would wait for in vain.
+
+        The result is empty in a job with `min_workers`, where a replacement may still come.
+        """
         if self.min_workers or self.roster.is_unchanged:
             return {}
         return {gone.rank: gone for gone in self.roster.gone(Role.WORKER)}
 
     def has_absent_workers(self) -> bool:
+        """Return whether the roster lists any rank as out of the rounds."""
         return not all(self.roster.worker(rank).in_rounds for rank in range(self.num_workers))
 
     def excuse_absent(self, attendance: Attendance) -> None:
-        """Complete a round that lacks only workers that are out of the rounds, however few are left."""
+        """Complete a round by marking its missing workers as absent, if all of them are out of the rounds.
+
+        This applies however few workers are left.
+        """
         missing = frozenset(range(self.num_workers)) - attendance.settled
         if not any(self.roster.worker(rank).in_rounds for rank in missing):
             attendance.absent |= missing
@@ -140,8 +169,10 @@ class Quorum:
     # --- who takes part in a key's rounds -----------------------------------------------------------------------------
 
     def add_key(self, key: Key) -> None:
+        """Start tracking `key`, unless it is known. With `min_workers`, its rounds do not await absent workers."""
         if key in self._entry_rounds:
             return
+
         self._entry_rounds[key] = {}
         if self.min_workers:
             for rank in range(self.num_workers):
@@ -149,7 +180,10 @@ class Quorum:
                     self._entry_rounds[key][rank] = NOT_ENTERED
 
     def vacate(self, rank: int) -> None:
-        """The process that had this rank is gone. Its replacement enters each key just before its first push."""
+        """Record that the process with `rank` is gone. With `min_workers`, no round awaits that rank any more.
+
+        Its replacement enters each key just before its first push.
+        """
         for late in self._late.values():
             late.discard(rank)
         if self.min_workers:
@@ -157,12 +191,12 @@ class Quorum:
                 entry_rounds[rank] = NOT_ENTERED
 
     def enter(self, rank: int, key: Key, after: int) -> None:
-        """Await a replacement or a late worker in the rounds after round `after`."""
+        """Make the rounds of `key` after round `after` wait for `rank`, which is a replacement or a late worker."""
         self._entry_rounds[key][rank] = after + 1
         self._late.get(key, set()).discard(rank)
 
     def withdraw(self, rank: int, key: Key) -> None:
-        """Make a live worker late: it is not awaited until it enters."""
+        """Mark a live worker as late: the rounds of `key` do not wait for it until it enters again."""
         entry_rounds = self._entry_rounds.get(key)
         if entry_rounds is not None and entry_rounds.get(rank) != NOT_ENTERED:
             entry_rounds[rank] = NOT_ENTERED
@@ -176,32 +210,34 @@ class Quorum:
         return rank in self._late.get(key, ())
 
     def has_enough_workers(self, key: Key) -> bool:
+        """Return whether at least `min_workers` live workers, and at least one, take part in the rounds of `key`."""
         return len(self._active(key)) >= self._minimum
 
     def _active(self, key: Key) -> set[int]:
-        """Return the live workers that take part in the key's rounds."""
+        """Return the ranks of the live workers that take part in the rounds of `key`."""
         entry_rounds = self._entry_rounds.get(key, {})
         entered = [rank for rank in range(self.num_workers) if entry_rounds.get(rank) != NOT_ENTERED]
         return {rank for rank in entered if self.roster.worker(rank).gone is None}
 
 
 class Verdict(NamedTuple):
-    """The `error` that aborts a complete round, or else the ranks whose pushes it leaves out."""
+    """The outcome of a complete round: the `error` that aborts it, or else the ranks whose pushes are `left_out`."""
 
     error: KVStoreError | None = None
     left_out: frozenset[int] = frozenset()
 
 
 class Attendance:
-    """What each worker has contributed to one round of one chunk. `Aggregate` adds the values.
+    """The record of which workers have pushed one round of one chunk. Its subclass `Aggregate` adds the values.
 
     Attributes:
-        ranks: the workers that have pushed.
-        refused: the workers whose push was refused, and why.
-        absent: the workers that the round does without.
-        missing_gradients: how many more pushes there are than gradients in them. It is 0 unless a worker was lost
-            during the sum within its machine, and negative if that worker's gradient has arrived but not its push.
-        screen: the magnitudes of the pushes, if they carry any.
+        ranks: The workers that have pushed.
+        refused: By rank, the error of each push that was refused.
+        absent: The workers that the round completes without.
+        missing_gradients: The number of pushes minus the number of gradients that they contain. In a complete round it
+            is 0 unless a worker was lost during the sum within its machine. It is negative if that worker's gradient
+            has arrived, but not its push.
+        screen: The outlier detector with the pushes' magnitudes, if they carry any.
     """
 
     def __init__(self) -> None:
@@ -213,7 +249,7 @@ class Attendance:
 
     @property
     def settled(self) -> set[int]:
-        """The ranks whose push is here, or will not come."""
+        """The ranks that the round does not wait for: they have pushed, were refused, or are absent."""
         return self.ranks | self.refused.keys() | self.absent
 
     def is_settled(self, rank: int) -> bool:
@@ -226,37 +262,50 @@ class Attendance:
 
     @property
     def error(self) -> KVStoreError | None:
-        """The refusal that aborts the round. It is known before the round is complete."""
+        """The error of the lowest refused rank, which aborts the round, or None. It is known before completion."""
         if not self.refused:
             return None
         return self.refused[min(self.refused)]
 
     def add_magnitude(self, rank: int, magnitude: Magnitude, num_workers: int) -> None:
+        """Record the magnitude of the pseudo-gradient of `rank`, for outlier detection."""
         self._screen(num_workers).add(rank, magnitude)
 
     def add_non_finite(self, rank: int, error: KVStoreError, num_workers: int) -> None:
-        """Note that a worker has withheld its pseudo-gradient. The verdict says whether `error` aborts the round."""
+        """Record that `rank` has withheld a non-finite pseudo-gradient, and mark it as absent.
+
+        `verdict` decides whether `error` aborts the round.
+        """
         self._screen(num_workers).add_non_finite(rank, error)
         self.absent |= {rank}
 
     def _screen(self, num_workers: int) -> Screen:
+        """Return the round's outlier detector, creating it on first use."""
         if self.screen is None:
             self.screen = Screen(num_workers)
         return self.screen
 
     def verdict(self, key: Key, number: int, tolerates_loss: bool) -> Verdict:
-        """Decide on the complete round. `tolerates_loss`: the job continues without lost workers."""
+        """Decide whether the complete round is aborted, and otherwise which faulty pushes it leaves out.
+
+        It is aborted if a push was refused, if too many pushes are non-finite, or if the sum within a machine was
+        interrupted. The last is tolerated with `tolerates_loss`, which says that the job continues without lost
+        workers.
+        """
         if self.refused:
             return Verdict(self.error)
         if self.screen is not None and self.screen.error is not None:
             return Verdict(self.screen.error)
-        # In other jobs, workers are absent only from a round that a checkpoint completes with the gradients at hand.
+
+        # Without `tolerates_loss`, workers are absent only from a round that a checkpoint completes with the gradients
+        # at hand.
         if self.missing_gradients and not (tolerates_loss or self.absent):
             text = (
                 f"round {number} of key {key!r} is aborted on all ranks: it has the gradients of {self.gradients} "
                 f"workers instead of {len(self.ranks)}, because the sum within a machine was interrupted"
             )
             return Verdict(KVStoreError(text, key=key))
+
         if self.screen is not None:
             return Verdict(left_out=self.screen.faulty())
         return Verdict()
@@ -265,8 +314,8 @@ class Attendance:
 class Screen:
     """Finds the outliers among the pseudo-gradients of one round, in a job of at most `workers` workers.
 
-    Dwarfing more than half of the finite, nonzero pushes is a comparison with the median. Workers without progress have
-    no vote, so that they cannot outvote one that trains.
+    A push is an outlier if it dwarfs more than half of the finite, nonzero pushes, which amounts to a comparison with
+    the median. Workers without progress have no vote, so that they cannot outvote a worker that trains.
     """
 
     def __init__(self, workers: int) -> None:
@@ -278,11 +327,15 @@ class Screen:
         self._finite[rank] = magnitude
 
     def add_non_finite(self, rank: int, error: KVStoreError) -> None:
+        """Record that the pseudo-gradient of `rank` is non-finite, replacing any magnitude that it has reported."""
         self._finite.pop(rank, None)
         self._non_finite[rank] = error
 
     def is_safe(self, rank: int) -> bool:
-        """Whether this push counts, whatever the missing workers push. Until then it must not be added to the sum."""
+        """Return whether the push of `rank` cannot become an outlier, whatever the missing workers push.
+
+        Until then, the push must not be added to the sum.
+        """
         own = self._finite.get(rank)
         if own is None or not own.norm:
             return True
@@ -290,7 +343,10 @@ class Screen:
 
     @property
     def error(self) -> KVStoreError | None:
-        """Why the complete round is aborted: too few of its workers are finite to do without the others."""
+        """The error that aborts the complete round because of non-finite pushes, or None if they can be left out.
+
+        They abort it if they outnumber the finite pushes, or if the round has fewer than `MIN_WORKERS` pushes.
+        """
         finite = len(self._finite)
         non_finite = len(self._non_finite)
         if non_finite and (finite + non_finite < MIN_WORKERS or non_finite > finite):
@@ -298,7 +354,7 @@ class Screen:
         return None
 
     def faulty(self) -> frozenset[int]:
-        """Return the ranks that the complete round leaves out."""
+        """Return the ranks that the complete round leaves out: the outliers, and those with non-finite pushes."""
         voters = list(self._voters())
         smallest = min((voter.norm for voter in voters), default=0.0)
         suspects = {rank: own for rank, own in self._finite.items() if own.norm > own.factor * smallest}
@@ -306,4 +362,5 @@ class Screen:
         return frozenset(outliers | self._non_finite.keys())
 
     def _voters(self) -> Iterator[Magnitude]:
+        """Return an iterator over the magnitudes of the finite, nonzero pushes, with which a push is compared."""
         return (magnitude for magnitude in self._finite.values() if magnitude.norm)

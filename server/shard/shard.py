@@ -1,4 +1,4 @@
-"""One server's keys, as a state machine. It passes each request to the part that serves it. Pure.
+"""The state machine for one server's keys, which dispatches each request to the module that serves it.
 
     `assignments.py`     values from `init` and `broadcast`
     `declarations.py`    each rank's view of a key, and entering its rounds
@@ -6,8 +6,8 @@
     `buckets.py`         buckets of small keys, which are summed together
     this file            optimizers, compression, checkpoint state, and changes of the roster
 
-A chunk belongs to one shard and a shard to one thread, so nothing is locked. A request that cannot be answered at once
-is kept in `Waiting` until the chunk or the job changes, or its deadline passes.
+A chunk belongs to one shard, and a shard to one thread, so there are no locks. A request that cannot be answered
+immediately is kept in `Waiting` until the chunk or the job changes, or its deadline passes.
 """
 
 from __future__ import annotations
@@ -48,7 +48,14 @@ log = logging.getLogger("kvstore.server")
 
 
 class Shard:
-    """Keys of one server. `receive` and `tick` return what to send; KVStoreErrors are answers to the sender."""
+    """The keys of one server, as a state machine without I/O. `receive` and `tick` return the messages to send.
+
+    A `KVStoreError` that `receive` raises is the reply to the message's sender.
+
+    Attributes:
+        stored: The keys on this server, by name.
+        compression: The current compression setting as JSON, or None.
+    """
 
     def __init__(
         self,
@@ -59,20 +66,32 @@ class Shard:
         run: RunTasks = in_order,
         memory: SpareMemory | None = None,
     ) -> None:
-        """`run` applies the chunks of one message. `memory` limits what is kept for lossless pulls."""
+        """Create a shard without keys.
+
+        Args:
+            config: The job's settings.
+            roster: This server's copy of the roster.
+            new_array: Allocates the arrays for sums, possibly in shared memory.
+            timer: Records the duration of steps for a trace.
+            run: Runs the tasks for the chunks of one message, possibly in parallel.
+            memory: The memory budget for lossless pulls.
+        """
         self.quorum = Quorum(config.num_workers, roster)
         self.addresses = WorkerAddresses(config.num_workers, roster)
         self.compression: str | None = None
+
         self._optimizers = Optimizers()
         self._installers: dict[Key | None, InstalledOptimizer] = {}
-        """For the store's optimizer under None, and for those of single row-sparse keys."""
+        """The installer of the store's optimizer under None, and those of row-sparse keys' own optimizers by key."""
         self._keys = KeyTable(self.quorum, self._optimizers, new_array, timer, memory)
         self.stored = self._keys.stored
         self.staleness = self._keys.staleness
+
         self._out = Outbox(config.message_bytes)
         self._waiting = Waiting(self._out)
         self._schedule = Schedule(self.stored)
         self._supplies = Supplies()
+
         self._assignments = Assignments(config, self._keys, self._optimizers, self._supplies, self._waiting, self._out)
         self._declarations = Declarations(
             config, self._keys, self.quorum, self.addresses, self._schedule, self._supplies, self._waiting, self._out
@@ -81,30 +100,41 @@ class Shard:
 
     @property
     def optimizer(self) -> str | None:
-        """The installed optimizer's specification as JSON."""
+        """The specification of the store's optimizer as JSON, or None if none is installed."""
         return self._installer(None).current
 
     @property
     def has_own_optimizers(self) -> bool:
+        """Whether any row-sparse key has an optimizer of its own."""
         return bool(self._optimizers.own)
 
     def own_optimizer(self, key: Key) -> str | None:
-        """Return the specification of the optimizer that was set for this row-sparse key, as JSON."""
+        """Return the JSON specification of a row-sparse key's own optimizer, or None if it has none on this server."""
         if key in self._installers and key in self.stored and self.stored[key].row_sparse:
             return self._installers[key].current
         return None
 
     @property
     def arriving_chunks(self) -> int:
+        """The number of chunks received so far for the assignments that rank 0 has not finished sending."""
         return self._declarations.arriving_chunks
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
-        if not isinstance(message, (messages.Push, messages.Pull, messages.SetLearningRate)):  # these come in each step
+        """Dispatch one worker's message to its handler, retry the waiting requests, and return the messages to send.
+
+        Raises a `KVStoreError` if the message is refused, for example because its type is unknown or its sender was
+        declared lost.
+        """
+        # Other messages may look at open rounds, so held buckets are split first. These three come in every step, and
+        # leave the buckets alone.
+        if not isinstance(message, (messages.Push, messages.Pull, messages.SetLearningRate)):
             self._push_pull.split_buckets()
+
         if isinstance(message, messages.Declare) and self.addresses.note(sender, message):
             self._admit_replacement(message.rank)
-        if self.quorum.min_workers:  # in other jobs the loss of a worker ends the rounds
+        if self.quorum.min_workers:  # In other jobs, the loss of a worker ends the rounds.
             self.addresses.check(sender, message)
+
         match message:
             case messages.Push(entries=entries, pull=pull):
                 self._push_pull.push(sender, message, frames if pull is None else frames[: len(entries)], now)
@@ -145,15 +175,25 @@ class Shard:
                 self._out.done(sender, message.sequence)
             case _:
                 raise ProtocolError(f"a server received an unexpected {type(message).__name__}")
+
         self._waiting.retry_for_job()
         return self._out.take()
 
     def progressed(self, notice: messages.Progress, now: float) -> list[Action]:
-        """Extend the deadlines of requests, since a transfer in the job has made progress, and notify their senders."""
+        """Extend the deadlines of waiting requests, and forward the progress `notice` to their senders.
+
+        The scheduler sends this notice when a transfer in the job has made progress.
+        """
         return [Send(sender, notice) for sender in self._waiting.extend(now)]
 
     def tick(self, now: float) -> list[Action]:
+        """Run the shard's timers, and return the messages to send.
+
+        This splits expired buckets, drops the workers that have missed the round deadline, and fails the requests that
+        have timed out.
+        """
         self._push_pull.tick(now)
+
         position = self._schedule.latest
         if position is not None:
             late = self.quorum.drop_late(self._schedule.pending_rounds(position), position.keys, now)
@@ -162,31 +202,37 @@ class Shard:
                 log.warning(text, rank, self.quorum.deadline, position.step)
             if late:
                 self._continue_rounds()
+
         self._waiting.expire(now)
         return self._out.take()
 
     # --- changes of the roster ----------------------------------------------------------------------------------------
 
     def peer_gone(self, gone: Gone) -> list[Action]:
-        """React to a departure that the roster has just recorded."""
+        """Handle a departure that the roster has just recorded, and return the messages to send.
+
+        A worker's rank is vacated, which may complete rounds, or fail the requests that waited for that worker.
+        """
         self._push_pull.split_buckets()
         if gone.role == Role.WORKER:
             self._vacate(gone.rank)
         return self._out.take()
 
     def _admit_replacement(self, rank: int) -> None:
-        self._vacate(rank)  # this server may not have seen the predecessor's loss
+        """Clear the state of the previous process with `rank`, including an unfinished broadcast if it is rank 0."""
+        self._vacate(rank)  # This server may not have heard of the predecessor's loss.
         if rank == 0:
             self._declarations.forget_undefined_epochs()
 
     def _vacate(self, rank: int) -> None:
+        """Remove the process with `rank` from the quorum and from all chunks, and continue the rounds without it."""
         self.quorum.vacate(rank)
         for chunk in self._keys.chunks():
             chunk.forget_worker(rank)
         self._continue_rounds()
 
     def _continue_rounds(self) -> None:
-        """Apply the rounds that no longer await anybody, and retry all requests."""
+        """Apply the rounds that no longer await any worker, and retry all waiting requests."""
         for updates in self._keys.updates.values():
             updates.apply_complete_rounds()
         self._waiting.retry_all()
@@ -194,6 +240,10 @@ class Shard:
     # --- settings and state -------------------------------------------------------------------------------------------
 
     def _installer(self, key: Key | None) -> InstalledOptimizer:
+        """Return the installer of a key's own optimizer, or with None of the store's. It is created on first use.
+
+        Raises `KeyNotInitializedError` if rank 0 has not defined the key.
+        """
         if key not in self._installers:
             if key is not None and key not in self._declarations.definitions:
                 raise KeyNotInitializedError(f"key {key!r} is not initialized: call init first", key=key)
@@ -201,20 +251,33 @@ class Shard:
         return self._installers[key]
 
     def _set_optimizer(self, sender: str, message: messages.SetOptimizer) -> OnTimeout | None:
+        """Try to serve `SetOptimizer`: install rank 0's optimizer or check another rank's, and acknowledge it.
+
+        Rank 0's call waits for the rounds that it has already pushed. Another rank's call waits for rank 0's.
+
+        Returns:
+            None if the message is done. If it must wait, a function that builds its timeout error.
+        """
         installer = self._installer(message.key)
+
         # The rounds that rank 0 pushed before its call belong to the previous optimizer.
         if message.rank == 0 and not installer.has_turn(message.turn) and self._rank_0_has_open_rounds(message.key):
             text = "set_optimizer: earlier rounds of rank 0 did not complete"
             return lambda: OperationTimeoutError(text, rank=0)
+
         if not installer.offer(message.rank, message.turn, message.spec, self.stored):
             require_rank_0(self.quorum.roster, "called set_optimizer")
             return lambda: OperationTimeoutError(f"rank 0 has not made call number {message.turn} of set_optimizer")
+
         self._out.done(sender, message.sequence)
         self._waiting.job_changed = True
         return None
 
     def _rank_0_has_open_rounds(self, key: Key | None) -> bool:
-        """Look at one key, or with None at all keys. Raises if such a round can never complete."""
+        """Return whether rank 0 has pushed a round of `key`, or with None of any key, that is not applied yet.
+
+        Raises the round's error if it can never complete.
+        """
         found = False
         for chunk in self._keys.chunks():
             if key in (None, chunk.key) and any(0 in open_round.settled for open_round in chunk.open.values()):
@@ -225,7 +288,8 @@ class Shard:
         return found
 
     def _set_compression(self, message: messages.SetCompression) -> None:
-        policy = policy_from_json(message.params)  # refused here, not at the first push
+        """Apply the compression policy in `message` to all keys, and record it in `compression`."""
+        policy = policy_from_json(message.params)  # An invalid setting is refused here, not at the first push.
         self._keys.set_policy(policy, message.flush)
         if policy is None:
             self.compression = None
@@ -233,14 +297,25 @@ class Shard:
             self.compression = message.params
 
     def _read_state(self, sender: str, message: messages.ReadState) -> OnTimeout | None:
+        """Try to serve `ReadState`: reply with a chunk's state once the chunk has reached the requested round.
+
+        With `counts_only`, the reply has only the step count, the round count and the key's own optimizer.
+
+        Returns:
+            None if the message is done. If it must wait, a function that builds its timeout error.
+        """
         updates, chunk = self._keys.find(message.key, message.chunk)
+
+        # Complete the rounds that lack only absent workers, so that all chunks are saved at the same round.
         if self.quorum.has_absent_workers() and not message.counts_only:
-            updates.apply_complete_rounds(excuse_absent=True)  # so that all chunks are saved at the same round
+            updates.apply_complete_rounds(excuse_absent=True)
+
         if updates.rounds_until(chunk, message.round) > 0:
             if message.counts_only and (error := updates.why_never(chunk)) is not None:
                 raise error.fresh()
             text = updates.waiting_text(chunk, message.rank, message.round)
             return lambda: OperationTimeoutError(text, key=message.key)
+
         own_optimizer = self.own_optimizer(message.key)
         if message.counts_only:
             state = messages.State(

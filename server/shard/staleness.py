@@ -1,8 +1,9 @@
-"""Bounded staleness of asynchronous keys: which pushes are dropped or scaled, and a count of them. Pure.
+"""Bounded staleness for asynchronous keys: decides which pushes are dropped or scaled, and counts them.
 
-The age of a push is the number of updates made since its worker's last pull. A push older than the key's bound T is
-dropped, or scaled by T / age, as `on_stale` says. Under `block` (stale synchronous parallel: Ho et al. 2013) all pushes
-count fully, but a worker's pull waits while it is over T pushes ahead of the slowest one (`AsyncUpdates.behind`).
+The *age* of a push is the number of updates made since its worker's last pull. A push older than the key's bound T is
+dropped, or scaled by T / age, as `on_stale` says. Under `block` (stale synchronous parallel: Ho et al. 2013), all
+pushes count fully, but a worker's pull waits while it is more than T pushes ahead of the slowest worker
+(`AsyncUpdates.behind`).
 """
 
 from __future__ import annotations
@@ -14,11 +15,14 @@ from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.shared_types import OnStale
 
 MOST = 1024
-"""Pushes that are this many updates old or older are counted together."""
+"""The last bin of the histogram, in updates. Older pushes are counted in it too."""
 
 
 class Staleness:
-    """Decides how much of a push counts, and keeps the histogram."""
+    """Weighs a server's asynchronous pushes by their age, and keeps a histogram of the ages.
+
+    `dropped` and `scaled` count the pushes that exceeded their key's bound.
+    """
 
     def __init__(self) -> None:
         self._counts: Counter[int] = Counter()
@@ -26,9 +30,14 @@ class Staleness:
         self.scaled = 0
 
     def factor(self, stored: StoredKey, chunks: Sequence[StoredChunk], rank: int) -> float:
-        """Return what to multiply a push of `rank` by, 0 to drop it; `chunks` are those that are updated together."""
+        """Return the factor by which to multiply a push of `rank`, or 0 to drop it, and record the push's age.
+
+        The factor is 1 within the key's bound, or if `on_stale` is "block". `chunks` are the chunks that are updated
+        together, and the greatest age among them counts.
+        """
         old = max(chunk.step - chunk.seen.get(rank, chunk.base) for chunk in chunks)
         self._counts[min(max(old, 0), MOST)] += 1
+
         if stored.staleness < 0 or old <= stored.staleness or stored.on_stale == OnStale.BLOCK:
             return 1.0
         if stored.on_stale == OnStale.DROP:
@@ -38,5 +47,5 @@ class Staleness:
         return stored.staleness / old
 
     def histogram(self) -> list[tuple[int, int]]:
-        """Return for each age in updates, ascending, how many pushes were of that age."""
+        """Return the pairs of an age, in updates, and the number of pushes of that age, sorted by age."""
         return sorted(self._counts.items())

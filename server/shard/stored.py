@@ -1,4 +1,4 @@
-"""What a server keeps of its keys: values, optimizer state, open rounds. Pure."""
+"""The data that a server keeps for its keys and chunks: values, optimizer state and open rounds."""
 
 from __future__ import annotations
 
@@ -28,25 +28,37 @@ from kvstore.values.rows import Rows
 JOINT = -1
 """Used in place of a rank for the rounds of a synchronous key, which belong to all workers together."""
 INTEGERS = "biu"
-"""Kinds of dtypes that are sent uncompressed. No optimizer updates them: such a key holds the sum of its last round."""
+"""The NumPy dtype kinds of integer and boolean keys.
+
+Such a key is sent uncompressed. No optimizer updates it, so it holds the sum of its last round.
+"""
 
 
 @dataclass(eq=False)
 class StoredChunk(ABC):
-    """One chunk of a key: a `DenseChunk` or a `RowChunk`. The methods at the end are those in which they differ.
+    """The state of one chunk on a server. `DenseChunk` and `RowChunk` implement the abstract methods.
 
-    `master` (flat, accumulator dtype) is what optimizers see, and `value` (flat, the key's dtype) what is pulled. They
-    are one array unless the key is half precision or an optimizer's values are compressed (`publish`). Both may be on
-    their way to workers, so they are not written once read. `version` changes whenever the value does, and
-    `difference` is how workers come from an earlier version to this one, where that is known. `unsent` is the residual
-    of compressed pulls of sums; it is added to the next sum.
+    `master` has the weights that optimizers see, and `value` the weights that workers pull. They are one array, unless
+    the key is half precision or an optimizer's values are compressed (`publish`). Either may be in flight to workers,
+    so neither is written after it has been read.
 
-    Rounds belong to all workers together (JOINT), single pushes of an asynchronous key to their rank. `done` counts
-    those that were applied. By (rank or JOINT, number), `open` has those that are not applied yet, and `failures` says
-    why some were aborted. `increments` has the sums of pushes of codecs that accumulate.
+    Each round has an *owner*: `JOINT` for a synchronous key, and the worker's rank for a push of an asynchronous key.
 
-    `step` counts the updates that were made, or a trainable key's sums where there is no optimizer. `seen` says how
-    many there were when a rank last pulled, and `base` stands for ranks that have never pulled.
+    Attributes:
+        index: The chunk's number within its key.
+        start: The offset of its first element in the flat key.
+        step: The number of optimizer updates or, for a trainable key without an optimizer, the number of sums.
+        state: The optimizer's state arrays, by name.
+        done: By owner, the number of rounds that have been applied or aborted.
+        open: By owner and round number, the rounds that have not been applied yet.
+        failures: By owner and round number, the errors of recently aborted rounds.
+        increments: By owner, the running sum of the pushes of accumulating codecs.
+        seen: By rank, the value of `step` at the worker's last pull.
+        base: The value that replaces `seen` for ranks that have never pulled.
+        version: A counter that grows whenever the value changes.
+        difference: The encoded change from an earlier version to this one, if it is known.
+        history: The recent differences, for workers that have missed rounds.
+        unsent: The residual of compressed pulls of sums, which is added to the next sum.
     """
 
     key: Key
@@ -54,16 +66,16 @@ class StoredChunk(ABC):
     start: int
     _master: Array
     _value: Array
-    epoch: int = 0  # how many assignments (init, broadcast) it has had
+    epoch: int = 0  # The number of assignments (`init`, `broadcast`) that the chunk has had.
     assigned: int = 0
-    """Sequence number of the assignment that set `epoch`."""
+    """The sequence number of the message whose assignment set `epoch`."""
     step: int = 0
     state: dict[str, Array] | None = None
     done: Counter[int] = field(default_factory=Counter)
     open: dict[tuple[int, int], Aggregate] = field(default_factory=dict)
     failures: dict[tuple[int, int], KVStoreError] = field(default_factory=dict)
     left_out: dict[int, frozenset[int]] = field(default_factory=dict)
-    """By round, the ranks whose push was faulty."""
+    """By round, the ranks whose pushes were left out as faulty."""
     increments: dict[int, Array] = field(default_factory=dict)
     seen: dict[int, int] = field(default_factory=dict)
     base: int = 0
@@ -72,34 +84,42 @@ class StoredChunk(ABC):
     history: History = field(default_factory=History)
     unsent: Array | None = None
     after_round: Callable[[], None] | None = None
-    """Called after each round or push that was applied: a periodic checkpoint waits for one."""
-    _decode: Callable[[], Array] | None = None  # makes the value, if `defer_value` has put that off
-    _private: bool = False  # nobody else has seen `_value`, so it may be written
+    """A callback that runs after each applied round or push. A periodic checkpoint uses it to wait for a round."""
+    _decode: Callable[[], Array] | None = None  # Computes the value, if `defer_value` has postponed that.
+    _private: bool = False  # Whether `_value` has not been handed out, and so may be written in place.
 
     def __post_init__(self) -> None:
-        self.size, self.dtype = self._value.size, self._value.dtype
+        self.size = self._value.size
+        self.dtype = self._value.dtype
         self.lossless = LosslessPulls(self._value.nbytes)
 
     @property
     def value(self) -> Array:
+        """The flat value that workers pull, in the key's dtype. Reading it decodes a deferred value.
+
+        It also marks the array as handed out, so that the next update works on a copy.
+        """
         self._decode_deferred()
         self._private = False
         return self._value
 
     def value_to_change(self) -> Array:
-        """Return the value as an array to write to and pass to `advance`: a copy, if it has been handed out."""
+        """Return a writable array of the value, to modify and pass to `advance`. It is a copy if it was handed out."""
         return self._value if self._private else self.value.copy()
 
     def advance(self, master: Array, value: Array, difference: Difference) -> None:
+        """Set the next version like `set_value`, and mark `value` as private, so that it can be updated in place."""
         self.set_value(master, value, difference)
         self._private = True
 
     @property
     def master(self) -> Array:
+        """The flat weights that optimizers see, in the accumulator's dtype. Reading them decodes a deferred value."""
         self._decode_deferred()
         return self._master
 
     def _decode_deferred(self) -> None:
+        """Compute the value and the master weights, if `defer_value` has postponed that."""
         if self._decode is not None:
             self._value = self._decode()
             self._master = self._value.astype(accumulator(self.dtype), copy=False)
@@ -107,16 +127,16 @@ class StoredChunk(ABC):
 
     @property
     def round(self) -> int:
-        """How many rounds of all workers are applied."""
+        """The number of joint rounds that have been applied or aborted."""
         return self.done[JOINT]
 
     @property
     def span(self) -> slice:
-        """Where its elements are in the flat key."""
+        """The slice of the flat key that this chunk covers."""
         return slice(self.start, self.start + self.size)
 
     def start_counting(self, step: int) -> None:
-        """Continue counting updates from `step`, as if no worker had pulled yet."""
+        """Set the update count to `step`, and treat all workers as if they had last pulled at that step."""
         self.step = step
         self.base = step
         self.seen.clear()
@@ -128,7 +148,14 @@ class StoredChunk(ABC):
         difference: Difference | None = None,
         unsent: Array | None = None,
     ) -> None:
-        """Replace the value, by the master in the key's dtype unless another is given, and how workers come to it."""
+        """Replace the chunk's master weights and value, and increment `version`.
+
+        Args:
+            master: The new master weights.
+            value: The new value for workers. By default, `master` in the key's dtype.
+            difference: The encoded change that leads workers to this value, if there is one.
+            unsent: The residual to add to the next sum.
+        """
         self._master = master
         self._decode = None
         self._private = False
@@ -138,22 +165,26 @@ class StoredChunk(ABC):
         self.unsent = unsent
 
     def defer_value(self, difference: Difference, decode: Callable[[], Array]) -> None:
-        """Replace the value by a whole encoded one. Workers get the payload, so it is decoded only if it is read."""
+        """Replace the value with the encoding of a whole value, which `decode` decodes only when it is read.
+
+        Workers are sent the payload in `difference`, so they do not need the decoded value.
+        """
         self.set_value(np.empty(0, self.dtype), None, difference)
         self._decode = decode
 
     def reset_optimizer(self) -> None:
+        """Drop the optimizer state, and restart the update count at 0."""
         self.state = None
         self.start_counting(0)
 
     def forget_worker(self, rank: int) -> None:
-        """Drop what is kept for the process that had this rank, so that it is not attributed to a replacement."""
+        """Drop the pull state of the process that had `rank`, so that it is not attributed to a replacement."""
         self.history.forget(rank)
         self.lossless.forget_worker(rank, max([self.round, *(number for _, number in self.open)]))
 
     @abstractmethod
     def new_round(self, new_array: NewArray) -> Aggregate:
-        """Return a round without pushes."""
+        """Return an empty aggregate for one round of this chunk. `new_array` allocates its sum."""
 
     @abstractmethod
     def add_push(
@@ -162,58 +193,76 @@ class StoredChunk(ABC):
         """Validate a push, and add it to the `rounds` of the chunks that it covers: this one, or all of the key.
 
         Raises:
-            PayloadError, ProtocolError, UnknownNameError: nothing was added.
+            PayloadError, ProtocolError, UnknownNameError: The push is invalid. Nothing was added.
         """
 
     @abstractmethod
     def store_sum(self, stored: StoredKey, total: Array) -> None:
-        """Make the sum of the next joint round the value."""
+        """Set the chunk's value to `total`, the sum of the next joint round, for a key without an optimizer."""
 
     @abstractmethod
     def optimize(
         self, stored: StoredKey, chunks: Sequence[StoredChunk], rule: Optimizer[Any], total: Array, owner: int
     ) -> None:
-        """Update `chunks`, which begin with this one, by the sum of the next round of `owner`, a rank or JOINT.
+        """Update `chunks`, the first of which is this one, with the optimizer `rule` and the gradient `total`.
 
-        Raises what the rule raises; the value is then unchanged.
+        `total` is the sum of the next round of `owner`, a rank or `JOINT`. If the optimizer raises an exception, the
+        value is unchanged.
         """
 
     @abstractmethod
     def drop_push(self, rank: int) -> None:
-        """Take note that the next asynchronous push of `rank` is too stale to be applied."""
+        """Record that the next asynchronous push of `rank` is dropped, because it is too stale."""
 
     @abstractmethod
     def answer(
         self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None, rank: int = 0
     ) -> list[tuple[ValueEntry, Frame]]:
-        """Return the answer to a pull of `rank`, in one or more pieces. `ids` are the row numbers that came with it.
+        """Return the answer to a pull of this chunk, as one or more pairs of an entry and a frame.
 
-        `pusher` is the rank whose push of the round the receiver still holds. Raises ProtocolError or PayloadError.
+        Args:
+            asked: The pull's entry for this chunk.
+            ids: The encoded row ids that came with the pull, if any.
+            owner: The owner of the pulling worker's rounds.
+            pusher: The rank whose push of the round the worker still holds, or None.
+            rank: The pulling worker.
+
+        Raises:
+            ProtocolError, PayloadError: The request is invalid for this chunk.
         """
 
     @abstractmethod
     def read_state(self, sender: str, message: ReadState, own_optimizer: str | None) -> Send:
-        """Return the answer to `ReadState`."""
+        """Return the reply to `ReadState`, with this chunk's state for a checkpoint.
+
+        `own_optimizer` is the JSON specification of a row-sparse key's own optimizer, if it has one.
+        """
 
     @abstractmethod
     def write_state(
         self, message: WriteState, frames: Sequence[Frame], stored: StoredKey, optimizer: Optimizer[Any] | None
     ) -> None:
-        """Restore the chunk. Raises CheckpointError before anything changes."""
+        """Restore the chunk from a checkpoint's `WriteState`.
+
+        Invalid data raises `CheckpointError` before any change.
+        """
 
 
 @dataclass(eq=False, slots=True)
 class StoredKey:
-    """A key and the chunks of it that lie here.
+    """One key on a server: its settings, the chunks of it that are stored here, and its traffic statistics.
 
-    `staleness` is the bound of an asynchronous key, -1 for none, and `on_stale` what happens beyond it.
-    `pull_codec` encodes its values for workers, None for raw.
-    `earlier` is added to this job's round numbers to get those of the whole training, after a checkpoint was loaded.
-    With `extrapolated`, a sum that lacks some workers is scaled up as if all had pushed.
-    A key that is not `trainable` holds the sum of its last round: no optimizer or codec applies to it.
-
-    With `on_one_server` all chunks lie here, and an optimizer updates them together. `state` then holds its arrays of
-    the whole key.
+    Attributes:
+        elements: The number of elements of the whole key.
+        on_one_server: Whether all chunks are on this server, where an optimizer updates them together.
+        staleness: The staleness bound of an asynchronous key, or -1 for none.
+        on_stale: The treatment of pushes beyond that bound.
+        extrapolated: Whether a sum that lacks some workers is scaled up as if all had pushed.
+        trainable: If False, the key holds the sum of its last round, and no optimizer or codec applies to it.
+        state: With `on_one_server`, the optimizer's state arrays for the whole key.
+        raw_bytes: The size that the received pushes would have had uncompressed.
+        pull_codec: The codec that encodes values for workers, or None to send them uncompressed.
+        earlier: After a checkpoint was loaded, the offset from this job's round numbers to those of the whole training.
     """
 
     key: Key
@@ -231,7 +280,7 @@ class StoredKey:
     state: dict[str, Array] | None = None
     chunks: dict[int, StoredChunk] = field(default_factory=dict)
     latest_epoch: int = 0
-    """The latest assignment of any of its chunks."""
+    """The epoch of the latest assignment to any of the key's chunks."""
     raw_bytes: int = 0
     received_bytes: int = 0
     pulled_bytes: int = 0
@@ -243,12 +292,15 @@ class StoredKey:
 
     @property
     def complete(self) -> bool:
-        """Whether all elements of the key lie here."""
+        """Whether all elements of the key are stored on this server."""
         return sum(chunk.size for chunk in self.chunks.values()) == self.elements
 
     @property
     def latest_round(self) -> int:
-        """The latest round that a chunk here has seen; of an asynchronous key, pushes of the worker that has most."""
+        """The highest round that any chunk here has finished.
+
+        For an asynchronous key, the most pushes by one worker.
+        """
         return max((max(chunk.done.values(), default=0) for chunk in self.chunks.values()), default=0)
 
     @property
@@ -257,12 +309,13 @@ class StoredKey:
         return any(chunk.size < self.elements for chunk in self.chunks.values())
 
     def count_push(self, codec: Codec, payload: Payload, context: Context) -> None:
-        """Count a push: what it would take raw, what arrived, and how many elements are in it."""
+        """Add a push to the statistics: its uncompressed size, its received size, and the share of elements sent."""
         self.raw_bytes += context.n * self.dtype.itemsize
         self.received_bytes += payload.nbytes
         self.sent.count(codec, payload, context)
 
     def count_rows(self, rows: Rows, frame: Frame, round: int) -> None:
+        """Add a row-sparse push to the statistics. Its frame counts as both its uncompressed and its received size."""
         self.raw_bytes += frame_bytes(frame)
         self.received_bytes += frame_bytes(frame)
         self.sent.count_raw(rows.values.size, round)
@@ -271,7 +324,7 @@ class StoredKey:
         self.pulled_bytes += frame_bytes(frame)
 
     def status(self) -> dict[str, Number]:
-        """Return the numbers that `kvstore-server status` has of this key. `rounds` are those of its slowest chunk."""
+        """Return this key's figures for the `status` command. `rounds` is the round count of its slowest chunk."""
         return {
             "chunks": len(self.chunks),
             "elements": sum(chunk.size for chunk in self.chunks.values()),
@@ -284,7 +337,7 @@ class StoredKey:
 
 
 def new_key(entry: KeyEntry) -> StoredKey:
-    """Return the key that an assignment creates or redefines, without any chunk yet."""
+    """Create a `StoredKey` without chunks from an assignment's or a definition's `entry`."""
     return StoredKey(
         key=entry.key,
         shape=entry.shape,

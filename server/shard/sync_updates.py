@@ -1,4 +1,4 @@
-"""The rounds of a synchronous key. Each sums one push of every worker that `quorum.py` awaits. Pure."""
+"""Applies the rounds of a synchronous key. Each round sums one push from every worker that `quorum.py` awaits."""
 
 from __future__ import annotations
 
@@ -30,20 +30,29 @@ log = logging.getLogger("kvstore.server")
 
 
 class SyncUpdates(Updates):
-    """The value is the sum of the last round, or what the optimizer makes of the old value and that sum."""
+    """The update logic of one synchronous key, whose rounds combine one push from every worker.
+
+    The new value is the round's sum or, with an optimizer, the result of applying that sum to the old value.
+    """
 
     def __init__(self, *args: Any, memory: SpareMemory | None = None, **kwargs: Any) -> None:
-        """`memory` limits what is kept for lossless pulls. The other arguments are those of `Updates`."""
+        """Take the arguments of `Updates`, and `memory`, the budget for lossless pulls (by default unlimited)."""
         super().__init__(*args, **kwargs)
         self._memory = memory or SpareMemory.unlimited()
         self._saved_only: dict[int, tuple[int, KVStoreError]] = {}
-        """By chunk, the first round that was completed only for a checkpoint, and the error that its pulls get."""
+        """By chunk index, the first round that was completed only for a checkpoint, and the error that its pulls get.
+        """
         self._has_warned_of_rounding = False
 
     def owner(self, rank: int) -> int:
+        """Return `JOINT` for every rank, since all workers share the rounds."""
         return JOINT
 
     def _open_round(self, chunk: StoredChunk, owner: int, number: int) -> Aggregate:
+        """Return the aggregate of a round, creating it if needed. A new one keeps its payloads for lossless pulls.
+
+        It does so only if workers want such pulls and the key supports them.
+        """
         if (open_round := chunk.open.get((owner, number))) is None:
             open_round = super()._open_round(chunk, owner, number)
             if chunk.lossless.is_wanted and self._has_lossless_pulls(self._rule()):
@@ -51,6 +60,10 @@ class SyncUpdates(Updates):
         return open_round
 
     def _admit(self, rounds: Iterable[Aggregate], rank: int, entry: PushEntry) -> None:
+        """Prepare `rounds` for a push: widen the sum of an averaged integer key, and record the push's magnitude.
+
+        This never refuses a push.
+        """
         if self.stored.average and self.stored.dtype.kind in INTEGERS:
             for open_round in rounds:
                 open_round.widen()
@@ -59,17 +72,20 @@ class SyncUpdates(Updates):
                 open_round.add_magnitude(rank, entry.magnitude, self._quorum.num_workers)
 
     def _note_refusal(self, open_round: Aggregate, rank: int, entry: PushEntry, error: KVStoreError) -> None:
+        """Record a refused push. A non-finite pseudo-gradient may only be left out, but any other refusal aborts."""
         if entry.magnitude is not None and not entry.magnitude.finite:
             open_round.add_non_finite(rank, error, self._quorum.num_workers)
         else:
             super()._note_refusal(open_round, rank, entry, error)
 
     def _is_complete(self, chunk: StoredChunk, owner: int) -> bool:
+        """Return whether the chunk's next joint round awaits no worker."""
         number = chunk.done[JOINT] + 1
         open_round = chunk.open.get((JOINT, number))
         return self._quorum.is_complete(self.stored.key, number, open_round)
 
     def _awaited(self, chunk: StoredChunk) -> list[int]:
+        """Return the ranks whose pushes the chunk's next round still waits for."""
         number = chunk.done[JOINT] + 1
         open_round = chunk.open.get((JOINT, number))
         if open_round is None:
@@ -81,15 +97,21 @@ class SyncUpdates(Updates):
         return sorted({rank for part in self._updated_with(chunk) for rank in self._awaited(part)})
 
     def _rule(self) -> Optimizer[Any] | None:
+        """Return the key's optimizer, or None if there is none, or if the key is an integer key or not trainable."""
         if self.stored.dtype.kind in INTEGERS or not self.stored.trainable:
             return None
         return self._optimizers.of(self.stored)
 
     def _total(self, chunk: StoredChunk, complete: Aggregate) -> Array:
+        """Sum a complete round, prepare its lossless pulls if they are wanted, and return the scaled sum.
+
+        `_scaled` describes the scaling. The round's kept payloads are released.
+        """
         rule = self._rule()
         grid = complete.grid() if chunk.lossless.is_wanted else None
         earlier_increments = complete.increments
         total = complete.finish(writable=rule is not None or self.stored.average)
+
         if chunk.lossless.is_wanted:
             self._prepare_lossless(chunk, complete, total, grid, complete.forwardable(), earlier_increments)
         complete.kept = None
@@ -98,14 +120,21 @@ class SyncUpdates(Updates):
     def apply_sum(
         self, chunk: StoredChunk, complete: Aggregate, total: Array, grid: Grid | None, pushed: Pushed | None
     ) -> None:
-        """Apply the next round of a chunk of a bucket.
+        """Apply and finish the next round of a chunk whose pushes have been summed as part of a bucket.
 
-        `total` is its part of the sum of `complete`. `grid` and `pushed` are for lossless pulls.
+        Args:
+            chunk: The only chunk of the key.
+            complete: The round's ranks and update terms. All keys of the bucket share this object.
+            total: This chunk's part of the bucket's sum, not scaled yet.
+            grid: For lossless pulls, the grid on which the sum lies, or None.
+            pushed: For lossless pulls, this key's payloads by rank, or None.
         """
         stored = self.stored
         rule = self._rule()
+
+        # Fast path for a plain sum: the result is the same as below, in a third of the time.
         if rule is None and not (chunk.lossless.is_wanted or stored.average or stored.extrapolated):
-            publish(stored, chunk, total, is_sum=True)  # as below, in a third of the time
+            publish(stored, chunk, total, is_sum=True)
             chunk.step += stored.trainable
             finish_round(chunk, JOINT, None)
             return
@@ -117,7 +146,10 @@ class SyncUpdates(Updates):
         finish_round(chunk, JOINT, self._update([chunk], self._scaled(total, complete, rule), JOINT))
 
     def _has_lossless_pulls(self, rule: Optimizer[Any] | None) -> bool:
-        """Return whether a worker can compute this key's value from the gradient of a round."""
+        """Return whether a worker could compute this key's value from a round's gradient, under the optimizer `rule`.
+
+        The key must be dense, floating-point and without a pull codec, and any optimizer must be replayable.
+        """
         stored = self.stored
         if stored.pull_codec is not None or stored.row_sparse or stored.dtype.kind in INTEGERS:
             return False
@@ -132,7 +164,18 @@ class SyncUpdates(Updates):
         pushed: Pushed | None,
         earlier_increments: Array | None,
     ) -> None:
-        """Give a `complete` round the recipe for lossless pulls. `total` is its sum, which is not rescaled yet."""
+        """Build `complete.recipe` with the exact forms of the round's gradient, and encode those that workers need.
+
+        The round is only counted if the chunk is empty, or if the key does not support lossless pulls.
+
+        Args:
+            chunk: The chunk whose next round is complete.
+            complete: That round.
+            total: Its sum, not scaled yet.
+            grid: The grid on which the sum lies, or None.
+            pushed: The payloads that make up the sum, or None if they were not kept.
+            earlier_increments: The running sum of increments before this round.
+        """
         rule = self._rule()
         chunk.lossless.note_round()
         if not (chunk.size and self._has_lossless_pulls(rule)):
@@ -159,16 +202,24 @@ class SyncUpdates(Updates):
         chunk.lossless.begin_recipe(complete.recipe, earlier_increments)
 
     def _scale(self, complete: Aggregate) -> tuple[int, float]:
-        """Return the divisor that turns a round's sum into a mean, and the factor that makes up for missing workers."""
-        gradients = max(complete.gradients, 1)  # without any, the total is zero
+        """Return the divisor that turns a round's sum into a mean, and the factor that makes up for missing workers.
+
+        The divisor is 1 unless the key is averaged. The factor is 1 unless the key is `extrapolated` and not averaged.
+        """
+        gradients = max(complete.gradients, 1)  # Without any gradient, the sum is zero.
         if self.stored.average:
             return gradients, 1.0
         return 1, self._quorum.num_workers / gradients if self.stored.extrapolated else 1.0
 
     def _scaled(self, total: Array, complete: Aggregate, rule: Optimizer[Any] | None) -> Array:
-        """Turn a round's sum into a mean, or make up for missing workers, where that is asked for; perhaps in place."""
+        """Return a round's sum as a mean, or scaled up for missing workers, if the key or optimizer asks for that.
+
+        An optimizer with `mean` divides each element by the number of workers that sent it. `total` may be changed in
+        place.
+        """
         if rule is not None and rule.mean:
             return _divided(total, complete.senders())
+
         divisor, factor = self._scale(complete)
         if self.stored.average and self.stored.dtype.kind in INTEGERS:
             return self._mean_of_integers(total, divisor)
@@ -176,13 +227,15 @@ class SyncUpdates(Updates):
         return scaled
 
     def _mean_of_integers(self, total: Array, count: int) -> Array:
-        """Return total / count in the key's dtype: rounded down, or a logical or for booleans. Warn if that differs.
+        """Return `total / count` in the key's dtype: rounded down, or as a logical OR for booleans.
 
-        It is no error, because counters such as BatchNorm's are averaged along with a model, and may be rounded.
+        The first inexact result logs a warning. It is not an error, because counters such as BatchNorm's are averaged
+        along with a model, and may be rounded.
         """
         stored = self.stored
         is_bool = stored.dtype.kind == "b"
         mean, remainder = np.divmod(total.astype(widest_integer(stored.dtype), copy=False), count)
+
         if not self._has_warned_of_rounding and remainder.any():
             self._has_warned_of_rounding = True
             log.warning(
@@ -193,33 +246,47 @@ class SyncUpdates(Updates):
                 count,
                 "it is true where any worker's value is" if is_bool else "the mean is rounded down",
             )
+
         result: Array = (total if is_bool else mean).astype(stored.dtype, copy=False)
         return result
 
     def _update(self, chunks: list[StoredChunk], total: Array, owner: int) -> KVStoreError | None:
+        """Apply the optimizer to the sum `total`, or store the sum as the value if the key has no optimizer.
+
+        Returns:
+            None, or a `ServerError` if the optimizer failed or memory ran out.
+        """
         rule = self._rule()
         if rule is not None:
             return self._optimize(chunks, rule, total, JOINT)
+
         try:
             chunks[0].store_sum(self.stored, total)
-        except MemoryError as error:  # the round must still end, or its pulls would wait until they time out
+        except MemoryError as error:  # The round must still end, or its pulls would wait until they time out.
             text = f"a server does not have the memory for the sum of key {self.stored.key!r} ({error})"
             return ServerError(f"{text}: use more servers", key=self.stored.key)
         return None
 
     def can_answer(self, chunk: StoredChunk, rank: int, number: int) -> bool:
+        """Return whether the chunk has finished round `number`.
+
+        Raises the error of a missing worker if the round can never complete, or was completed only for a checkpoint.
+        """
         if chunk.index in self._saved_only:
             first, cause = self._saved_only[chunk.index]
             if number >= first:
                 raise cause.fresh()
+
         if chunk.done[JOINT] >= number:
             return True
+
         error = self.why_never(chunk)
         if error is not None:
             raise error.fresh()
         return False
 
     def waiting_text(self, chunk: StoredChunk, rank: int, number: int) -> str:
+        """Explain, for a timeout error, which workers' pushes the next round lacks, and which of those are lost."""
         ranks = []
         for missing in self.missing(chunk):
             if self._quorum.roster.worker(missing).gone is None:
@@ -229,19 +296,27 @@ class SyncUpdates(Updates):
         return f"round {chunk.round + 1} is missing the push of worker {', '.join(ranks)}"
 
     def restart_at(self, chunk: StoredChunk, number: int) -> None:
+        """Set the round count of a newly assigned chunk to `number`, and forget any error kept for a checkpoint."""
         chunk.done = Counter({JOINT: number})
         self._saved_only.pop(chunk.index, None)
 
     def declare(self, rank: int, number: int, enters: bool) -> int:
+        """Return the round after which a declaring worker continues: `number` or the key's latest, if that is higher."""
         return max(number, self.stored.latest_round)
 
     def rounds_until(self, chunk: StoredChunk, number: int) -> int:
+        """Return how many more rounds the chunk must apply to reach round `number`. It is negative if it is past it."""
         return number - chunk.done[JOINT]
 
     def why_never(self, chunk: StoredChunk) -> KVStoreError | None:
+        """Return a `PeerLostError` or `PeerLeftError` if the next round awaits a worker that is gone for good.
+
+        Return None if the round can still complete.
+        """
         gone_for_good = self._quorum.gone_for_good()
         if not gone_for_good:
             return None
+
         for part in self._updated_with(chunk):
             for rank in self._awaited(part):
                 if rank in gone_for_good:
@@ -249,6 +324,11 @@ class SyncUpdates(Updates):
         return None
 
     def apply_complete_rounds(self, excuse_absent: bool = False) -> None:
+        """Apply the rounds of all chunks that have become complete because fewer workers are awaited.
+
+        With `excuse_absent`, which is for a checkpoint, a round also completes if it lacks only workers that are out of
+        the rounds.
+        """
         if excuse_absent:
             self._keep_failing()
         for chunk in self.stored.chunks.values():
@@ -258,22 +338,33 @@ class SyncUpdates(Updates):
             self._advance(chunk, JOINT)
 
     def _keep_failing(self) -> None:
-        """Let a worker that pulls after the checkpoint get the error of those that pulled before, not a partial sum."""
+        """Record the error of each chunk whose next round cannot complete, before a checkpoint completes it anyway.
+
+        A worker that pulls after the checkpoint then gets the same error as those that pulled before, and not a partial
+        sum.
+        """
         for chunk in self.stored.chunks.values():
             if chunk.index not in self._saved_only and (error := self.why_never(chunk)) is not None:
                 self._saved_only[chunk.index] = chunk.done[JOINT] + 1, error
 
 
 def _divided(total: Array, count: int | Array) -> Array:
+    """Divide `total` in place by `count`, a number or an array with one count per element, and return it."""
     np.divide(total, total.dtype.type(count), out=total)
     return total
 
 
 def _gone_error(stored: StoredKey, chunk: StoredChunk, gone: Gone) -> KVStoreError:
+    """Build the error that says that the chunk's next round cannot complete, because the worker `gone` is gone.
+
+    It is a `PeerLostError` if the worker was lost or failed, and a `PeerLeftError` if it left. It names the worker's
+    last round.
+    """
     pushed = [number for (_, number), open_round in chunk.open.items() if gone.rank in open_round.ranks]
     rounds = max([chunk.round, *pushed])
     after = f"after round {rounds} of key {stored.key!r}"
     lacking = f"round {chunk.round + 1} cannot complete"
+
     if gone.lost:
         how = "failed (see its error)" if gone.has_failed else f"was lost (last heartbeat {gone.age:.1f} s earlier)"
         return PeerLostError(

@@ -1,6 +1,7 @@
-"""Requests that a server cannot answer yet, and their deadlines. Pure.
+"""Keeps the requests that a server cannot answer yet, with their deadlines, and collects the server's replies.
 
-A function that returns `OnTimeout | None` is one attempt at a request. None means that the request is answered.
+A function that returns `OnTimeout | None` is one *attempt* to serve a request. None means that the request has been
+answered.
 """
 
 from __future__ import annotations
@@ -17,13 +18,19 @@ from kvstore.runtime.state_machine import Action, Send
 from kvstore.shared_types import Failure, Frame, PatientRequest
 
 OnTimeout: TypeAlias = Callable[[], KVStoreError]
-"""Makes the error for a request that times out, which says what it was waiting for."""
+"""A function that builds the error for a request that times out, saying what the request was waiting for."""
 _JOB = "job"
-"""The subject of the requests that do not wait for one chunk."""
+"""The subject of the requests that wait for a change in the job, and not for one chunk."""
 
 
 class Waiter(msgspec.Struct, eq=False):
-    """A request. `attempt` answers it and returns None, returns an `OnTimeout` if it must wait, or raises."""
+    """One pending request, with its deadline and the function that tries to serve it.
+
+    Attributes:
+        attempt: Answers the request and returns None, returns an `OnTimeout` if it must wait, or raises its error.
+        entry: The chunk that a pull asks for.
+        on_timeout: The result of the latest attempt. While it is None, the request never expires.
+    """
 
     sender: str
     sequence: int
@@ -32,26 +39,26 @@ class Waiter(msgspec.Struct, eq=False):
     entry: ChunkEntry | None = None
     on_timeout: OnTimeout | None = None
     timeout: float = 0.0
-    """Seconds that it may wait after the latest progress of a transfer, or notice that a worker is busy."""
+    """How many seconds the request may wait after the latest progress of a transfer, or notice of a busy worker."""
     extended: float = 0.0
-    """Seconds by which these have moved its deadline."""
+    """The total number of seconds by which such notices have postponed the deadline."""
     rank: int | None = None
-    """The worker that pulls, until `Waiting.take_late_pulls` has returned the request."""
+    """The rank of the pulling worker. `Waiting.take_late_pulls` clears it, so that it reports each pull once."""
 
     def timed_out(self, error: KVStoreError) -> KVStoreError:
-        """Complete the text of an `OnTimeout`."""
+        """Return `error` as an `OperationTimeoutError` that also names the timeout setting, and any extended wait."""
         total = f"; in all it waited {self.timeout + self.extended:.0f} s" if self.extended else ""
         return OperationTimeoutError(f"{error.text}{total} (KVSTORE_TIMEOUT sets the limit)", **error.facts)
 
 
 class Waiting:
-    """All requests that wait, by the subject that may end their wait: a chunk or the job."""
+    """A server's pending requests, grouped by the *subject* whose change may end their wait: a chunk or the job."""
 
     def __init__(self, out: Outbox) -> None:
         self._out = out
         self._by_subject: dict[object, dict[object, Waiter]] = {}
         self.job_changed = False
-        """Set after a change that may end the wait of a request for the job."""
+        """Set this after a change that may end the wait of a request whose subject is the job."""
 
     @property
     def is_empty(self) -> bool:
@@ -59,34 +66,41 @@ class Waiting:
 
     @property
     def has_job_requests(self) -> bool:
+        """Whether any request waits for a change in the job, and not for one chunk."""
         return _JOB in self._by_subject
 
     def serve_for_job(
         self, sender: str, message: PatientRequest | ReadState, now: float, attempt: Callable[[], OnTimeout | None]
     ) -> None:
-        """Answer a request now, or keep it until the job changes."""
+        """Try `attempt` now. If the request must wait, keep it until the job changes or `message.timeout` passes."""
         self.serve(_JOB, Waiter(sender, message.sequence, now + message.timeout, attempt, timeout=message.timeout))
 
     def retry_for_job(self) -> None:
-        """Retry such requests if the job has changed. One that is answered may change it again."""
+        """Retry the requests that wait for the job, for as long as `job_changed` is set.
+
+        A request that is answered may change the job again.
+        """
         while self.job_changed:
             self.job_changed = False
             self.retry(_JOB)
 
     def serve(self, subject: object, waiter: Waiter) -> None:
-        """Answer a request now, or keep it."""
+        """Try to answer a request now, and keep it under `subject` if it must wait."""
         if not self._is_answered(waiter):
             self.keep(subject, waiter)
 
     def keep(self, subject: object, waiter: Waiter) -> None:
-        """Let a request wait. If the same one already does (it was sent again), that is replaced."""
+        """Add a request to the end of the queue of `subject`.
+
+        A request that is sent again replaces its earlier copy.
+        """
         waiters = self._by_subject.setdefault(subject, {})
         same = waiter.sender, waiter.sequence, waiter.entry
         waiters.pop(same, None)
         waiters[same] = waiter
 
     def retry(self, subject: object) -> None:
-        """Let the requests that wait for a subject try again, in order of arrival."""
+        """Retry the requests that wait for `subject`, in order of arrival, and keep those that must still wait."""
         if not (waiters := self._by_subject.pop(subject, None)):
             return
         left = {same: waiter for same, waiter in waiters.items() if not self._is_answered(waiter)}
@@ -94,20 +108,21 @@ class Waiting:
             self._by_subject[subject] = left | self._by_subject.get(subject, {})
 
     def retry_all(self) -> None:
-        """Let all requests try again, because the job has changed."""
+        """Retry all waiting requests, whatever their subject."""
         for subject in list(self._by_subject):
             self.retry(subject)
 
     def extend(self, now: float) -> list[str]:
-        """Give all requests their timeouts again; return their senders."""
+        """Restart the timeout of every waiting request at `now`, and return the addresses of their senders."""
         waiters = [waiter for waiters in self._by_subject.values() for waiter in waiters.values()]
         for waiter in waiters:
             more = max(now + waiter.timeout - waiter.deadline, 0.0)
-            waiter.deadline, waiter.extended = waiter.deadline + more, waiter.extended + more
+            waiter.deadline = waiter.deadline + more
+            waiter.extended = waiter.extended + more
         return sorted({waiter.sender for waiter in waiters})
 
     def take_late_pulls(self, now: float) -> list[tuple[int, ChunkEntry]]:
-        """Return the rank and the entry of each pull that has used up half of its time since the last call."""
+        """Return the rank and the entry of each pull that has used up half of its timeout. Each is returned once."""
         late = []
         for waiters in self._by_subject.values():
             for waiter in waiters.values():
@@ -117,6 +132,7 @@ class Waiting:
         return late
 
     def expire(self, now: float) -> None:
+        """Remove the requests whose deadline has passed, and send each sender its timeout error."""
         for subject, waiters in list(self._by_subject.items()):
             for same, waiter in list(waiters.items()):
                 if waiter.deadline <= now and waiter.on_timeout is not None:
@@ -128,6 +144,7 @@ class Waiting:
                 del self._by_subject[subject]
 
     def _is_answered(self, waiter: Waiter) -> bool:
+        """Attempt to serve a request, and return whether it is done. A `KVStoreError` is sent as its answer."""
         try:
             waiter.on_timeout = waiter.attempt()
         except KVStoreError as error:
@@ -137,7 +154,10 @@ class Waiting:
 
 
 class Outbox:
-    """Collects what one step wants sent; values to one receiver share messages of up to `message_bytes`."""
+    """Collects the messages that a shard sends in one step.
+
+    Values for the same receiver are batched into messages of up to `message_bytes`.
+    """
 
     def __init__(self, message_bytes: int) -> None:
         self._message_bytes = message_bytes
@@ -148,21 +168,25 @@ class Outbox:
         self._actions.append(action)
 
     def value(self, to: str, entry: ValueEntry, frame: Frame) -> None:
+        """Queue one answer to a pull, which `take` batches into a `Values` message for the address `to`."""
         self._values.append((to, entry, frame))
 
     def done(self, to: str, sequence: int) -> None:
+        """Queue an `Ack` of the request `sequence`."""
         self._actions.append(Send(to, Ack(sequences=[sequence])))
 
     def failed(self, to: str, sequence: int, error: KVStoreError, entry: ChunkEntry | None = None) -> None:
+        """Queue a `Failed` reply with `error` for the request `sequence`, or only for its chunk `entry`."""
         entries = [] if entry is None else [entry]
         self._actions.append(Send(to, Failed(failure=Failure.of(error), sequence=sequence, entries=entries)))
 
     def take(self) -> list[Action]:
-        """Return everything that was collected, and start empty."""
+        """Return all queued messages, with the batched `Values` last, and empty the outbox."""
         actions = self._actions
         if self._values:
             for to, entries, frames in batched(self._values, self._message_bytes):
                 actions.append(Send(to, Values(entries=entries), frames))
+
         self._actions = []
         self._values = []
         return actions

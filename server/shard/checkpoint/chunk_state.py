@@ -1,6 +1,6 @@
-"""Reads a chunk's state for `save`, and restores it for `load`. `kvstore/values/state` names the arrays. Pure.
+"""Reads a chunk's state for `save`, and restores it for `load`. `kvstore/values/state` names the arrays.
 
-Of optimizer state, a message can set only the arrays that the installed optimizer creates itself.
+A message can set only those arrays of optimizer state that the installed optimizer itself creates.
 """
 
 from __future__ import annotations
@@ -18,11 +18,16 @@ from kvstore.shared_types import Frame
 from kvstore.values.dtypes import accumulator, as_bytes_view, is_float
 from kvstore.values.state import MASTER, OPTIMIZER, SERVER_INCREMENTS, UNSENT, VALUE, Arrays, below, from_frames
 
-_INCREMENTS = re.compile(re.escape(SERVER_INCREMENTS) + "(-1|[0-9]{1,7})")  # ends in a rank, or -1 for JOINT
+# The name ends in a rank, or in -1 for JOINT.
+_INCREMENTS = re.compile(re.escape(SERVER_INCREMENTS) + "(-1|[0-9]{1,7})")
 
 
 def held_arrays(chunk: StoredChunk) -> Arrays:
-    """Return everything that is held of a chunk. The optimizer's arrays are copied: they change in place."""
+    """Return a chunk's arrays by name: its value, master weights, residual, increments and optimizer state.
+
+    The master weights are omitted if they are the value. Only the optimizer's arrays are copied, because they change in
+    place.
+    """
     arrays: Arrays = {VALUE: chunk.value}
     if chunk.master is not chunk.value:
         arrays[MASTER] = chunk.master
@@ -33,9 +38,14 @@ def held_arrays(chunk: StoredChunk) -> Arrays:
 
 
 def read_state(sender: str, message: ReadState, chunk: StoredChunk) -> Send:
+    """Build the `State` reply to `ReadState`, with the chunk's step and round counts and one frame per array.
+
+    Unless the message asks for `values`, only the optimizer's arrays are sent.
+    """
     arrays = held_arrays(chunk)
     if not message.values:
         arrays = {name: array for name, array in arrays.items() if name.startswith(OPTIMIZER)}
+
     state = State(
         sequence=message.sequence,
         key=message.key,
@@ -55,17 +65,20 @@ def write_state(
     chunk: StoredChunk,
     optimizer: Optimizer[Any] | None,
 ) -> None:
-    """Restore a chunk from the message's arrays (see `StoredChunk`). If none is the optimizer's, its state is reset. A
-    message without a `step` sets only the value.
+    """Restore a chunk's value, optimizer state and step count from the arrays of a `WriteState` message.
+
+    If none of the arrays belongs to the optimizer, its state is reset. A message without a `step` sets only the value.
+    `StoredChunk` describes the arrays.
 
     Raises:
-        CheckpointError: names, sizes or dtypes do not fit the key or the optimizer; nothing is changed.
+        CheckpointError: The names, sizes or dtypes do not fit the key or the optimizer. Nothing is changed.
     """
     received = from_frames(message.key, message.names, message.dtypes, frames)
     arrays = {name: array.copy() for name, array in received.items()}
     state = below(OPTIMIZER, arrays)
     fresh = _fresh_state(stored, chunk, optimizer, message) if state else {}
     _check(message, arrays, chunk, fresh)
+
     value = arrays.get(VALUE)
     if value is not None:
         master = arrays.get(MASTER, value.astype(accumulator(value.dtype), copy=False))
@@ -74,22 +87,30 @@ def write_state(
             return
         chunk.set_value(master, value, unsent=arrays.get(UNSENT))
         chunk.increments = {int(rank): array for rank, array in below(SERVER_INCREMENTS, arrays).items()}
+
     for name, array in state.items():
         fresh[name][...] = array
     chunk.state = fresh or None
     if not state:
         stored.state = None
+
     chunk.start_counting(message.step or 0)
     stored.earlier = message.earlier
 
 
 def _check(message: WriteState, arrays: Arrays, chunk: StoredChunk, fresh: Arrays) -> None:
-    """Raise CheckpointError unless the arrays' names, sizes and dtypes fit the chunk and the optimizer."""
+    """Raise `CheckpointError` unless the names, sizes and dtypes of `arrays` fit the chunk and the optimizer.
+
+    `fresh` has the state arrays that the optimizer expects. A message without a step may have only the value and the
+    master weights.
+    """
     expected = {VALUE: chunk.value, **{OPTIMIZER + name: array for name, array in fresh.items()}}
     if is_float(chunk.value.dtype) and VALUE in arrays:
         expected[MASTER] = expected[UNSENT] = chunk.master
+
     if message.step is None and (VALUE not in arrays or not arrays.keys() <= {VALUE, MASTER}):
         raise CheckpointError(f"key {message.key!r}: without a step count, only the value can be set", key=message.key)
+
     for name, array in arrays.items():
         like = chunk.master if _INCREMENTS.fullmatch(name) else expected.get(name)
         if like is None:
@@ -108,13 +129,19 @@ def _check(message: WriteState, arrays: Arrays, chunk: StoredChunk, fresh: Array
 def _fresh_state(
     stored: StoredKey, chunk: StoredChunk, optimizer: Optimizer[Any] | None, message: WriteState
 ) -> Arrays:
-    """Return arrays for the optimizer's state of this chunk; they are parts of the key's where it is updated whole."""
+    """Return the arrays into which a chunk's optimizer state is restored.
+
+    They are newly created, or are views of the whole key's state if the key is updated whole. Raises `CheckpointError`
+    if no optimizer is set, or if such a key lacks chunks.
+    """
     if optimizer is None:
         raise CheckpointError(
             f"key {message.key!r}: received optimizer state, but no optimizer is set", key=message.key
         )
+
     if not stored.on_one_server:
         return optimizer.create_state(chunk.master.size, chunk.master.dtype)
+
     if stored.state is None:
         if not stored.complete:
             raise CheckpointError(f"key {message.key!r}: not all of its chunks have a value", key=message.key)

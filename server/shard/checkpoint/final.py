@@ -1,4 +1,4 @@
-"""One server's part in writing the final model; see `kvstore.checkpoint.final`. Pure."""
+"""One server's part in writing the final model, which `kvstore.checkpoint.final` describes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvstore.values.state import VALUE
 
 
 class FinalWriter:
-    """Turns a worker's `WriteFinal` requests into writes, and collects the blocks of a pack until it is complete."""
+    """Turns a worker's `WriteFinal` requests into file writes, and buffers a pack's blocks until it is complete."""
 
     def __init__(self, shard: Shard, num_servers: int) -> None:
         self._shard = shard
@@ -24,10 +24,13 @@ class FinalWriter:
         self._blocks: dict[int, bytes] = {}
 
     def receive(self, message: WriteFinal, data: bytes, folder: Path, job: str, server: int) -> Callable[[], None]:
-        """Return a function that does what the message asks for. It may run in another thread.
+        """Handle a `WriteFinal` request, and return a function that does its file write, possibly on another thread.
+
+        Depending on `message.content`, that writes this server's values, the manifest, a problem report or a pack. A
+        "block" of a pack is only buffered. `data` is the message's payload, and `server` is this server's rank.
 
         Raises:
-            CheckpointError: a pack lacks blocks, or a manifest is malformed.
+            CheckpointError: A pack lacks blocks, or a manifest is malformed.
         """
         target = PeriodicCheckpoint(folder, message.round, short_name(f"{job}/{message.name}"), self._num_servers)
         match message.content:
@@ -39,7 +42,7 @@ class FinalWriter:
                 self._blocks = {}
                 return partial(final.write_problem, folder, data.decode(errors="replace"))
             case "block":
-                if message.name != self._pack:  # any blocks that are left belong to a worker that was lost
+                if message.name != self._pack:  # Any remaining blocks belong to a worker that was lost.
                     self._pack = message.name
                     self._blocks = {}
                 self._blocks[message.number] = data
@@ -48,6 +51,7 @@ class FinalWriter:
                 return partial(final.write_pack, folder, f"{message.name:x}", self._take_blocks(message))
 
     def _chunks(self, message: WriteFinal) -> list[HeldChunk]:
+        """Return the values of this server's chunks of the keys in `message`, without optimizer state."""
         stored = self._shard.stored
         return [
             HeldChunk(key, stored[key].shape, chunk.start, 0, {VALUE: chunk.value})
@@ -57,6 +61,10 @@ class FinalWriter:
         ]
 
     def _take_blocks(self, message: WriteFinal) -> list[bytes]:
+        """Remove and return the buffered blocks of a pack, in order.
+
+        Raises `CheckpointError` if they belong to another pack, or are not as many as `message` says.
+        """
         if message.name != self._pack or len(self._blocks) != message.number:
             raise CheckpointError("another worker has begun to send the model meanwhile")
         blocks = self._blocks

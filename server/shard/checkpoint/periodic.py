@@ -1,10 +1,11 @@
-"""One server's part of a periodic checkpoint: each chunk as it was after a certain round, written during training.
+"""Takes one server's *part* of a periodic checkpoint: each chunk as of a given round, written during training.
 
-Pure. A worker says between two of its steps how often it has pushed each key. That reaches this server before the
-worker's next push, without which no later round can complete, so no chunk is beyond its round by then. Chunks that have
-reached it are taken at once, the others when it is applied. Dense values are never changed in place, so a reference
-is enough; the optimizer's arrays are, so they are copied. A row-sparse key is frozen, which copies only the rows that
-change while the file is written.
+Between two of its steps, a worker says how often it has pushed each key. That message reaches this server before the
+worker's next push, without which no later round can complete. So no chunk is past its round by then. Chunks that have
+reached the round are captured immediately, and the others when it is applied.
+
+Dense values are never changed in place, so a reference is enough. The optimizer's arrays are, so they are copied. A
+row-sparse key is frozen, which copies only the rows that change while the file is written.
 
 A part *in reserve* stays in memory until the next one replaces it. It is written only if a worker is told to stop.
 """
@@ -35,9 +36,16 @@ from kvstore.values.state import SERVER_INCREMENTS, UNSENT
 
 @dataclass(eq=False)
 class _Part:
-    """This server's part while it is being taken. `missing` counts the chunks that are not at their round yet.
+    """This server's part of one checkpoint, from the request until the file is written.
 
-    With `sums` the values are sums of gradients, which nobody needs again; only what pulls have left out is kept.
+    Attributes:
+        write: Writes the captured chunks to the part's file.
+        missing: The number of chunks that have not reached their round yet.
+        sums: Whether the values are sums of gradients. Nobody needs those again, so only the residuals of compressed
+            pulls are saved.
+        own_optimizers: The specifications of row-sparse keys' own optimizers.
+        chunks: The chunks captured so far.
+        written: Completes when the file has been written.
     """
 
     request: TakeSnapshot
@@ -46,18 +54,24 @@ class _Part:
     sums: bool
     own_optimizers: dict[Key, dict[str, Any]]
     is_wanted: bool = False
-    """Whether it is written as soon as no chunk is missing."""
+    """Whether the part is written as soon as no chunk is missing. It is False while the part is in reserve."""
     chunks: list[HeldChunk] = field(default_factory=list)
     written: Future[None] = field(default_factory=Future)
 
 
 class PartWriter:
-    """Takes one checkpoint at a time; a later one replaces one that does not complete."""
+    """Captures and writes one server's parts of periodic checkpoints, one checkpoint at a time.
+
+    A later checkpoint replaces one that has not completed.
+    """
 
     def __init__(
         self, submit: Callable[[Callable[[], None]], object], earlier_jobs: Sequence[str] = (), upload_rate: float = 0.0
     ) -> None:
-        """`submit` runs the call that writes the file, perhaps in another thread. For the rest, see `write_part`."""
+        """Create a writer. `submit` runs the function that writes a file, possibly on another thread.
+
+        `earlier_jobs` and `upload_rate` are passed to `write_part`.
+        """
         self.user_state: UserState = {}
         """The user's state that came with the last checkpoint, which the server reports in its status."""
         self._submit = submit
@@ -65,35 +79,53 @@ class PartWriter:
         self._upload_rate = upload_rate
         self._part: _Part | None = None
         self._wanted_rounds: deque[int] = deque(maxlen=4)
-        """One worker may ask for a checkpoint before the leader has had it taken."""
-        self._has_ended_pauses = False
+        """The last few rounds for which `write` was called. A worker may ask before the leader has had a part taken."""
+        self._has_ended_pauses = False  # Whether `write` has set `in_a_hurry`.
 
     def take(
         self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int, absent: Sequence[int]
     ) -> Future[None]:
-        """Take what `message` asks for, as the part number `server`; the future completes once the file is written.
+        """Start capturing the checkpoint that `message` asks for, and return a future for the writing of its file.
 
-        For a part in reserve, it is complete at once. `absent`: see `write_part`.
+        A part in reserve is not written unless `write` has asked for its round, and its future is already complete. A
+        repeated request does not capture the part again.
+
+        Args:
+            message: The request, with the round of each key.
+            shard: The shard whose chunks are saved.
+            checkpoint: The checkpoint to which the part belongs.
+            server: This server's rank, which is the part's number.
+            absent: The ranks that are out of the rounds. See `write_part`.
 
         Raises:
-            ConfigError: there is nothing to save. ProtocolError: it comes too late.
+            ConfigError: There is nothing to save.
+            ProtocolError: The request comes too late, or names keys that are not on this server.
         """
         if self._part is None or _moment(self._part.request) != _moment(message):
             self._begin(message, shard, checkpoint, server, absent)
+
         if message.round in self._wanted_rounds:
             return self._write_part()
         if message.in_reserve:
             return _done()
-        if self._has_ended_pauses:  # the job has gone on without the worker that was told to stop
+
+        # A regular checkpoint shows that the job has continued without the worker that was told to stop.
+        if self._has_ended_pauses:
             self._has_ended_pauses = False
             in_a_hurry.clear()
         return self._write_part()
 
     def write(self, number: int | None) -> Future[None]:
-        """Write the part of this round, now or when it is taken. In the first case the future waits for the file."""
-        if not in_a_hurry.is_set():  # a launcher passes SIGTERM on only to the workers
+        """Write the part of round `number` because a worker is stopping, and turn off pauses in checkpoint writes.
+
+        If that part has been taken, the returned future waits for its file. Otherwise the future is already complete,
+        and the part is written when it is taken. With None, only the pauses are turned off.
+        """
+        # A launcher passes SIGTERM on only to the workers, so this request is how the server learns of it.
+        if not in_a_hurry.is_set():
             self._has_ended_pauses = True
             in_a_hurry.set()
+
         if number is None:
             return _done()
         if number not in self._wanted_rounds:
@@ -108,6 +140,7 @@ class PartWriter:
             self._write_part()
 
     def _write_part(self) -> Future[None]:
+        """Mark the current part for writing, write it if no chunk is missing, and return the future of the write."""
         part = self._part
         assert part is not None
         if not part.is_wanted:
@@ -117,12 +150,17 @@ class PartWriter:
         return part.written
 
     def _submit_if_ready(self, part: _Part) -> None:
+        """Submit the write of `part` if it is wanted and all its chunks have been captured."""
         if part.is_wanted and not part.missing:
             self._submit(partial(_write, part))
 
     def _begin(
         self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int, absent: Sequence[int]
     ) -> None:
+        """Validate a checkpoint request, make it the current part, and capture each chunk when it reaches its round.
+
+        The previous part fails if it still lacks chunks. See `take` for the arguments and errors.
+        """
         own = {key: msgspec.json.decode(text) for key in message.keys if (text := shard.own_optimizer(key))}
         if shard.optimizer is None and not shard.has_own_optimizers and not message.with_model:
             raise ConfigError(
@@ -133,6 +171,7 @@ class PartWriter:
             raise ProtocolError(
                 f"a checkpoint of {len(message.keys)} keys was requested, but some of them are not on this server"
             )
+
         wanted = [
             (shard.stored[key], chunk, number)
             for key, number in zip(message.keys, message.rounds, strict=True)
@@ -141,9 +180,11 @@ class PartWriter:
         for _, chunk, number in wanted:
             if chunk.round > number:
                 raise ProtocolError(f"key {chunk.key!r} is already past round {number}", key=chunk.key)
+
         if self._part is not None and self._part.missing:
             text = f"the checkpoint of round {message.round} was requested before this one was written"
             self._part.written.set_exception(KVStoreError(text))
+
         optimizer: dict[str, Any] = msgspec.json.decode(shard.optimizer or "{}")
         write = partial(
             write_part,
@@ -156,37 +197,51 @@ class PartWriter:
             upload_rate=self._upload_rate,
         )
         part = self._part = _Part(message, write, len(wanted), sums=not optimizer, own_optimizers=own)
+
+        # Each chunk is tried now, and again after each of its rounds.
         for stored, chunk, number in wanted:
             chunk.after_round = partial(self._take_chunk, part, stored, chunk, number)
             chunk.after_round()
 
     def _take_chunk(self, part: _Part, stored: StoredKey, chunk: StoredChunk, number: int) -> None:
-        """Take the chunk if it is at its round."""
+        """Capture `chunk` into `part` if it has reached round `number`, and submit the write after the last chunk.
+
+        This is the chunk's `after_round` callback, which it removes once the round is reached. A part that has been
+        replaced captures nothing.
+        """
         if chunk.round < number:
             return
         chunk.after_round = None
         if part is not self._part:
             return
+
         own = part.own_optimizers.get(chunk.key)
         if not isinstance(chunk, RowChunk):
             part.chunks.append(_held(stored, chunk, part.sums))
         elif own or not part.sums:
             table = SavedTable(own, own["name"] if own else None, chunk.table.parts)
             part.chunks.append(HeldChunk(chunk.key, stored.shape, chunk.index, chunk.step, chunk.table.frozen(), table))
+
         part.missing -= 1
         self._submit_if_ready(part)
 
 
 def _moment(message: TakeSnapshot) -> tuple[object, ...]:
+    """Return the round, keys and per-key rounds of a request, which are equal if it is a repeated request."""
     return message.round, message.keys, message.rounds
 
 
 def _done() -> Future[None]:
+    """Return a future that has already completed."""
     return at_once(lambda: None)
 
 
 def _held(stored: StoredKey, chunk: StoredChunk, sums: bool) -> HeldChunk:
-    if sums:  # reading the value would decode it
+    """Return the arrays of a dense chunk that a periodic checkpoint saves, which are all except the increments.
+
+    If the values are `sums` of gradients, only the residual of compressed pulls is saved.
+    """
+    if sums:  # Reading the value would decode it.
         arrays = {} if chunk.unsent is None else {UNSENT: chunk.unsent}
     else:
         arrays = {name: array for name, array in held_arrays(chunk).items() if not name.startswith(SERVER_INCREMENTS)}
@@ -194,12 +249,18 @@ def _held(stored: StoredKey, chunk: StoredChunk, sums: bool) -> HeldChunk:
 
 
 def _write(part: _Part) -> None:
-    chunks, part.chunks = part.chunks, []  # memory is free again as soon as the file is there
+    """Write the captured chunks of `part` to its file, and complete `part.written` with the outcome."""
+    # The part gives up its chunks, so that their memory is freed as soon as the file is written.
+    chunks = part.chunks
+    part.chunks = []
     at_once(partial(part.write, chunks), part.written)
 
 
 def at_once(call: Callable[[], None], outcome: Future[None] | None = None) -> Future[None]:
-    """Run a call in this thread, and put its outcome into a future, as an executor would."""
+    """Run `call` on this thread, and return a future with its result or exception, as an executor would.
+
+    The future is `outcome`, if one is given.
+    """
     outcome = outcome or Future()
     try:
         call()
