@@ -89,6 +89,7 @@ class DistKey:
     _parts: list[slice] = field(init=False)
 
     def __post_init__(self) -> None:
+        """Derive the key's size and chunk ranges from `template`, and create its encoder."""
         self.elements = math.prod(self.template.shape)
         self.chunks = range(chunk_count(self.elements, self.chunk_elements))
         self._parts = [slice(*chunk_range(chunk, self.elements, self.chunk_elements)) for chunk in self.chunks]
@@ -121,7 +122,7 @@ class DistKey:
         )
 
     def succeed(self, old: DistKey) -> None:
-        """Take over the round number and statistics of `old`, the key that this one redefines, and advance the epoch."""
+        """Take over the round and statistics of `old`, the key that this one redefines, and advance the epoch."""
         # The epoch counts assignments. A replacement that has not entered the rounds yet assigns nothing.
         self.epoch = old.epoch + old.entered
         self.round = old.round

@@ -59,7 +59,7 @@ class KeyPush(ABC):
         self.parts = parts
         self.flat = flat
         self.pulled: object = key
-        """The `key` of the destination that is pulled right after it. Other destinations follow the last push."""
+        """The `key` of the destination that is pulled right after this push. Others follow the last push."""
 
     @abstractmethod
     def produce(self, destination: Any, priority: int, trace: Trace | None) -> Iterator[Produced]:
@@ -238,7 +238,7 @@ class EmptyPush(KeyPush):
         yield [Push(key.server(entry.chunk), entry, b"", priority) for entry in entries], 0
 
     def _hand_over_residual(self) -> None:
-        """Move the encoder's residual and momentum to the `MachineSum`, since no push of this worker would send them."""
+        """Move the encoder's residual and momentum to the `MachineSum`, because this worker will not send them."""
         state = self.key.encoder.state()
         self.key.encoder.reset()
 

@@ -21,23 +21,30 @@ from kvstore.values.dtypes import DType, NDArray
 
 
 class PullAgainError(Exception):
-    """A receiver cannot use an answer, and will ask for the chunk in another form. Callers never see this."""
+    """Raised by a receiver that cannot use an answer, so that the chunk is requested again in another form.
+
+    Callers of the store never see it.
+    """
 
 
 class Receiver:
-    """Asks for the chunks of a key and reads the answers. This one takes raw values; `HeldCopy` takes any."""
+    """Decides in which form a key's chunks are requested, and decodes the answers into their targets.
+
+    This base class handles uncompressed values. `HeldCopy` handles compressed pulls, and `LosslessReceiver` lossless
+    ones.
+    """
 
     credit = 1
-    """The credit of pulls counts uncompressed bytes. These pulls get this many times as much."""
+    """The factor by which these pulls may exceed the usual credit, which counts uncompressed bytes."""
     late = False
     """Whether an answer has said that the key's rounds continue without this worker."""
     times_link = False
-    """Whether its answers tell a worker how fast its link is (`pull_costs.LinkTimer`)."""
+    """Whether the answers are used to measure the speed of the worker's link (`pull_costs.LinkTimer`)."""
     codec_lock: threading.Lock | None = None
-    """What the key's codec must hold while it encodes, because this receiver decodes with it in another thread."""
+    """A lock that the key's codec must hold while it encodes, if this receiver decodes with it in another thread."""
 
     def note_push(self, server: int, entry: PushEntry, frame: Frame) -> None:
-        """Note this worker's push of a chunk to a server, which the answer to its pull may build on."""
+        """Record this worker's push of a chunk, which the answer to its pull may build on. Does nothing here."""
 
     def for_pull(self, server: int, chunk: int) -> Receiver:
         """Return the receiver for one pull of a chunk from a server."""
@@ -48,26 +55,33 @@ class Receiver:
         return 0.0
 
     def lend(self) -> NDArray | None:
-        """Return the copy of the value, if this receiver keeps one."""
+        """Return the worker's copy of the value for read-only use, or None if this receiver keeps none."""
         return None
 
     def take_differences(self) -> list[Difference] | None:
-        """Return what pulls have added to the lent copy since the last call; None if that is not all that changed."""
+        """Return the differences that pulls have added to the lent copy since the last call.
+
+        Return None if the copy has also changed in other ways, or if there is no copy.
+        """
         return None
 
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
-        """Return what to send for a pull, at the moment when it leaves."""
+        """Return the entry to send for a pull, just before it is sent. Subclasses add the version that they hold."""
         return entry
 
     def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
-        """Return the bytes of the chunk that has arrived. Raises ProtocolError."""
+        """Return the frame of an uncompressed answer as a uint8 view. Raise ProtocolError for any other form."""
         if value.codec != "none" or value.lossless is not None:
             form = "a lossless pull" if value.codec == "none" else value.codec
             raise refused(value, f"it has {frame_bytes(frame)} bytes of {form}, but was requested uncompressed")
         return np.frombuffer(frame, np.uint8)
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
-        """Write the chunk that has arrived. Raises ProtocolError, PayloadError or PullAgainError before it writes."""
+        """Copy the received chunk to `target`, and record in `late` whether the rounds continue without us.
+
+        Raises:
+            ProtocolError, PayloadError, PullAgainError: The answer is unusable. Nothing was written.
+        """
         self.late |= value.late
         data = self.take(value, frame)
         if data.size != target.size:
@@ -77,12 +91,12 @@ class Receiver:
 
 
 class HeldCopy(Receiver):
-    """What a worker holds of a key whose pulls are compressed, with each chunk's version.
+    """The receiver of a key with compressed pulls, which keeps a copy of the value and each chunk's version.
 
-    An optimizer's value arrives as a difference to the version before, and users change the arrays that they pull into.
-    So the worker keeps a flat copy, equal on all workers, and a pull ends with copying from it. A sum arrives whole
-    instead: it is decoded straight into the target, and only its payload is kept. All of this belongs to the worker's
-    thread.
+    An optimizer's value arrives as a difference to the previous version, and users change the arrays that they pull
+    into. So the worker keeps a flat copy, equal on all workers, and a pull ends by copying from it. A sum arrives whole
+    instead: it is decoded straight into the target, and only its payload is kept. All of this state belongs to the
+    background thread.
     """
 
     credit = 8
@@ -100,19 +114,24 @@ class HeldCopy(Receiver):
         self._detached: dict[int, NDArray] = {}
         """The chunks that have moved out of `_values`, because it is lent and a pull had another target."""
         self._added: dict[int, Difference] | None = None
-        """By chunk, for `take_differences`. None until its first call, so other borrowers keep no payloads."""
+        """The difference that each chunk has received since the last `take_differences`.
+
+        It is None until that is first called, so that no payloads are kept for other borrowers. It is also None after
+        any change other than one difference for each chunk.
+        """
 
     def gain_outside_bucket(self, server: int, round: int) -> float:
-        return math.inf  # the values of a bucket would not reach the copy
+        """Return infinity, because values that are pulled as a bucket would not reach the copy."""
+        return math.inf
 
     def version(self, chunk: int) -> int:
-        """Return the version of a chunk that is here, 0 for none."""
+        """Return the version of a chunk that this worker holds, or 0 if it holds none."""
         return self._versions.get(chunk, 0)
 
     def lend(self) -> NDArray | None:
-        """Return the copy to a caller who never writes to it; None if it is incomplete or lent already.
+        """Return the copy to a caller that never writes to it, or None if it is incomplete or already lent.
 
-        From now on it changes only by pulls that have it as their `out`.
+        From then on, the lent array changes only in pulls that have it as their `out`.
         """
         if self._lent or self._payloads or len(self._versions) < chunk_count(self._elements, self._chunk_elements):
             return None
@@ -120,6 +139,10 @@ class HeldCopy(Receiver):
         return self._values
 
     def take_differences(self) -> list[Difference] | None:
+        """Return the differences that pulls have added to the lent copy since the last call, in chunk order.
+
+        Return None in the first call, if the copy is not lent, or if these differences do not account for all changes.
+        """
         added = self._added
         self._added = {}
         if added is None or self._detached or not self._lent:
@@ -127,16 +150,23 @@ class HeldCopy(Receiver):
         return [added[chunk] for chunk in sorted(added)]
 
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        """Return `entry` with the chunk's version that this worker holds, so the server can send a difference."""
         return structs.replace(entry, held=self.version(entry.chunk))
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
-        """Bring a chunk to the version that has arrived, and write it. After an error the copy is unchanged."""
+        """Update the copy of a chunk to the received version, and write the chunk's value to `target`.
+
+        The answer is one of four kinds: the version that is already held, an uncompressed value, a whole compressed
+        value, or differences to the held version. Anything else raises ProtocolError. After an error the copy is
+        unchanged.
+        """
         self.late |= value.late
         chunk = value.asked.chunk
         out = target.view(self._dtype)
         held = self.version(chunk)
         context = self._context(chunk)
         is_difference = value.codec != "none" and value.base == held != 0 and not value.missed
+
         if value.version == held and chunk in self._payloads:
             add_difference(out, *self._payloads[chunk], context, from_zero=True)
         elif value.version == held:
@@ -149,6 +179,7 @@ class HeldCopy(Receiver):
             copy.view(np.uint8)[:] = np.frombuffer(frame, np.uint8)
             out[:] = copy
         elif value.base == 0:
+            # Base 0 marks a whole value. Only its payload is kept, and the array is freed once all chunks are such.
             whole = _codec_of(value, value.codec), Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
             add_difference(out, *whole, context, from_zero=True)
             self._payloads[chunk] = whole
@@ -166,6 +197,8 @@ class HeldCopy(Receiver):
         else:
             raise refused(value, f"it is a delta against version {value.base}, but this worker has version {held}")
         self._versions[chunk] = value.version
+
+        # Keep the difference for `take_differences`. Any other change makes that record incomplete.
         if self._added is None or value.version == held:
             return
         if is_difference and chunk not in self._added:
@@ -175,16 +208,25 @@ class HeldCopy(Receiver):
             self._added = None
 
     def _context(self, chunk: int) -> Context:
+        """Return the codec context of a chunk: its key, size, offset and dtype."""
         start, stop = chunk_range(chunk, self._elements, self._chunk_elements)
         return Context(self._key, stop - start, chunk, start, dtype=self._dtype)
 
     def _array(self, context: Context) -> NDArray:
+        """Return the array that holds a chunk's copy: its detached array, or else its slice of `_values`.
+
+        `_values` is allocated with zeros on first use.
+        """
         if self._values is None:
             self._values = np.zeros(self._elements, self._dtype)
         return self._detached.get(context.chunk, self._values[context.offset : context.offset + context.n])
 
     def _to_change(self, context: Context, out: NDArray) -> NDArray:
-        """Return the chunk's current value, in memory that a pull into `out` may change."""
+        """Return the chunk's current value, in memory that a pull into `out` may change.
+
+        A chunk that is held as a payload is decoded first. If the copy is lent and is not `out`, the chunk moves to a
+        detached array, so that the borrower sees no change.
+        """
         whole = self._payloads.pop(context.chunk, None)
         copy = self._array(context)
         if self._lent and context.chunk not in self._detached and not np.may_share_memory(copy, out):
@@ -195,11 +237,15 @@ class HeldCopy(Receiver):
 
 
 def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: Context) -> NDArray:
-    """Return a new array: the chunk after the differences of several rounds, added one by one as the server did."""
+    """Return a copy of `held` with the differences of the missed rounds and the latest one added in order.
+
+    They are added one by one, as the server did. `frame` has their payloads back to back.
+    """
     result = held.copy()
     data = np.frombuffer(frame, np.uint8)
     if (rest := data.size - sum(missed.size for missed in value.missed)) < 0:
         raise refused(value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have")
+
     for codec, meta, size in [*map(structs.astuple, value.missed), (value.codec, value.meta, rest)]:
         add_difference(result, _codec_of(value, codec), Payload(data[:size].copy(), meta), context)
         data = data[size:]
@@ -207,6 +253,7 @@ def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: C
 
 
 def _codec_of(value: ValueEntry, name: str) -> Codec:
+    """Return the codec that an answer names, or raise ProtocolError if it is unknown."""
     try:
         return codec_named(name)
     except UnknownNameError as error:
@@ -214,6 +261,6 @@ def _codec_of(value: ValueEntry, name: str) -> Codec:
 
 
 def refused(value: ValueEntry, reason: str) -> ProtocolError:
-    """Return the error for an answer that breaks the protocol."""
+    """Return the ProtocolError for an invalid answer to a pull, which names its key, its chunk and `reason`."""
     text = f"the pulled value of key {value.asked.key!r}, chunk {value.asked.chunk}, is invalid: {reason}"
     return ProtocolError(text, key=value.asked.key)

@@ -1,4 +1,4 @@
-"""What a worker of a job with servers tells of itself with its heartbeats, from counters that it has anyway."""
+"""Builds the `Report` that a worker sends with its heartbeats, from counters that it keeps anyway."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from kvstore.values.participation import Participation
 from kvstore.values.progress import Logged
 
 DEAREST = 0.002
-"""The share of the time that reports may take: with very many keys there are fewer of them."""
+"""The largest share of time that building reports may take. With very many keys, reports become less frequent."""
 
 
 class Reporter:
-    """Makes the reports of one worker, in the worker's thread."""
+    """A callable that builds one worker's `Report` for each heartbeat. It runs in the background thread."""
 
     def __init__(
         self,
@@ -43,27 +43,35 @@ class Reporter:
         self._next = 0.0
 
     def __call__(self) -> Report | None:
-        """Return the report of now, None if it is too early for another one. The last one is always made."""
+        """Return a current report, or None if building one now would exceed the time share `DEAREST`.
+
+        A worker that is leaving or has aborted always gets a report, since it is the last one.
+        """
         began = time.monotonic()
         member = self._state_machine.member
         if began < self._next and member.state is not LEAVING and not member.has_aborted:
             return None
+
         report = self._made(began)
         now = time.monotonic()
         self._next = now + (now - began) / DEAREST
         return report
 
     def _made(self, now: float) -> Report:
+        """Collect the counters of all keys, the session and the local steps into a new `Report`."""
         keys = self._keys()
         session = self._state_machine.session
         member = self._state_machine.member
-        # One worker tells of groups of keys for all: the lowest rank that is there.
+
+        # Only one worker reports the groups of keys: the lowest rank that is still in the job.
         reports_groups = all(member.roster.worker(rank).gone for rank in range(member.rank or 0))
+
         counters = [key.counters for key in keys]
         gradients = [key for key in keys if key.counters.raw_bytes and key.trainable and is_float(key.dtype)]
         sent: Counter[str] = Counter()
         for key in keys:
             sent.update(key.sent_as)
+
         return Report(
             seconds=now - self._joined,
             round=max((key.rounds_in_all for key in keys), default=0),
@@ -99,6 +107,7 @@ class Reporter:
 
 
 def _left_out(keys: Sequence[DistKey]) -> LeftOut | None:
+    """Merge the keys' `left_out` records: the highest count, with the latest round and norm. None if none has one."""
     if not (found := [key.left_out for key in keys if key.left_out]):
         return None
     latest = max(found, key=lambda left_out: left_out.round)
@@ -106,6 +115,7 @@ def _left_out(keys: Sequence[DistKey]) -> LeftOut | None:
 
 
 def _groups(keys: Sequence[DistKey]) -> list[KeyGroup]:
+    """Group the keys by their names (`group_names`), and return the summed statistics of each group."""
     groups: dict[str, list[DistKey]] = {}
     for key, name in zip(keys, group_names([key.key for key in keys]), strict=True):
         groups.setdefault(name, []).append(key)
@@ -113,9 +123,11 @@ def _groups(keys: Sequence[DistKey]) -> list[KeyGroup]:
 
 
 def _summed(name: str, keys: Sequence[DistKey]) -> KeyGroup:
+    """Return the statistics of `keys` as one `KeyGroup`, whose codec is the one that has sent the most bytes."""
     sent: Counter[str] = Counter()
     for key in keys:
         sent.update(key.sent_as)
+
     elements = sum(key.elements for key in keys)
     return KeyGroup(
         name=name,

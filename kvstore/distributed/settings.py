@@ -1,4 +1,4 @@
-"""What all ranks of a job have in common: optimizer, learning rate, compression, barriers. One rank's side of it."""
+"""One rank's side of the job-wide settings and calls: optimizer, learning rate, compression and barriers."""
 
 from __future__ import annotations
 
@@ -29,15 +29,23 @@ from kvstore.values.arrays import Template
 
 log = logging.getLogger("kvstore")
 COMPILING = 600.0
-"""Seconds beyond the usual that servers have to compile kernels, once. That takes up to a minute on an idle machine,
-and several beside workers that load their models. A lost server is detected by its heartbeats long before."""
+"""The extra seconds that servers get to compile a codec's kernels, which they do once.
+
+That takes up to a minute on an idle machine, and several beside workers that load their models. A lost server is
+detected by its heartbeats long before.
+"""
 
 
 class JobSettings:
-    """The settings that all ranks share.
+    """Sends the settings that all ranks share to the servers, and caches the facts that this worker needs.
 
-    `compression` is the policy in force, None for raw. `needs_whole` says that the optimizer needs each key on one
-    server. Each rank numbers its calls on a topic; this number, the turn, matches up the calls of different ranks.
+    Each rank numbers its calls on a topic. This number, the turn, matches up the calls of different ranks.
+
+    Attributes:
+        compression: The policy in force, or None for no compression.
+        needs_whole: Whether the optimizer needs each key on one server.
+        has_schedule: Whether the optimizer has a learning-rate schedule.
+        with_own_optimizer: The row-sparse keys that have an optimizer of their own.
     """
 
     def __init__(self, calls: Calls, group: Group, num_servers: int) -> None:
@@ -54,7 +62,11 @@ class JobSettings:
         self._turns: dict[str, int] = {}
 
     def set_optimizer(self, spec: OptimizerSpec, key: Key | None = None) -> None:
-        """Install the optimizer of the store or of one key, on rank 0; other ranks wait for that and compare theirs."""
+        """Install the optimizer of the store, or of one `key`, on all servers.
+
+        Every rank calls this. Rank 0's `spec` is installed; the other ranks wait for that, and theirs is compared with
+        it.
+        """
         self._offer(spec, self._next_turn("optimizer" if key is None else f"optimizer of {key!r}"), key)
         if key is None:
             self._follow(spec)
@@ -66,7 +78,10 @@ class JobSettings:
         self._offer(spec, 0, key)
 
     def needs_one_server(self, key: Key, template: Template, chunk_elements: int, trainable: bool) -> bool:
-        """Return whether the optimizer or the codec needs a new key whole. Raises as `whole_codec` does."""
+        """Return whether the optimizer or the codec needs all chunks of a new key on one server.
+
+        Errors of `CompressionPolicy.whole_codec` are passed on.
+        """
         if template.row_sparse:
             return self._needs_whole_tables
         if self.compression is None or not trainable:
@@ -75,12 +90,17 @@ class JobSettings:
         return self.needs_whole or codec is not None
 
     def _follow(self, spec: OptimizerSpec | None) -> None:
+        """Cache the properties of the servers' optimizer: whether it exists, has a schedule, or needs whole keys."""
         self._has_optimizer = spec is not None
         self.has_schedule = spec is not None and spec.schedule is not None
         self.needs_whole = spec is not None and find_optimizer(spec.name).whole
         self._needs_whole_tables = spec is not None and not is_elementwise(find_optimizer(spec.name))
 
     def _offer(self, spec: OptimizerSpec, turn: int, key: Key | None) -> None:
+        """Send `spec` to all servers as this rank's `turn`-th optimizer, and wait for their answers.
+
+        Turn 0 is for an optimizer from a checkpoint, which only one rank sends.
+        """
         text = spec_to_json(spec)
         message = SetOptimizer(sequence=0, rank=self._rank, turn=turn, spec=text, key=key, timeout=UNTIL_DEADLINE)
         self._calls.run(f"set_optimizer({spec.name!r})", to_all_servers(self._num_servers, message))
@@ -88,7 +108,7 @@ class JobSettings:
     def set_learning_rate(
         self, learning_rate: float | None, multipliers: Mapping[str, float] | None, key: Key | None = None
     ) -> None:
-        """Change the learning rate; every server has it when this returns."""
+        """Set the learning rate and its multipliers on all servers, and wait until each has them."""
         factors = None if multipliers is None else dict(multipliers)
         message = SetLearningRate(
             sequence=0, rank=self._rank, learning_rate=learning_rate, multipliers=factors, key=key
@@ -96,7 +116,10 @@ class JobSettings:
         self._calls.run("set_learning_rate", to_all_servers(self._num_servers, message))
 
     def set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
-        """Return once every rank has called this with the same policy, and the servers are ready for such pushes."""
+        """Check that all ranks pass the same `policy`, install it on the servers, and wait until they are ready.
+
+        Every rank must call this. None turns compression off.
+        """
         text = policy_to_json(policy)
         self.group.check_equal(text, "compression")
         message = SetCompression(sequence=0, rank=self._rank, params=text, flush=flush)
@@ -104,23 +127,29 @@ class JobSettings:
         self.compression = policy
 
     def adopt_compression(self, wanted: CompressionPolicy | None) -> None:
-        """Take up the compression that the servers have, without the other ranks; warn if it is not the wanted one."""
+        """Adopt the servers' current compression without involving other ranks. Warn if it differs from `wanted`."""
         in_force = self.status(server_address(0)).compression
         if in_force != (None if wanted is None else policy_to_json(wanted)):
             log.warning("rank %d is using the job's compression instead of its own: %s", self._rank, in_force or "none")
         self.compression = policy_from_json(in_force) if in_force else None
 
     def announce_overwrite(self) -> None:
-        """Make the other workers drop their prefetched values. Each server tells them before it sends any other."""
+        """Ask all servers to make the other workers drop their prefetched values, after a `set_value`.
+
+        Each server notifies them before it sends them any other value.
+        """
         self._calls.run("set_value", to_all_servers(self._num_servers, Overwritten(sequence=0, rank=self._rank)))
 
     def barrier(self) -> None:
-        """Return once every rank has called it as often as this one."""
+        """Block until every rank has called this method as often as this rank."""
         message = Barrier(sequence=0, rank=self._rank, turn=self._next_turn("barrier"), timeout=UNTIL_DEADLINE)
         self._calls.run("barrier", [Request(SCHEDULER, message)])
 
     def check_optimizer(self, what: str) -> None:
-        """Raise ConfigError unless the servers have an optimizer, whoever installed it."""
+        """Raise ConfigError unless the servers have an optimizer, whichever rank installed it.
+
+        The servers are asked only until one is known. `what` names the call in the error.
+        """
         if self._has_optimizer:
             return
         if (spec := self.optimizer()) is None:
@@ -128,20 +157,24 @@ class JobSettings:
                 f"{what} on an asynchronous store requires an optimizer on the servers: call set_optimizer first",
                 rank=self._rank,
             )
+
         self._has_optimizer = True
         self.has_schedule = spec.schedule is not None
 
     def learn_optimizer(self) -> None:
-        """Take up what the servers have, after somebody else installed it."""
+        """Fetch the servers' optimizer and cache its properties, after another process has installed it."""
         self._follow(self.optimizer())
 
     def optimizer(self) -> OptimizerSpec | None:
-        """Return the servers' optimizer, with the learning rate in force."""
+        """Fetch the servers' optimizer with its current learning rate, or None if they have none."""
         spec = self.status(server_address(0)).optimizer
         return None if spec is None else spec_from_json(spec)
 
     def count_silent(self, wanted: Role | None, timeout: float) -> int:
-        """Return how many processes of a role (None: any) are lost, or have been silent for `timeout` seconds."""
+        """Ask the scheduler how many processes are lost, or have been silent for `timeout` seconds.
+
+        Only processes of the role `wanted` are counted, or all if it is None.
+        """
         status = self.status(SCHEDULER)
         return sum(
             process.state == "lost" or (process.state == "active" and process.age > timeout)
@@ -150,14 +183,17 @@ class JobSettings:
         )
 
     def status(self, address: str) -> Status:
+        """Request the `Status` of the scheduler or server at `address`, and wait for it."""
         ((status, _),) = self._calls.run(f"status of {address}", [Request(address, AskStatus(sequence=0))])
         assert isinstance(status, Status)
         return status
 
     def _next_turn(self, topic: str) -> int:
+        """Count a call on `topic`, and return its number, starting at 1."""
         self._turns[topic] = self._turns.get(topic, 0) + 1
         return self._turns[topic]
 
 
 def to_all_servers(num_servers: int, message: Message) -> list[Request]:
+    """Return one `Request` with `message` for each server, without sending them."""
     return [Request(server_address(server), message) for server in range(num_servers)]

@@ -1,6 +1,6 @@
-"""Computes a chunk's value from the short answer to a lossless pull, by the same steps as its server. Pure.
+"""Computes a chunk's value from the short answer to a lossless pull, by the same steps as its server. No I/O.
 
-`LosslessEntry` describes the answers. All functions raise ProtocolError or PayloadError if one is invalid, and a
+`LosslessEntry` describes the answers. All functions raise ProtocolError or PayloadError if an answer is invalid, and a
 third-party codec may raise anything.
 """
 
@@ -27,7 +27,10 @@ from kvstore.values.dtypes import NDArray, accumulator
 
 
 def sum_of_levels(value: ValueEntry, levels: int, frame: Frame, elements: int) -> NDArray:
-    """Return the float32 sum that a frame holds as a table of so many `levels`, and codes."""
+    """Validate and decode a frame of the form "levels", and return the sum as `elements` float32 numbers.
+
+    The frame has a table of `levels` float32 values, followed by one packed code for each element.
+    """
     if not 3 <= levels <= MOST_LEVELS:
         raise refused(value, f"it has {levels} levels, expected 3 to {MOST_LEVELS}")
     expected = 4 * levels + packed_bytes(elements, levels)
@@ -43,9 +46,10 @@ def sum_of_levels(value: ValueEntry, levels: int, frame: Frame, elements: int) -
 
 
 def sum_of_pushes(pushes: Iterable[tuple[str, Payload, Context]]) -> tuple[NDArray, bool]:
-    """Return the sum of a round's pushes, and whether they are increments of a codec that accumulates.
+    """Decode a round's pushes and add them in rank order, as the server does.
 
-    Each push comes with its codec's `wire_name` and its context. There must be at least one.
+    Each push is its codec's `wire_name`, its payload and its context. There must be at least one. Return the sum, and
+    whether it is an increment of a codec that accumulates.
     """
     ordered = sorted(pushes, key=lambda push: push[2].rank)
     context = ordered[0][2]
@@ -61,11 +65,15 @@ def sum_of_pushes(pushes: Iterable[tuple[str, Payload, Context]]) -> tuple[NDArr
 def repeat_update(
     value: ValueEntry, update: UpdateEntry, weights: NDArray, gradient: NDArray, state: State
 ) -> tuple[NDArray, State]:
-    """Return the weights and the optimizer's state after an update. `gradient` and `state` are overwritten."""
+    """Apply the server's optimizer `update` to `weights`, and return the new weights and optimizer state.
+
+    `gradient` and `state` are overwritten. Raise ProtocolError if `state` lacks the arrays of that optimizer, or has
+    others.
+    """
     rule = rule_from_json(update.rule)
     names = rule.create_state(0, gradient.dtype).keys()
     if not names:
-        state = {}  # the optimizer before may have had some
+        state = {}  # The previous optimizer may have had state.
     if names != state.keys():
         raise refused(value, f"optimizer {rule.spec.name!r} does not have the state {sorted(state)}")
 

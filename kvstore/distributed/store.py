@@ -1,7 +1,14 @@
-"""`DistStore`: the distributed modes. Values live on the servers; this is a worker's end.
+"""`DistStore`: a worker's end of the distributed store types, whose values live on the servers.
 
-The class hands its calls to its parts: `traffic` pushes and pulls, `startup/definitions` makes keys, `settings` has
-the optimizer and the compression, and `checkpoint/interface` saves and loads.
+The class delegates to its parts: `traffic` pushes and pulls, `startup/definitions` creates keys, `settings` has the
+optimizer and the compression, and `checkpoint/interface` saves and loads.
+
+A push passes through four layers, in this order:
+
+1. `Traffic` (`traffic.py`) takes the store's lock, finds the call's plan, and validates the gradients.
+2. `Rounds` (`exchange.py`) numbers the round and encodes the chunks, or aborts the round.
+3. `Calls` (`calls.py`) submits the encoded parts to the background thread, within the queue limit.
+4. An `Operation` (`operation.py`) counts the unanswered parts, and resolves the caller's handle.
 """
 
 from __future__ import annotations
@@ -64,25 +71,33 @@ from kvstore.values.update_terms import UpdateTerms
 
 
 class DistStore(KVStore):
-    """A KVStore whose values lie on servers. Joins the job, and returns once all its processes have joined."""
+    """A `KVStore` whose values are held by servers.
+
+    The constructor joins the job, and returns once all of the job's processes have joined.
+    """
 
     def __init__(self, name: str, config: Config, average: bool = False) -> None:
-        """`name` is 'dist_sync', 'dist_async' or the same with 'device', which sums on the arrays' device."""
+        """`name` is 'dist_sync' or 'dist_async', or either with 'device', which sums on the arrays' device."""
         if not name.endswith("_async"):
             refuse_staleness(name, config)
         elif config.resume:
             raise ConfigError(
                 f"{name!r} has no synchronous rounds, so it cannot resume from a checkpoint: use 'dist_sync'"
             )
+
         self._name = name
         self._config = config
         self._sync = name.endswith("_sync")
         self._average = average
         self._lock = CallLock()
         self._process = os.getpid()
+
+        # Join the job, which gives this worker its rank.
         self._thread = WorkerThread(config)
         self._thread.start()
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
+
+        # Build the layers of a push, from the bottom up.
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
         self._counts = UpdateCounts(self._calls, self._rounds, self._keys, config.num_workers, config.timeout)
@@ -100,16 +115,20 @@ class DistStore(KVStore):
             self._check_open,
             self._before_push,
         )
+
+        # Build the parts that define keys, write checkpoints, and let a worker join the rounds late.
         self._assigner = Assigner(self._calls, config, self.rank, self._member.incarnation)
         self._comparer = Comparer(self._calls, self._group, config, self._member.servers)
         state_machine = self._thread.state_machine
         self._checkpoints: DistCheckpoints = DistCheckpoints(
             config, state_machine, self._calls, self._settings, self._keys, self._opened, self._sync
         )
+
         remote = remote_servers(config, self._member.servers) if self._sync else frozenset()
         lossless = LosslessContext.of(config, remote)
         assert state_machine.session is not None
         state_machine.session.watch_links(remote, None if lossless is None else lossless.costs)
+
         common = KeySettings(self.rank, self._sync, average, lossless, lambda key: key in self._extrapolated)
         self._definitions = Definitions(
             config, common, self._keys, self._settings, self._assigner, self._comparer, self._counts, self._checkpoints
@@ -125,6 +144,8 @@ class DistStore(KVStore):
             grows=config.max_workers > 0,
         )
         self._kept: list[Entry] = []
+
+        # Give the heartbeats access to this worker's progress and statistics.
         self._member.step = lambda: self._participation.step
         self._member.raised_at = lambda: self._participation.raised_at
         self._member.report = Reporter(
@@ -145,6 +166,7 @@ class DistStore(KVStore):
 
     @property
     def _member(self) -> Member:
+        """This process's membership in the job, with its rank, its incarnation and the roster."""
         return self._thread.state_machine.member
 
     @property
@@ -168,6 +190,7 @@ class DistStore(KVStore):
 
     @property
     def _resumption(self) -> Resumption | None:
+        """The parts of the resumed checkpoint that are not restored yet, or None if this worker is not resuming."""
         return self._checkpoints.resumption
 
     @property
@@ -221,7 +244,8 @@ class DistStore(KVStore):
     def sync_initial_values(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
         pairs = single_values(names, values, "broadcast")
         outs = [(name, [array] if in_place else []) for name, array in pairs]
-        # A worker that replaces a lost one can get the values only from the servers.
+
+        # A replacement worker can get the values only from the servers.
         results = self._broadcast(pairs, outs, 0, needed=self._member.min_workers > 0)
         return [results.get(name, array) for name, array in pairs]
 
@@ -233,7 +257,10 @@ class DistStore(KVStore):
         needed: bool,
         trainable: bool | None = None,
     ) -> dict[Key, Any]:
-        """Return what was pulled, by key. Unless the servers need them, keys that all ranks share are left out."""
+        """Flush earlier pushes, assign rank 0's values to the keys, and return the pulled results by key.
+
+        Unless the servers need the values (`needed`), keys whose values are already equal on all ranks are left out.
+        """
         with self._opened():
             self._calls.flush()
             self._traffic.plans.clear()
@@ -281,13 +308,19 @@ class DistStore(KVStore):
         return lending(lambda: self._traffic.pull(key, out, priority, row_ids))
 
     def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
-        """Abort the next round of these keys on all ranks, whose pulls raise what this returns."""
+        """Abort the next round of these keys on all ranks, and return the error that their pulls will raise."""
         with self._opened():
             keys = known(self._keys, names, "leave_out", self.rank)
             self._assigner.enter(self._keys.values())
             return self._rounds.skip(keys, reason)
 
     def _before_push(self, keys: Sequence[DistKey], what: str) -> None:
+        """Run the checks and bookkeeping that precede every push, after its arrays have been validated.
+
+        This enters the rounds if the worker has not yet, requires an optimizer on an asynchronous store, waits for
+        queue space, and notifies the checkpoints and the check of key patterns. It then sets each key's `terms`, and
+        drops the residual of an aborted round.
+        """
         self._assigner.enter(self._keys.values())
         if not (self._sync or self._settings.with_own_optimizer.issuperset(key.key for key in keys)):
             self._settings.check_optimizer(what)
@@ -295,12 +328,17 @@ class DistStore(KVStore):
         self._checkpoints.before_push(keys)
         if self._pattern_check.pending:
             self._pattern_check.before_push([key.key for key in keys])
+
+        # Tell the servers' optimizer the numbers that it cannot know: the schedule's position, and the gradient's
+        # scale.
         behind = self._counts.before_push(keys) if self._settings.has_schedule else ()
         usual = None if self._rescale_grad is None else UpdateTerms(0, self._rescale_grad)
         for key in keys:
             key.terms = UpdateTerms(self._counts.largest, self._rescale_grad) if key in behind else usual
             key.contribution = None
-            if key.has_aborted_residual:  # the gradient of an aborted round is often a thousand times too large
+
+            # The gradient of an aborted round is often a thousand times too large.
+            if key.has_aborted_residual:
                 key.encoder.forget_unsent()
                 key.has_aborted_residual = False
 
@@ -321,7 +359,7 @@ class DistStore(KVStore):
             self._pattern_check.expect_optimizer(spec.lr_mult, spec.wd_mult, of_tables=keys is not None)
 
     def _tables(self, keys: Keys | None, what: str) -> Sequence[Key | None]:
-        """Return the row-sparse keys whose own optimizers a call concerns, or [None] for the store's optimizer."""
+        """Return the row-sparse keys whose own optimizers a call applies to, or [None] for the store's optimizer."""
         return [None] if keys is None else [key.key for key in self._keys.row_sparse(keys, f"{what} with keys")]
 
     def restore_optimizer_settings(self) -> None:
@@ -338,7 +376,7 @@ class DistStore(KVStore):
             return 0
         if not self._closed:
             with self._opened():
-                if not self._sync:  # the other workers' pushes count too
+                if not self._sync:  # The other workers' pushes count too.
                     self._counts.forget(self._keys)
                 self._counts.refresh()
         return self._counts.largest
@@ -357,7 +395,7 @@ class DistStore(KVStore):
             self._pattern_check.expect_multipliers(factors, of_tables=keys is not None)
 
     def set_updater(self, updater: Updater | None) -> None:
-        """Raise NotSupportedError, because no code travels to the servers."""
+        """Raise NotSupportedError, because no code is sent to the servers."""
         raise NotSupportedError(
             f"set_updater is not supported by {self.type!r}: updates run on the servers, and no code is sent to them; "
             "use set_optimizer, if necessary with a custom class registered with kvstore.optimizer.register_optimizer"
@@ -371,6 +409,7 @@ class DistStore(KVStore):
         if not self._sync:
             policy.check_asynchronous(self.type)
         warm_up(policy, announce=self.rank == 0)
+
         with self._opened():
             for key in self._keys.values():
                 check_compression(policy, key.key, key.template)
@@ -385,12 +424,18 @@ class DistStore(KVStore):
                 key.encoder.reset()
 
     def _set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
-        self._calls.flush()  # rounds that were pushed before belong to the setting before
+        """Flush earlier pushes, switch the job to `policy`, and choose each key's receiver for it.
+
+        A replacement worker adopts the job's current compression instead of `policy`.
+        """
+        self._calls.flush()  # Rounds that were pushed earlier belong to the earlier setting.
         self._traffic.plans.clear()
+
         if self.replaces:
             self._settings.adopt_compression(policy)
         else:
             self._settings.set_compression(policy, flush)
+
         for key in self._keys.values():
             key.follow(self._settings.compression)
 
@@ -402,7 +447,7 @@ class DistStore(KVStore):
             self._settings.barrier()
 
     def agree(self, topic: str, value: str) -> None:
-        """Wait until every rank has given its value for this topic. Raises MismatchError on all if they differ."""
+        """Wait until every rank has given its value for `topic`. Raise MismatchError on all if they differ."""
         self._group.check_equal(value, topic)
 
     @property
@@ -419,7 +464,7 @@ class DistStore(KVStore):
 
     @property
     def chunk_elements(self) -> int:
-        """Elements per chunk: what is encoded at once."""
+        """The maximum number of elements in a chunk, which is the unit of encoding."""
         return self._config.chunk_elements
 
     @property
@@ -463,6 +508,11 @@ class DistStore(KVStore):
         return self._checkpoints.periodic_due
 
     def _leave(self, failed: bool) -> None:
+        """Close the store: flush pending pushes unless the script `failed`, leave the job, and free the keys.
+
+        With `failed`, the other processes are told that this worker has failed. The cleanup runs even if the flush
+        raises.
+        """
         try:
             if not failed:
                 self._calls.flush()
@@ -499,7 +549,10 @@ class DistStore(KVStore):
         return self._config.timeout
 
     def deadline_of_wait(self, started: float) -> float:
-        """Return when a wait for other workers ends, in monotonic seconds. Progress in the job extends it."""
+        """Return the monotonic deadline of a wait for other workers that began at `started`.
+
+        Progress in the job extends it.
+        """
         return max(started + self.timeout, self._calls.extended_until())
 
     def compression_of(self, key: Key) -> Params | None:
@@ -514,7 +567,10 @@ class DistStore(KVStore):
                 self._counts.before_push([self._keys[name] for name in names])
 
     def fingerprint_gradients(self, gradients: Mapping[Key, Any]) -> None:
-        """Show the check for identical batches this worker's own NumPy arrays, before it pushes a `MachineSum`."""
+        """Pass this worker's own NumPy gradients to the check for identical batches.
+
+        Call this before pushing a `MachineSum`, which hides the single workers' gradients from that check.
+        """
         self._check_open()
         with self._lock.pushes, self._lock.calls:
             pushes = ((key, self._keys[key].round + 1, array.reshape(-1)) for key, array in gradients.items())
@@ -523,4 +579,5 @@ class DistStore(KVStore):
     # --- shared ---------------------------------------------------------------------------------------------------
 
     def _opened(self) -> AbstractContextManager[None]:
+        """Return a context in which a call other than a push or pull runs alone. It raises if the store is closed."""
         return self._traffic.opened()

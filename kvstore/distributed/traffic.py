@@ -1,10 +1,10 @@
-"""The pushes and pulls of a distributed store, from the caller's arguments to the rounds that `exchange` starts.
+"""The entry point of a distributed store's pushes and pulls: from the caller's arguments to a validated round.
 
 Every call takes the same steps, however its keys and arrays are spelled:
 
 1. `plan` finds the keys and their buckets. A call with the same keys as an earlier one reuses its plan.
-2. The arrays are validated. Those of a bucket need only a quick look if they are plain host arrays.
-3. `exchange` encodes the gradients, and hands them to the worker's thread (`worker`) in batches.
+2. The arrays are validated. The arrays of a bucket take a fast path if they are plain host arrays.
+3. `exchange` encodes the gradients, and `calls` hands them to the background thread (`worker`) in batches.
 
 That thread sends them and writes the pulled values to their destination, while the caller still encodes. A snapshot of
 `LocalSteps` is encoded by a third thread, while the caller trains.
@@ -44,10 +44,17 @@ from kvstore.values.machine_sum import MachineSum
 
 _PSEUDO_GRADIENTS = frozenset({PseudoGradient, DevicePseudoGradient})
 _ALL_ROWS: Any = object()
+"""The default of `row_ids`, which marks an ordinary pull."""
 
 
 class Traffic:
-    """Validates pushes and pulls, and starts them. It also lets the store's other calls take turns with them."""
+    """Takes a store's pushes and pulls, validates their arguments under the store's lock, and starts them.
+
+    This is the first of the four layers of a push. It passes the validated gradients to `Rounds`, which numbers and
+    encodes the round. `Calls` then submits the encoded parts, and an `Operation` tracks them until all are answered.
+
+    The store's other calls use `opened` to take turns with pushes and pulls.
+    """
 
     def __init__(
         self,
@@ -62,7 +69,13 @@ class Traffic:
         check_open: Callable[[], None],
         before_push: Callable[[Sequence[DistKey], str], None],
     ) -> None:
-        """`name` is the store's type. `before_push` gets the keys and the name of each push that is validated."""
+        """Connect the layer to the store's other parts.
+
+        Args:
+            name: The store's type.
+            check_open: Raises if the store is closed.
+            before_push: Called with the keys and the call's name, once the arguments of a push have been validated.
+        """
         self.first_pushes = FirstPushes(thread.state_machine.member.send_fingerprints)
         self.deliveries = Deliveries()
         self.plans = PlanCache(config, keys, settings.group.rank)
@@ -79,8 +92,13 @@ class Traffic:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
-        """Let a call other than a push or a pull run alone. It may change values, so prefetched ones are dropped."""
-        self._check_open()  # before the lock, since a fork may have copied a held one
+        """Hold both of the store's locks, so that a call other than a push or a pull runs alone.
+
+        An earlier push is first completed or aborted. Prefetched values are dropped, because the call may change
+        values.
+        """
+        # Check before taking the lock, since a fork may have copied a held lock.
+        self._check_open()
         with self._lock.pushes, self._lock.calls:
             self._finish_earlier_push()
             self._prefetcher.end_run()
@@ -88,12 +106,13 @@ class Traffic:
         self.deliveries.write_arrived()
 
     def _finish_earlier_push(self) -> None:
-        """Wait for a push that is being encoded, or abort the rest of one that failed. The caller holds the lock."""
-        if not self._keys:  # closing empties them, and it may have happened during the wait for the lock
+        """Wait for a push that is being encoded, or abort the rest of a failed one. The caller holds the lock."""
+        # Closing the store removes all keys, and it may have happened during the wait for the lock.
+        if not self._keys:
             self._check_open()
         self._rounds.join()
 
-        # If the lock is taken, the push has not failed: it waits for room, and lets pulls pass.
+        # If the lock is taken, the push has not failed: it is waiting for queue space, and lets pulls pass.
         if self._rounds.is_pushing and self._lock.pushes.acquire(blocking=False):
             try:
                 self._rounds.make_up()
@@ -101,12 +120,17 @@ class Traffic:
                 self._lock.pushes.release()
 
     def _only_key(self, names: Keys) -> DistKey | None:
+        """Return the key if `names` is the plain name of one existing key, and None for a list or anything else."""
         return self._keys.get(names) if type(names) is int or type(names) is str else None
 
     # --- pulls --------------------------------------------------------------------------------------------------------
 
     def pull_and_wait(self, names: Keys, out: Array, priority: int) -> Any:
-        """Return the result of a blocking `pull`. That of one small key may have been prefetched."""
+        """Pull the keys, wait for their values, and return the result of the store's blocking `pull`.
+
+        The pull of a single synchronous key uses its prefetched value if there is one. Otherwise it starts prefetching
+        the keys that are likely to follow.
+        """
         priority = check_priority(priority)
         key = self._only_key(names)
         self._advice.note_wait(key)
@@ -121,11 +145,14 @@ class Traffic:
             outputs = outputs_of_pull(self._keys, plan, names, out, "pull", {})
             prefetched = self._prefetcher.note_pull(key)
             handle = None if prefetched else self._start_pull(outputs, priority)
+
+        # Use the prefetched value if it arrives.
         if prefetched and prefetched.wait(self._calls):
             (pull,) = pull_parts(outputs.destinations, priority)
             pull.target[:] = prefetched.target
             return outputs.finish()
 
+        # Otherwise pull as usual. The time that this takes limits how much is prefetched.
         started = time.monotonic()
         result = self._calls.wait(handle or self.pull(names, out, priority))
         with self._lock.calls:
@@ -134,10 +161,14 @@ class Traffic:
         return result
 
     def pull(self, names: Keys, out: Array, priority: int, row_ids: Array = _ALL_ROWS) -> Handle:
-        """Start a `pull`, or with `row_ids` a `row_sparse_pull`."""
+        """Start a `pull`, or with `row_ids` a `row_sparse_pull`, and return its handle without waiting.
+
+        The error of an earlier deferred push is raised first.
+        """
         out = outs_in(names, out)
         priority = check_priority(priority)
         self._check_open()
+
         with self._lock.calls:
             self._finish_earlier_push()
             self._calls.raise_deferred()
@@ -152,6 +183,10 @@ class Traffic:
         return handle
 
     def _start_pull(self, outputs: Outputs, priority: int) -> Handle:
+        """Submit the pulls that fill `outputs`, and return their handle.
+
+        Writes to a device are left to a caller's thread (`Deliveries`).
+        """
         parts = pull_parts(outputs.destinations, priority)
         if outputs.on_device:
             return self.deliveries.add(self._rounds.pull(outputs.keys, parts, nothing), outputs.finish)
@@ -162,10 +197,19 @@ class Traffic:
     def push(
         self, names: Keys, value: Array, priority: int, *, pull: bool = False, out: Array = None, deferred: bool = False
     ) -> Handle:
-        """Start a push, and with `pull` the pull of its result. For `deferred` see `Calls.leave_behind`."""
+        """Validate, encode and submit the next round of the keys, and return its handle without waiting for answers.
+
+        Invalid arguments raise before anything has changed. NaN or Inf in a gradient aborts the round on all ranks, and
+        raises NonFiniteError.
+
+        Args:
+            pull: Also pull the round's result, into `out` if that is given.
+            deferred: Nobody will wait for the handle, so a later call raises its error.
+        """
         what = "pushpull" if pull else "push"
         priority = check_priority(priority)
         self._check_open()
+
         with self._lock.pushes, self._lock.calls:
             self._finish_earlier_push()
             if pull:
@@ -191,16 +235,19 @@ class Traffic:
             except NonFiniteError as error:
                 raise self._rounds.refuse(plan.keys, priority, error) from None
             except Exception as error:
+                # Nothing has changed, so the caller may repeat the call. `LocalSteps` does not repeat it, so its round
+                # is aborted, except when a GPU is out of memory: it then repeats the call with host arrays.
                 if isinstance(error, KVStoreError) or not is_local_steps:
-                    raise  # nothing has changed, so the caller may repeat the call. LocalSteps does not
+                    raise
                 if is_out_of_memory(error) and DevicePseudoGradient in map(type, values):
-                    raise  # except in this case, in which it repeats the call with host arrays
+                    raise
                 raise self._rounds.skip(plan.keys, f"failed to encode its update ({error!r})") from error
 
             destinations = outputs.destinations if outputs else ()
             finish = outputs.finish if outputs and not outputs.on_device else nothing
             is_snapshot = is_local_steps and any(type(one) is PseudoGradient and one.is_snapshot for one in values)
             handle = self._rounds.push(plan.keys, pushes, destinations, priority, finish, is_snapshot, is_local_steps)
+
         self.deliveries.write_arrived()
         self._calls.leave_behind(handle, deferred)
         return self.deliveries.add(handle, outputs.finish) if outputs and outputs.on_device else handle
@@ -212,11 +259,22 @@ class Traffic:
         gradients: list[tuple[DistKey, list[Any]]],
         outputs: Outputs | None,
     ) -> list[KeyPush]:
-        """Check the values of all gradients, and return their pushes in the order of sending."""
+        """Validate the values of all gradients, and return their pushes in the order of sending.
+
+        Outputs that overlap another key's gradient are detached from the caller's memory.
+
+        Args:
+            keys: All keys, in the call's order.
+            views: The flat gradients of each bucket.
+            gradients: The keys outside of buckets, each with its arrays.
+            outputs: The destinations of a `pushpull`, or None.
+        """
         policy = self._settings.compression
         single: list[KeyPush] = []
         concatenated: list[KeyPush] = []
         watched: list[Prepared] = []
+
+        # A bucket is encoded in one pass if possible, and otherwise key by key.
         try:
             for bucket, flats in views.items():
                 if push := BucketPush.of(bucket, flats):
@@ -227,18 +285,20 @@ class Traffic:
                     watched.append(key.encoder.prepare(flat, bucket.params, key.round + 1))
                     single.append(DensePush(key, watched[-1]))
         except NonFiniteError:
-            # Buckets have their own order. Check again in the call's, so that the error names its first such key.
+            # Buckets have their own order. Check again in the call's order, so that the error names its first such key.
             given = dict(gradients) | {
                 key: [flat] for bucket, flats in views.items() for key, flat in zip(bucket.keys, flats, strict=True)
             }
             self._preparer.prepare_round([(key, given[key]) for key in keys], policy)
             raise
 
-        # This may encode on a GPU, so it comes after all that can refuse the call.
+        # This may encode on a GPU, so it comes after all checks that can refuse the call.
         general = self._preparer.prepare_round(gradients, policy) if gradients else []
         if policy is not None:
-            policy.watch.look(watched)  # warns of ill-suited settings
-        if self.first_pushes.is_active:  # for a `MachineSum`, see `DistStore.fingerprint_gradients`
+            policy.watch.look(watched)  # This warns of ill-suited settings.
+
+        # Feed the check for identical batches. For a `MachineSum`, `DistStore.fingerprint_gradients` does that.
+        if self.first_pushes.is_active:
             own = [
                 (key, push.flat)
                 for push, (key, arrays) in zip(general, gradients, strict=True)
@@ -252,6 +312,6 @@ class Traffic:
         return general + single + concatenated
 
     def wait_for_pushpull(self, names: Keys, handle: Handle) -> Any:
-        """Return the result of a blocking `pushpull`."""
+        """Wait for the `handle` of a blocking `pushpull`, and return its result. The wait counts for `InTurnAdvice`."""
         self._advice.note_wait(self._only_key(names))
         return self._calls.wait(handle)

@@ -1,6 +1,6 @@
-"""A worker of a job with servers: its state machine, which is pure, and the thread that runs it over a transport.
+"""A worker's protocol logic as a pure state machine, and the background thread that runs it over a transport.
 
-The state machine is made of the worker's membership in the job and its session with the servers.
+The state machine consists of the worker's membership in the job and its session with the servers.
 """
 
 from __future__ import annotations
@@ -47,7 +47,11 @@ log = logging.getLogger("kvstore")
 
 
 class WorkerStateMachine(MemberStateMachine):
-    """Messages of the scheduler about membership go to `member`, everything else to `session` (None before Start)."""
+    """A worker's protocol logic, which routes each message to the membership or to the session.
+
+    The scheduler's messages about membership go to `member`. Notices of checkpoints and overwritten values are handled
+    here. Everything else goes to `session`, which is None until the job has started.
+    """
 
     def __init__(self, config: Config, member: Member, timer: Timer | None = None, run: RunTasks = in_order) -> None:
         self.member = member
@@ -55,16 +59,17 @@ class WorkerStateMachine(MemberStateMachine):
         self._timer = timer
         self.session: Session | None = None
         self.snapshot_rounds: tuple[int, ...] = ()
-        """The rounds of the last few snapshots that were announced. The announcing worker may be several ahead."""
+        """The rounds of the last few announced periodic checkpoints. The announcing worker may be several ahead."""
         self.on_other_stops: Callable[[WriteSnapshot | None], None] = lambda request: None
-        """Called with the request of another worker that is told to stop, or with None if one has left the job."""
+        """Called with the checkpoint request of a worker that is told to stop, or with None if a worker has left."""
         self.overwrites = 0
         """Grows whenever another worker may have called `set_value`, so that prefetched values are outdated."""
         self._config = config
         self.announced: tuple[Transfer, int, int] | None = None
-        """A transfer of many operations that a caller makes: `Session.covered` at its start, and its size."""
+        """A transfer of many operations that a caller is making, with `Session.covered` at its start, and its bytes."""
 
     def transfer(self) -> Transfer | None:
+        """Return the progress of the transfer that a caller has `announced`, or else that of the session, or None."""
         if self.session is None:
             return None
         if (announced := self.announced) is None:
@@ -73,29 +78,37 @@ class WorkerStateMachine(MemberStateMachine):
         return transfer._replace(share=(self.session.covered - before) / max(size, 1))
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float, lingers: bool = False) -> list[Action]:
-        """Queue parts and return what to send. Pushes and pulls that linger wait for `Session.send_queued`."""
-        assert self.session is not None  # a store exists only after Start
+        """Queue an operation's parts in the session, and return the messages to send now.
+
+        With `lingers`, pushes and pulls stay queued until `Session.send_queued`. The first push also marks this worker
+        as training.
+        """
+        assert self.session is not None  # A store exists only after `Start`.
         begins = not self.member.trains and any(isinstance(part, Push) for part in parts)
         actions = (self.member.begin_training() if begins else []) + self.session.queue(operation, parts, now)
         return actions if lingers else actions + self.session.send_queued(now)
 
     def give_up(self, operation: Operation, error: KVStoreError) -> list[Action]:
+        """Fail `operation` with `error` in the session. Nothing is sent."""
         assert self.session is not None
         self.session.fail(operation, error)
         return []
 
     def end(self, error: KVStoreError) -> None:
-        """End all operations, because the network is closed."""
+        """Fail all operations with `error`, because the network is closed."""
         if self.session is not None:
             self.session.fail_all(error)
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
-        if self.session is not None and sender != SCHEDULER and type(message) in (Ack, Values):  # nearly all messages
+        """Dispatch a message to the membership, the session or this class's own notices, and return the actions."""
+        # This is the fast path, which nearly all messages take.
+        if self.session is not None and sender != SCHEDULER and type(message) in (Ack, Values):
             return self.session.receive(sender, message, frames, now)
         if sender == SCHEDULER and self.member.concerns(message):
             return [*self.member.receive(message, now), *self._follow()]
+
         if isinstance(message, AnnounceSnapshot):
-            if message.round not in self.snapshot_rounds:  # each server tells of it
+            if message.round not in self.snapshot_rounds:  # Each server forwards the announcement.
                 self.snapshot_rounds = (*self.snapshot_rounds[-3:], message.round)
             return []
         if isinstance(message, Overwritten):
@@ -104,6 +117,7 @@ class WorkerStateMachine(MemberStateMachine):
         if isinstance(message, WriteSnapshot):
             self.on_other_stops(message)
             return []
+
         if sender == SCHEDULER and isinstance(message, Progress):
             self.member.peer_wait.receive(message, self.member.name, now)
         if isinstance(message, Failed):
@@ -111,11 +125,15 @@ class WorkerStateMachine(MemberStateMachine):
         return [*self._follow(), *(self.session.receive(sender, message, frames, now) if self.session else [])]
 
     def unreachable(self, to: str, now: float) -> list[Action]:
-        """A connection broke. Before the start, what was lost comes again with the next heartbeat."""
-        self.overwrites += 1  # the notice may have been lost
+        """Handle a broken connection to `to`: outdate prefetched values, and notify the session.
+
+        Before the job's start, anything that was lost is sent again with the next heartbeat.
+        """
+        self.overwrites += 1  # An `Overwritten` notice may have been lost.
         return self.session.unreachable(to, now) if self.session else []
 
     def tick(self, now: float) -> list[Action]:
+        """Run the timers of the membership and the session, report progress, and return the messages to send."""
         self.member.peer_wait.stall = self.session.stall() if self.session else None
         actions = [*self.member.tick(now), *self._follow()]
         if self.session is None:
@@ -123,12 +141,17 @@ class WorkerStateMachine(MemberStateMachine):
         return actions + self.member.report_progress(self.session.progressed_at, now) + self.session.tick(now)
 
     def _learn_from(self, failure: Failure) -> None:
-        """Count a peer as lost when an error says so: the user may ask before the scheduler's roster has arrived."""
+        """Mark a peer as lost if `failure` says so, because the user may ask before the scheduler's roster arrives."""
         error = failure.to_error()
         if isinstance(error, PeerLostError) and error.role in tuple(Role) and isinstance(error.rank, int):
             self.member.learn_of(Gone(Role(error.role), error.rank, True, error.age or 0.0))
 
     def _follow(self) -> list[Action]:
+        """Apply the membership's new events to the session, and return the connections to open.
+
+        The job's start creates the session. A lost server fails the operations that need it, and a fatal error fails
+        all. A vacated slot is reported to `on_other_stops`.
+        """
         actions: list[Action] = []
         for event in self.member.take_events():
             match event:
@@ -141,7 +164,7 @@ class WorkerStateMachine(MemberStateMachine):
                 case Gone(vacant=True):
                     self.on_other_stops(None)
                 case Gone():
-                    pass  # a lost worker: servers and scheduler end exactly the waits that need it
+                    pass  # For a lost worker, the servers and the scheduler end the waits that need it.
                 case KVStoreError() as error:
                     if self.session:
                         self.session.fail_all(error)
@@ -149,6 +172,7 @@ class WorkerStateMachine(MemberStateMachine):
 
 
 def _server_lost(gone: Gone) -> PeerLostError:
+    """Return the error for operations that need a server which has exited or was lost."""
     how = f"exited with code {gone.exit_code}" if gone.exit_code is not None else "was lost"
     return PeerLostError(
         f"server {gone.rank} {how} (last heartbeat {gone.age:.1f} s earlier); the chunks that it held are lost",
@@ -159,7 +183,7 @@ def _server_lost(gone: Gone) -> PeerLostError:
 
 
 class WorkerThread(StateMachineThread[WorkerStateMachine]):
-    """The thread that runs a worker's state machine. All methods may be called from any thread."""
+    """The background thread that runs a worker's state machine. Any thread may call its methods."""
 
     def __init__(self, config: Config) -> None:
         member = Member(
@@ -172,7 +196,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
         )
         self._far_servers: set[str] = set()
         self._single_connection: set[str] = set()
-        self._hurry = self.hurry  # bound once for all handles
+        self._hurry = self.hurry  # Bound once for all handles.
         self.trace = Trace(config.trace) if config.trace else None
         super().__init__(
             config, WorkerStateMachine(config, member, self.trace.step if self.trace else None, in_parallel)
@@ -180,7 +204,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
 
     @property
     def extended_at(self) -> float:
-        """When progress in the job last extended deadlines."""
+        """The monotonic time at which progress in the job last extended the deadlines."""
         return -math.inf if self.state_machine.session is None else self.state_machine.session.extended_at
 
     def close(self, leave: bool = True) -> None:
@@ -190,34 +214,46 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
             self.trace.write(self.state_machine.member.job, Role.WORKER, self.state_machine.member.rank or 0)
 
     def submit(self, operation: Operation, parts: Sequence[Part], may_linger: bool = False) -> None:
-        """Hand parts of an operation to the thread, which owns the sequence from now on. Errors end the operation.
+        """Hand parts of an operation to the thread, which owns the sequence from then on. Errors fail the operation.
 
-        Parts that `may_linger` wait a moment for those of the next calls, to share messages with them. They are sent at
-        once when the caller waits for them.
+        Parts that `may_linger` wait briefly for the parts of the next calls, to share messages with them. They are sent
+        at once when the caller waits for them.
         """
         task = partial(self.state_machine.submit, operation, parts, lingers=may_linger)
         operation.handle.before_blocking = self._hurry
         self.post(task, partial(operation.refuse, parts), may_linger)
 
     def after_lingering(self, now: float) -> list[Action]:
+        """Return the messages for the parts that have been lingering in the session's queue."""
         return self.state_machine.session.send_queued(now) if self.state_machine.session else []
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:
-        """Fail an abandoned operation. Once its handle is done, nothing writes to the caller's arrays any more."""
+        """Ask the thread to fail an abandoned operation, without waiting.
+
+        Once its handle is done, nothing writes to the caller's arrays any more.
+        """
         self.post(lambda now: self.state_machine.give_up(operation, error), lambda _: operation.fail(error))
 
     def open(self) -> Transport:
-        """Large frames go to servers on this host through shared memory; what a lost connection took is repeated."""
+        """Create the worker's transport: ZeroMQ, with shared memory for large frames to servers on this host.
+
+        Connections are watched, so that messages which were lost with one are sent again.
+        """
         self.network = ZmqTransport(self._config, watch=True)
         return SharedTransport(PackedTransport(self.network, self._far_servers), self._config)
 
     def check_links(self, network: ZmqTransport) -> None:
-        """Note which servers are far. Warn once per outage, and let a timeout name the address and the cause."""
+        """Classify each server as near or far by its round-trip time, and log connection problems.
+
+        An outage is logged once, and is recorded so that a timeout can name the address and the cause. A server whose
+        gateway cannot be reached is also logged once.
+        """
         super().check_links(network)
         member = self.state_machine.member
         session = self.state_machine.session
         if session is None or member.state is not MemberState.ACTIVE:
             return
+
         for name in (SCHEDULER, *map(server_address, range(len(member.servers)))):
             link = network.link(name)
             if name != SCHEDULER and link.connected:
@@ -227,6 +263,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
                     self._far_servers.add(name)
                 else:
                     self._far_servers.discard(name)
+
             if session.note_link(name, "" if link.connected else link.problem):
                 log.warning("%s cannot reach %s at %s; retrying", member.name, name, link.problem)
             elif link.connected and link.problem and name not in self._single_connection:

@@ -1,4 +1,4 @@
-"""Counts the periodic checkpoints that have failed in a row, for the job's closing line. Pure."""
+"""Counts the periodic checkpoints that have failed in a row, for the job's closing line. No I/O."""
 
 from __future__ import annotations
 
@@ -10,23 +10,35 @@ from kvstore.errors import KVStoreError
 T = TypeVar("T")
 Stage: TypeAlias = Literal["copy of the model", "own copy", "own files", "servers"]
 _LONGEST_CAUSE = 400
+"""The maximum length in characters of a recorded cause."""
 
 
 class Failures:
-    """A stage's success says nothing about the others. Any thread may call it."""
+    """Counts the consecutive failures of each stage of a periodic checkpoint. Any thread may call it.
+
+    The stages are counted separately, because one stage's success says nothing about the others.
+    """
 
     def __init__(self) -> None:
         self._in_a_row: dict[Stage, tuple[int, int, str]] = {}
+        """By stage: the number of consecutive failures, the round of the last one, and its cause."""
 
     def note(self, stage: Stage, number: int, cause: object = None) -> None:
-        """Record the outcome for the checkpoint of this round. Without a `cause`, the stage has succeeded."""
+        """Record the outcome of a stage for the checkpoint of round `number`.
+
+        A `cause` counts as a failure, at most once for each round. Without one, the stage has succeeded and its count
+        is reset.
+        """
         count, last, _ = self._in_a_row.pop(stage, (0, -1, ""))
         if cause is not None:
-            text = str(cause)[:_LONGEST_CAUSE].encode(errors="replace").decode()  # a path need not be UTF-8
+            text = str(cause)[:_LONGEST_CAUSE].encode(errors="replace").decode()  # A path need not be valid UTF-8.
             self._in_a_row[stage] = count + (number != last), number, text
 
     def watching(self, stage: Stage, number: int, action: Callable[[], T]) -> Callable[[], T]:
+        """Wrap `action` so that its success or its KVStoreError is recorded for `stage` and round `number`."""
+
         def watched() -> T:
+            """Call `action` and record the outcome. Return its result, or re-raise its error."""
             try:
                 result = action()
             except KVStoreError as error:
@@ -38,6 +50,6 @@ class Failures:
         return watched
 
     def worst(self) -> tuple[int, str]:
-        """Return how many of the latest checkpoints have failed, and the last cause."""
+        """Return the longest current run of failures of any stage, and its last cause, or (0, "") if there is none."""
         count, _, cause = max(self._in_a_row.copy().values(), default=(0, 0, ""))
         return count, cause

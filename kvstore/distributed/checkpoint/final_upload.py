@@ -24,16 +24,23 @@ from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 
 _MOST_SLICES = 1024
-"""Libraries save a fused tensor in equal parts, such as two for each expert."""
+"""The most equal parts into which a value is cut in the search for a saved tensor.
+
+Libraries save a fused tensor in equal parts, such as two for each expert.
+"""
 _HEAD_BYTES = 64
+"""The number of leading bytes by which slices are indexed."""
 _MAX_INLINE_BYTES = 2**18
-"""Enough for the configuration, and for the safetensors header of about 2,000 tensors."""
+"""The most bytes that are stored in the manifest itself.
+
+That is enough for the configuration, and for the safetensors header of about 2,000 tensors.
+"""
 
 
 class FinalUpload:
-    """Uploads final models from one worker. It does not repeat blocks that the servers have kept from its uploads.
+    """Uploads final models from one worker, and skips the blocks that the servers have kept from its earlier uploads.
 
-    The caller serializes the calls. They raise KVStoreError.
+    The caller serializes the calls, which may raise KVStoreError.
     """
 
     def __init__(self, calls: Calls, rank: int, num_servers: int, current_round: Callable[[], int]) -> None:
@@ -45,23 +52,26 @@ class FinalUpload:
         """The blocks in the servers' packs, by their SHA-256."""
 
     def forget(self) -> None:
-        """Note that another worker replaces this one's last upload."""
+        """Forget the uploaded blocks and the `before_leaving` callback, because another upload replaces the last one."""
         self._stored = {}
         self._calls.before_leaving = None
 
     def send(self, values: Mapping[Key, NDArray], files: Files, manifest: Manifest) -> None:
-        """Add `files` to `manifest`, and make them the job's model. Raises OSError if one cannot be read.
+        """Upload `files` with their `manifest`, and make them the job's final model.
 
-        `values` are the servers' current values. Tensors that equal one of them are not sent.
+        `values` are the servers' current values. Tensors that equal one of them are not sent, but referenced.
+        `manifest` is filled in place. Raise OSError if a file cannot be read.
         """
         stored = self._stored
-        self.forget()  # after a failure, the servers remove the packs that they do not need
+        self.forget()  # After a failure, the servers remove the packs that they do not need.
 
+        # Describe the files, and send the bytes that the servers lack.
         packer = _Packer(values, stored)
         manifest.files = [packer.add_file(path, spans) for path, spans in files.items()]
         manifest.inline = bytes(packer.inline)
         self._send_packs(packer.packs)
 
+        # Ask the servers to write their values and the manifest, which are identified by round and checksum.
         checksum = 0
         for value in values.values():
             checksum = zlib.crc32(value.reshape(-1).view(np.uint8).data, checksum)
@@ -70,7 +80,8 @@ class FinalUpload:
         of_manifest = self._request("manifest", manifest.encode(), **model)
 
         if manifest.is_floor:
-            # In one batch, so that the servers complete the floor even if this worker is lost while they write.
+            # Send both in one batch, so that the servers complete the floor even if this worker is lost while they
+            # write.
             self._calls.run("writing the final weights", [of_manifest, *of_values], WRITE_TIMEOUT)
             self._stored = stored
         else:
@@ -80,16 +91,17 @@ class FinalUpload:
             self._stored = {digest: block for digest, block in stored.items() if block.pack in kept}
 
     def report_problem(self, problem: str) -> None:
-        """Have `gradkv export` say why the stored model is not the script's."""
+        """Send server 0 the reason why the stored model is not the script's, for `gradkv export` to show."""
         self._stored = {}
         request = self._request("problem", problem.encode(errors="replace"))
         self._calls.run("completing the final model", [request], WRITE_TIMEOUT)
 
     def before_leaving(self, callback: Callable[[FinalUpload], None]) -> None:
-        """Call `callback` if this worker leaves the job in good order, and no later upload has begun."""
+        """Register `callback` to run if this worker leaves the job cleanly, and no later upload has begun."""
         self._calls.before_leaving = lambda: callback(self)
 
     def _send_packs(self, packs: Mapping[str, list[Span]]) -> None:
+        """Send the blocks of each pack to server 0, followed by a request that completes the pack."""
         what = "sending the model's files"
         with self._calls.showing(what, sum(len(block) for blocks in packs.values() for block in blocks)):
             for name, blocks in packs.items():
@@ -103,29 +115,36 @@ class FinalUpload:
                 )
 
     def _message(self, content: Any, **fields: Any) -> WriteFinal:
+        """Return a `WriteFinal` message of this rank, whose `content` names the kind of data."""
         return WriteFinal(sequence=0, rank=self._rank, content=content, **fields)
 
     def _request(self, content: str, data: bytes, **fields: Any) -> Request:
+        """Return a request that sends `data` to server 0 in a `WriteFinal` message of the kind `content`."""
         return Request(server_address(0), self._message(content, **fields), [data], size=len(data))
 
 
 class _Packer:
-    """Describes files by slices of the servers' values and by blocks, and assigns the new blocks to packs.
+    """Describes files as slices of the servers' values and as blocks, and assigns the new blocks to packs.
 
     Attributes:
-        packs: the blocks that have to be sent, by the name of their pack.
-        inline: the first small blocks, which go into the manifest.
+        packs: The blocks that have to be sent, by the name of their pack.
+        inline: The first small blocks, which go into the manifest.
     """
 
     def __init__(self, values: Mapping[Key, NDArray], stored: dict[bytes, Block]) -> None:
-        """`stored`: the blocks that the servers have, by their SHA-256. The new ones are added to it."""
+        """`stored` has the blocks that the servers hold, by their SHA-256. New blocks are added to it."""
         self.packs: dict[str, list[Span]] = defaultdict(list)
         self.inline = bytearray()
         self._index = _SliceIndex(values)
         self._stored = stored
-        self._last = Block("", 0, PACK_BYTES)  # as if a pack were full
+        self._last = Block("", 0, PACK_BYTES)  # Start as if a pack were full.
 
     def add_file(self, path: str, spans: Sequence[Span]) -> File:
+        """Return the manifest entry of the file that consists of `spans`, with its SHA-256 and its pieces.
+
+        A span that equals a slice of a server's value becomes a reference to that slice. Other spans are cut into
+        blocks.
+        """
         digest = hashlib.sha256()
         pieces: list[Slice | Block | str] = []
         for span in spans:
@@ -147,6 +166,11 @@ class _Packer:
         return File(path, digest.hexdigest(), pieces)
 
     def _add_block(self, span: Span, data: NDArray) -> Block:
+        """Return the location of a block of bytes: where it is already stored, in the manifest, or in a pack.
+
+        A block that does not fit into the manifest is appended to the current pack, or begins a new one with a random
+        name.
+        """
         digest = hashlib.sha256(data.data).digest()
         if digest in self._stored:
             return self._stored[digest]
@@ -164,13 +188,17 @@ class _Packer:
 
 
 class _SliceIndex:
-    """Finds a saved tensor among the values by its bytes, since libraries rename and split tensors when they save."""
+    """Finds a saved tensor among the servers' values by its bytes.
+
+    Names cannot be used, since libraries rename and split tensors when they save.
+    """
 
     def __init__(self, values: Mapping[Key, NDArray]) -> None:
         self._bytes = {key: value.reshape(-1).view(np.uint8) for key, value in values.items()}
         self._by_size: dict[int, dict[bytes, list[Slice]]] = {0: {}}
 
     def find(self, span: NDArray) -> Slice | None:
+        """Return a slice of a value whose bytes equal `span`, or None. Only the equal parts of a value are searched."""
         if len(span) not in self._by_size:
             self._by_size[len(span)] = self._slices_by_head(len(span))
         for candidate in self._by_size[len(span)].get(span[:_HEAD_BYTES].tobytes(), ()):
@@ -179,6 +207,10 @@ class _SliceIndex:
         return None
 
     def _slices_by_head(self, size: int) -> dict[bytes, list[Slice]]:
+        """Cut each suitable value into parts of `size` bytes, and return these slices by their first bytes.
+
+        A value is suitable if it divides evenly into at most `_MOST_SLICES` parts.
+        """
         slices = defaultdict(list)
         for key, data in self._bytes.items():
             if len(data) % size == 0 and len(data) <= _MOST_SLICES * size:

@@ -45,7 +45,11 @@ log = logging.getLogger("kvstore")
 
 
 class DistCheckpoints(Checkpoints):
-    """The store holds its lock when it calls `before_push`, `save`, `save_optimizer`, `load` and `resumption`."""
+    """A distributed store's `checkpoints` object, which sets up resuming, periodic checkpoints, `save` and `load`.
+
+    The store holds its lock when it calls `before_push`, `save`, `save_optimizer` and `load`, and when it uses
+    `resumption`.
+    """
 
     def __init__(
         self,
@@ -57,7 +61,11 @@ class DistCheckpoints(Checkpoints):
         locked: Callable[[], contextlib.AbstractContextManager[None]],
         sync: bool,
     ) -> None:
-        """`locked` takes the store's lock. Without `sync`, there are no common rounds and no periodic checkpoints."""
+        """Open the checkpoint that the job resumes from, if any, and set up periodic checkpoints.
+
+        `locked` returns a context that holds the store's lock. Without `sync`, there are no common rounds, and so no
+        periodic checkpoints.
+        """
         super().__init__()
         self._config = config
         self._member = state_machine.member
@@ -68,12 +76,14 @@ class DistCheckpoints(Checkpoints):
         self._group = settings.group
         self.periodic = bool(config.snapshot_dir)
         self.round_offset = 0
-        """The rounds of the training before this job."""
+        """The number of rounds that the training had before this job."""
         self.resumption: Resumption | None = None
         replacement = self._member.incarnation > 0
         self.elastic = bool(config.max_workers)
         self.lacks_own_checkpoint = replacement
         self._own_files = OwnFiles(config, self._member)
+
+        # A replacement restores nothing from the checkpoint, and gets the current user state from the servers.
         if config.resume:
             checkpoint, self.user_state = resumed(config.resume)
             self.round_offset = checkpoint.round
@@ -86,16 +96,19 @@ class DistCheckpoints(Checkpoints):
                         checkpoint.folder,
                     )
                 own_file = self._own_files.match_resumed(self._group)
-                self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint), own_file)
+                self.resuming = True
+                self.resumption = Resumption(self._worker(), source_of(checkpoint), own_file)
                 self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
                 self.lacks_own_checkpoint = self.elastic and self.resumes_without_file
         if replacement:
             self.user_state = settings.status(server_address(0)).user_state
+
         self._writer = PeriodicWriter(
             self._worker(), config, state_machine, self._own_files, self.round_offset, self.periodic and sync
         )
         self.failures = self._writer.failures
         self.on_stop = StopCheckpoint(self._writer, calls, self._member)
+
         self._watch: Watch | None = None
         if self._writer.enabled:
             self._watch = Watch(self.on_stop.save)
@@ -112,14 +125,20 @@ class DistCheckpoints(Checkpoints):
         return self._member.min_workers > 0
 
     def placement(self) -> Placement:
-        """A worker knows only of the lower local ranks, so the last one on a machine counts them all."""
+        """Return which of the job's processes start on this machine, and where its periodic checkpoints go.
+
+        A worker knows only of the lower local ranks, so only the last worker on a machine counts them all.
+        """
         config = self._config
         servers = self._member.servers
         workers = 1
         near = 0
-        if not self._member.incarnation:  # a late worker finds the others' memory in use already
+
+        # A late worker finds the others' memory already in use.
+        if not self._member.incarnation:
             workers = (config.local_rank or 0) + 1
             near = sum(not is_on_another_host(server, config) for server in servers)
+
         if not self._writer.enabled:
             return Placement(workers, near / len(servers))
         folder = Path(config.snapshot_dir)
@@ -129,21 +148,29 @@ class DistCheckpoints(Checkpoints):
         return Placement(workers, near / len(servers), folder)
 
     def register(self, name: str, entry: Entry) -> NDArray | None:
+        """Include an object in checkpoints, and return the state that was already read for `name`, or None.
+
+        Raise ConfigError for a replicated entry in an elastic job. Log a warning if the entry's state is missing
+        because this worker's file could not be read.
+        """
         if self.elastic and entry.replicated:
             raise ConfigError(
                 "a job with --max-workers needs the model on its servers, where joiners download it, but only the "
                 "workers hold it with DistributedOptimizer or a torch.optim optimizer in Trainer: use LocalSteps, or "
                 "launch without --max-workers"
             )
+
         state = super().register(name, entry)
         if entry.serialize_periodic is not None:
             self._writer.include(entry)
+
         is_missed = state is None and entry.restore is not None and not (entry.replicated or self.lacks_own_checkpoint)
         if self.resumption is not None and is_missed:
             self.resumption.restorer.warn_of_own_file()
         return state
 
     def forget_earlier_run(self) -> None:
+        """Discard the unrestored parts of the resumed checkpoint, and release the earlier run's entries."""
         super().forget_earlier_run()
         if self.resumption is not None:
             self.resumption = None
@@ -151,9 +178,11 @@ class DistCheckpoints(Checkpoints):
         self._writer.unpin()
 
     def save_servers(self, path: Path) -> Checkpoint:
+        """Flush pushes, write the servers' state to `path` on the lowest live rank, and return the codec state."""
         with self._locked():
             self._calls.flush()
-            # This is no collective, so replacements count too.
+
+            # This is not a collective, so replacement workers count too.
             lower_ranks = range(self._member.rank or 0)
             is_lowest = all(self._member.roster.worker(rank).gone is not None for rank in lower_ranks)
             return Saver(self._worker()).save_servers(path, writes=is_lowest)
@@ -162,41 +191,53 @@ class DistCheckpoints(Checkpoints):
         return self._own_files.latest(ranks)
 
     def before_push(self, pushed: Sequence[DistKey]) -> None:
+        """Let a resumed job restore the state of the pushed keys, and take a periodic checkpoint if one is due."""
         if self.resumption is not None:
             self.resumption.before_push(pushed)
         self._writer.before_push(pushed, dict(self.user_state))
 
     def close(self) -> None:
-        """Call it before the worker leaves the job. It waits for a checkpoint that SIGTERM has asked for."""
+        """Stop watching for SIGTERM, and drop the checkpoint in reserve. Call this before the worker leaves the job.
+
+        It waits for a checkpoint that SIGTERM has already asked for.
+        """
         if self._watch is not None:
             self._watch.close()
         self._writer.latest = None
         self._writer.unpin()
 
     def finish_writing(self) -> None:
-        """Wait for this worker's files. After closing its store, a program may resume from them or copy them."""
+        """Wait until this worker's files are written, since a program may resume from them or copy them next."""
         self._writer.finish(self._config.timeout)
 
     def skip_missed(self) -> None:
+        """Skip the periodic checkpoints that were announced for rounds which this worker has missed."""
         self._writer.skip_missed()
 
     def save(self, path: str | os.PathLike[str]) -> None:
+        """Write a checkpoint to `path`, between two barriers. Every rank must call this."""
         self._barrier()
         Saver(self._worker()).save(Path(path), dict(self.user_state))
         self._barrier()
 
     def save_optimizer(self, path: str | os.PathLike[str], dump_optimizer: bool) -> None:
+        """Write the optimizer's state to `path`, between two barriers. Every rank must call this."""
         self._barrier()
         Saver(self._worker()).save_optimizer(os.fspath(path), dump_optimizer)
         self._barrier()
 
     def load(self, path: str | os.PathLike[str], values: bool) -> Checkpoint:
+        """Wait for all ranks, discard the periodic checkpoints in memory, and load `path` with a `Loader`.
+
+        Without `values`, only the optimizer's state is loaded. Return the checkpoint's header.
+        """
         self._barrier()
         self.steps.discard()
         self._writer.latest = None
         return Loader(self._worker(), path, values).load()
 
     def _worker(self) -> WorkerState:
+        """Return a `WorkerState` of this worker, with the ranks whose original processes are still in the rounds."""
         member = self._member
         count = self._config.num_workers
         slots = {rank: member.roster.worker(rank) for rank in range(count)}
@@ -204,13 +245,22 @@ class DistCheckpoints(Checkpoints):
         return WorkerState(self._calls, self._settings, self._keys, self.registry, member.rank or 0, count, live)
 
     def _barrier(self) -> None:
-        """Wait until no rank changes anything. After a worker has gone, the remaining state can still be saved."""
+        """Flush this worker's pushes and wait for all ranks, so that no state changes during a save or load.
+
+        A lost or departed worker is no error, because the remaining state can still be saved.
+
+        Raises:
+            NotSupportedError: This is a replacement worker.
+            PeerLostError: A server or the scheduler was lost.
+            OperationTimeoutError: Another rank did not arrive in time.
+        """
         if self._member.incarnation > 0:
             raise NotSupportedError(
                 f"rank {self._member.rank} is a replacement worker, and cannot take part in save or load: launch the "
                 "job with --checkpoint-dir instead",
                 rank=self._member.rank,
             )
+
         for process in self._member.roster.gone():
             if process.lost and process.role != Role.WORKER:
                 name = f"server {process.rank}" if process.role == Role.SERVER else "the scheduler"
@@ -222,6 +272,7 @@ class DistCheckpoints(Checkpoints):
                     rank=process.rank,
                     age=process.age,
                 )
+
         self._calls.flush()
         try:
             with contextlib.suppress(PeerLostError, PeerLeftError):

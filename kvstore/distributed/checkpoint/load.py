@@ -28,7 +28,7 @@ from kvstore.values.state import CODEC
 
 
 class Loader:
-    """One rank's part in one load. Without `values`, only the optimizer's state is loaded."""
+    """One rank's part in one collective `load`. Without `values`, only the optimizer's state is loaded."""
 
     def __init__(self, worker: WorkerState, path: str | os.PathLike[str], values: bool) -> None:
         self._worker = worker
@@ -43,32 +43,38 @@ class Loader:
 
     @cached_property
     def _restorer(self) -> Restorer:
+        """The `Restorer` of the checkpoint at `path`, which is located on first use."""
         path = self._path
         return Restorer(self._worker, path if isinstance(path, SavedFile) else find_checkpoint(os.fspath(path)))
 
     def load(self) -> Checkpoint:
-        """Return the checkpoint's header, with this rank's registered state.
+        """Load the checkpoint together with all other ranks, and return its header with this rank's registered state.
 
         Raises:
-            CheckpointError: a file cannot be read or does not fit, here or on another rank; nothing is changed. Or
-                writing to the servers failed on another rank; the message says which.
-            ConfigError: the file holds no optimizer, only its state, and none is set.
+            CheckpointError: A file cannot be read or does not fit, here or on another rank, and nothing was changed. Or
+                writing to the servers failed on another rank. The message says which.
+            ConfigError: The file holds no optimizer, only its state, and none is set.
         """
         worker = self._worker
         name = os.fspath(self._path)
         unchanged = f"{name} was not loaded, and nothing was changed"
         partial = f"{name}: the servers may now hold a partially loaded state; call load or broadcast again"
         group = worker.settings.group
+
+        # All ranks read and validate, and check that they have the same checkpoint.
         group.run_on_all_ranks(self._read, "load", unchanged)
         try:
             group.check_equal(self._identity(), "load")
         except MismatchError as error:
             raise CheckpointError(f"{unchanged}: {error}") from error
+
+        # Restore the registered objects, then the servers, and last this worker's encoders.
         if self._values:
             with ExitStack() as stack:
                 restoring = worker.registry.restoring(self._header, str(self._restorer.source))
                 group.run_on_all_ranks(lambda: stack.enter_context(restoring), "state loaded", unchanged)
         group.run_on_all_ranks(self._write_servers, "loaded", partial)
+
         for key, encoder in self._encoders.items():
             worker.keys[key].encoder = encoder
         if self._values and worker.leads:
@@ -78,7 +84,7 @@ class Loader:
         return self._header
 
     def _read(self) -> None:
-        """Read and validate."""
+        """Read and validate the header, the servers' state on the leader, and this rank's file. Change nothing yet."""
         source = self._restorer.source
         if self._worker.leads:
             self._read_servers()
@@ -89,12 +95,17 @@ class Loader:
             self._read_own()
 
     def _identity(self) -> str:
-        """Return what identifies the checkpoint, so that the ranks can compare it."""
+        """Return a phrase that identifies the checkpoint by its digest or its round, for the ranks to compare."""
         if self._header.digest:
             return f"the file with digest {self._header.digest}"
         return f"round {self._restorer.source.round}"
 
     def _read_servers(self) -> None:
+        """Read the values and optimizer state for the servers, and check them against the store's keys and optimizers.
+
+        Only the leader calls this. Raise CheckpointError if the saved optimizer needs whole arrays, but a key is
+        sharded.
+        """
         keys = self._worker.keys.values()
         source = self._restorer.source
         spec = self._worker.settings.optimizer()
@@ -102,6 +113,7 @@ class Loader:
         specs = {key.key: own_optimizer(self._worker.calls, key) for key in keys if isinstance(key, RowKey)}
         tables = {key: None if own is None else create_optimizer(own) for key, own in specs.items()}
         self._servers, optimizer = load_state(source, extents(keys), installed, values=self._values, tables=tables)
+
         if self._servers.optimizer is None or optimizer is None:
             return
         sharded = [key.key for key in keys if not key.on_one_server and len(key.chunks) > 1]
@@ -115,17 +127,21 @@ class Loader:
         self._optimizer = optimizer.spec
 
     def _read_own(self) -> None:
-        """Read this rank's file, and put its codec state into new encoders."""
+        """Read this rank's file, and put its codec state into new encoders, which are not installed yet.
+
+        The file's registered state is added to the header. Raise CheckpointError if it has a key that the store lacks.
+        """
         worker = self._worker
         restorer = self._restorer
         source = self._restorer.source
         restorer.read_own(required=isinstance(source, SavedFile))
-        if source.ranks():  # otherwise no worker had state of its own
+        if source.ranks():  # Otherwise no worker had state of its own.
             restorer.warn_of_own_file()
         if unknown := [name for name in restorer.own.arrays if name not in worker.keys]:
             file = str(source.worker_file(worker.rank))
             text = f"{file}: it has state for key {unknown[0]!r}, which is not in this store: call init first"
             raise CheckpointError(text, path=file, key=unknown[0])
+
         rounds = self._header.rounds | restorer.own.rounds
         for key in worker.keys.values():
             if has_increments(self._header.arrays.get(key.key, ())):
@@ -136,7 +152,10 @@ class Loader:
         self._header.registered |= restorer.own.registered
 
     def _check_increments(self, key: Key) -> None:
-        """A sum of increments needs the codec's state of every rank that it came from."""
+        """Raise CheckpointError unless the saved sum of increments of `key` can be continued.
+
+        That needs the same number of workers, and the codec state of every rank that contributed to the sum.
+        """
         path = str(self._restorer.source)
         workers = self._header.extra.get(WORKERS)
         if workers != self._worker.num_workers:
@@ -155,6 +174,7 @@ class Loader:
             )
 
     def _write_servers(self) -> None:
+        """On the leader, install the checkpoint's optimizers, and send its values and state to the servers."""
         if not self._worker.leads:
             return
         saved = self._servers
@@ -165,6 +185,7 @@ class Loader:
             self._worker.settings.restore_optimizer(own.spec, table)
 
         def state(key: DistKey) -> KeyState:
+            """Return the saved arrays, update count and round offset of `key`."""
             round_offset = self._encoders.get(key.key, key.encoder).earlier
             return KeyState(key, saved.arrays.get(key.key, {}), saved.steps.get(key.key, 0), round_offset)
 

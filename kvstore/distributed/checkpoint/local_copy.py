@@ -1,7 +1,7 @@
-"""`LocalCopy`: the servers' part of a periodic checkpoint, as a worker of local steps makes it without any traffic.
+"""`LocalCopy`: the servers' part of a periodic checkpoint, which a local-steps worker makes without any traffic.
 
-It has the global weights as this worker has pulled them, and the job's user state. It lacks what only the servers hold:
-the outer momentum, and the float32 remainder of 16-bit weights.
+It has the global weights as this worker has pulled them, and the job's user state. It lacks the state that only the
+servers hold: the outer momentum, and the float32 remainder of 16-bit weights.
 """
 
 from __future__ import annotations
@@ -33,6 +33,11 @@ from kvstore.values.streamed import Streamed
 
 
 class LocalCopy:
+    """Builds the servers' part of each checkpoint from a remote worker's own global weights.
+
+    With that part on its disk, this machine can take over if the first machine is lost.
+    """
+
     def __init__(self, settings: JobSettings, job: str, resume: str, disk: LocalDisk) -> None:
         self._settings = settings
         self._job = short_name(job)
@@ -43,29 +48,38 @@ class LocalCopy:
         self._memory: dict[Key, ReusedMemory] = {}
 
     def begin_run(self) -> None:
+        """Forget the cached optimizer, because a new training run may install another one."""
         self._optimizer = None
 
     def learn_optimizer(self) -> None:
-        """Ask the servers once in a run. Call it before a round, when no push delays the answer."""
+        """Fetch the servers' optimizer, once in each run. Call this before a round, when no push delays the answer."""
         if self._optimizer is None:
-            with suppress(KVStoreError):  # the round reports it
+            with suppress(KVStoreError):  # The round reports the error.
                 self._optimizer = msgspec.to_builtins(self._settings.optimizer())
 
     def of(self, global_weights: Mapping[Key, NDArray], user_state: UserState) -> Checkpoint | None:
+        """Return the servers' part of a checkpoint, with copies of `global_weights` and `user_state`.
+
+        Return None if there are no weights, or if the optimizer is not known yet.
+        """
         if self._optimizer is None or not global_weights:
             return None
         chunks = [
-            HeldChunk(key, global_weights[key].shape, 0, 0, {VALUE: value})  # the outer optimizer starts at step 0
+            HeldChunk(key, global_weights[key].shape, 0, 0, {VALUE: value})  # The outer optimizer starts at step 0.
             for key, value in self._copies_of(global_weights).items()
         ]
         return part_of(self._job, chunks, self._optimizer, dict(user_state), self._earlier_jobs)
 
     def _copies_of(self, arrays: Mapping[Key, NDArray]) -> dict[Key, Any]:
-        """Return flat copies. They wait in reserve for a whole round, so large ones do that in a file."""
+        """Return flat copies of `arrays`, in reused memory or, if they are large, in a temporary file.
+
+        The copies wait in reserve for a whole round, which is why large ones are kept out of memory.
+        """
         if 2 * sum(array.nbytes for array in arrays.values()) >= LARGE_BYTES:
-            with suppress(OSError, CheckpointError):  # writing the checkpoint reports a full disk
+            with suppress(OSError, CheckpointError):  # Writing the checkpoint reports a full disk.
                 file = _TemporaryFile(self._disk.made_folder())
                 return {key: file.add(array) for key, array in arrays.items()}
+
         self._memory = {key: self._memory.get(key) or ReusedMemory() for key in arrays}
         copies = {key: self._memory[key].take(array.nbytes).view(array.dtype) for key, array in arrays.items()}
         for key, array in arrays.items():
@@ -74,20 +88,25 @@ class LocalCopy:
 
 
 class _TemporaryFile:
-    """It has no name, and lives as long as its arrays. If that is brief, it never leaves the page cache."""
+    """An unnamed file that holds copies of arrays, and lives as long as one of them is referenced.
+
+    If that time is brief, the data never leaves the page cache.
+    """
 
     def __init__(self, folder: Path) -> None:
         with tempfile.TemporaryFile(dir=folder) as file:
             self._handle = os.dup(file.fileno())
-        weakref.finalize(self, os.close, self._handle).atexit = False  # a checkpoint may be written at exit
+        weakref.finalize(self, os.close, self._handle).atexit = False  # A checkpoint may be written at exit.
 
     def add(self, array: NDArray) -> Streamed:
+        """Append the bytes of `array` to the file, and return a flat `Streamed` that reads them back on demand."""
         dtype = array.dtype
         with open(self._handle, "ab", closefd=False) as file:
             offset = file.tell()
             file.write(as_bytes_view(np.ravel(array)))
 
         def read(start: int, stop: int) -> NDArray:
+            """Read the elements from `start` to `stop` of the stored array from the file."""
             data = os.pread(self._handle, (stop - start) * dtype.itemsize, offset + start * dtype.itemsize)
             return np.frombuffer(data, dtype, stop - start)
 

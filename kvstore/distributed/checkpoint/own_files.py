@@ -31,11 +31,14 @@ from kvstore.runtime.member import Member
 from kvstore.terminal import inform
 
 INCARNATION = "incarnation"
-"""In the `extra` of a worker's file: that of its writer."""
+"""The field in the `extra` of a worker's file that holds its writer's incarnation."""
 
 
 class OwnFiles:
-    """Writes this worker's files, and finds those that it resumes from."""
+    """Writes one worker's own files of periodic checkpoints, and finds the files that it resumes from.
+
+    The files go to the job's checkpoint directory if this machine shares it, and otherwise to the local disk.
+    """
 
     def __init__(self, config: Config, member: Member) -> None:
         self._config = config
@@ -46,7 +49,7 @@ class OwnFiles:
         self._resumed = resumed(config.resume)[0] if config.resume else None
         self.local_disk = disk_of(config.snapshot_dir, member.job, config.resume)
         self._unconfirmed: list[Path] = []
-        """The files that this worker has written to the directory without seeing any of the servers' there."""
+        """The files that this worker has written to the directory without seeing any file of the servers there."""
         self._is_local = False
 
     def write(
@@ -56,10 +59,17 @@ class OwnFiles:
         copy: Checkpoint | None = None,
         pauses: float = PAUSE_BUDGET,
     ) -> None:
-        """Raises CheckpointError if the checkpoint directory is shared, but cannot be written.
+        """Write this worker's file of a checkpoint to the shared directory if there is one, or else to the local disk.
 
-        With a `copy` of the servers' part, the local disk gets all files. A shared directory may vanish with the first
-        machine. `pauses` is the budget of `write_checkpoint`.
+        Args:
+            checkpoint: Names the round and the files.
+            content: This worker's own state, or None if it has none to write.
+            copy: A copy of the servers' part. With one, the local disk gets all files too, since a shared directory may
+                vanish with the first machine.
+            pauses: The pause budget of `write_checkpoint`, in seconds.
+
+        Raises:
+            CheckpointError: The checkpoint directory is shared, but cannot be written.
         """
         if content is not None:
             content.extra[INCARNATION] = self._member.incarnation
@@ -67,17 +77,21 @@ class OwnFiles:
             self.local_disk.write(checkpoint.round, self._rank, content, copy=copy, pauses=pauses)
         if content is None:
             return
+
         if self._is_confirmed_as_shared():
             self._unconfirmed = []
             self._is_local = False
             write_checkpoint(checkpoint.worker_file(self._rank), content, pauses)
             return
+
         if self._config.gateway and not self._is_local and len(self._unconfirmed) < KEPT:
             # The servers may still be writing their first files. A directory of the same name proves nothing.
             with suppress(CheckpointError):
                 write_checkpoint(checkpoint.worker_file(self._rank), content, pauses)
                 self._unconfirmed.append(checkpoint.worker_file(self._rank))
                 return
+
+        # The directory is not shared. Use the local disk, and take the earlier files out of the directory.
         strays = self._unconfirmed
         self._unconfirmed = []
         self._is_local = True
@@ -87,15 +101,23 @@ class OwnFiles:
             discard(strays)
 
     def conclude(self) -> None:
-        """The program has finished its training, and is about to end."""
+        """Remove the local disk's files, and mark the training as finished in a shared checkpoint directory.
+
+        Call this when the program has finished its training, and is about to end.
+        """
         self.local_disk.remove()
         if self._is_confirmed_as_shared():
             mark_finished(self._folder, [*jobs_resumed(self._config.resume), self._job])
 
     def match_resumed(self, group: Group) -> WorkerFile | None:
-        """Return the file to resume from, if this worker has any. All workers that begin a resumed job call it."""
-        if self._resumed is None or not self._resumed.parts:  # the files of `save` are the user's to distribute
+        """Agree with the other workers on who resumes from which worker file, and return this worker's, or None.
+
+        This is a collective of all workers that begin a resumed job. A machine may get the file of another rank, if its
+        rank has changed.
+        """
+        if self._resumed is None or not self._resumed.parts:  # The user distributes the files of `save`.
             return None
+
         visible = self.local_disk.resumed_files()
         is_shared = all(_exists(self._resumed.part(number)) for number in range(self._resumed.parts))
         for file in worker_files_in(self._resumed.folder):
@@ -103,6 +125,7 @@ class OwnFiles:
             is_candidate = file.rank == self._rank or not is_shared
             if is_candidate and (file.round, file.job) == (self._resumed.round, self._resumed.job):
                 visible[file.rank] = file
+
         matched = match_files(group.all_gather(sorted(visible), "the workers' checkpoint files", list[int]))
         if self._rank not in matched:
             return None
@@ -111,32 +134,44 @@ class OwnFiles:
         return visible[matched[self._rank]]
 
     def latest(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
-        """See `Checkpoints.latest_worker_state`."""
+        """Return a description and the content of the latest periodic file of one of `ranks`, or None.
+
+        The search covers the checkpoint directory, then the local disk, and in an elastic job the resumed checkpoint.
+        """
         found = latest_worker_state(self._folder, self._job, ranks) if self._config.snapshot_dir else None
         return found or self._latest_on_local_disk(ranks) or self._resumed_in_elastic_job(ranks)
 
     def _latest_on_local_disk(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        """Return the description and content of the latest readable local file of `ranks`, or None.
+
+        This worker's own rank is preferred, and a file that it has inherited counts as its own.
+        """
         for _, of_checkpoint in groupby(self.local_disk.files(), key=lambda file: (file.job, file.round)):
             for file in sorted(of_checkpoint, key=lambda file: file.rank != self._rank):
                 if file.rank in ranks or (self._rank in ranks and self._is_inherited(file)):
-                    with suppress(CheckpointError):  # it may have been removed just now
+                    with suppress(CheckpointError):  # The file may have been removed just now.
                         return str(file), file.read()
         return None
 
     def _is_inherited(self, file: WorkerFile) -> bool:
-        """Whether this joiner takes the place of a worker of this machine that had another rank, and has gone."""
+        """Return whether this joiner inherits `file` from a departed worker of this machine that had another rank."""
         if not self._member.incarnation:
-            return False  # it has had its share in `match_resumed`
+            return False  # An original worker got its file in `match_resumed`.
         if file.job != self._job:
             return True
         slot = self._member.roster.worker(file.rank)
-        with suppress(CheckpointError):  # a worker on another machine may have taken that rank since
+        with suppress(CheckpointError):  # A worker on another machine may have taken that rank since.
             return slot.gone is not None or slot.incarnation != read_header(file.path).extra.get(INCARNATION)
         return False
 
     def _resumed_in_elastic_job(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        """Return the description and content of the first readable file of `ranks` in the resumed checkpoint.
+
+        Return None if there is none, or if the job is not elastic or not resumed.
+        """
         if self._resumed is None or not self._config.max_workers:
             return None
+
         source = source_of(self._resumed)
         for rank in sorted(source.ranks().intersection(ranks)):
             with suppress(CheckpointError):
@@ -144,7 +179,11 @@ class OwnFiles:
         return None
 
     def _is_confirmed_as_shared(self) -> bool:
-        """A worker of `gradkv join` may have a directory of the same name on its own disk."""
+        """Return whether this worker certainly sees the same checkpoint directory as the servers.
+
+        A worker of `gradkv join` may have a directory of the same name on its own disk, so it must also see this job's
+        files there.
+        """
         try:
             if not self._config.gateway:
                 return self._folder.is_dir()
@@ -154,6 +193,7 @@ class OwnFiles:
 
 
 def _exists(path: Path) -> bool:
+    """Return whether `path` exists, and False if that cannot be determined."""
     with suppress(OSError):
         return path.exists()
     return False

@@ -1,7 +1,8 @@
 """Decides when a job with `--checkpoint-dir` takes a periodic checkpoint, and writes this worker's files.
 
-A step ends when a key is about to be pushed again. All ranks count the same rounds, so the pushes of this worker until
-then define the same moment for all ranks, also for keys that are not pushed in every step.
+A step ends when a key is about to be pushed again. All ranks count the same rounds, so this worker's pushes until then
+define the same *moment* for all ranks, also for keys that are not pushed in every step. A moment is a round of this
+job, whereas a checkpoint's `number` also counts the rounds before the job.
 
 The lowest live rank leads: it tells the servers to write. The others save their own state at the same moment, so the
 leader announces the checkpoint one round earlier. Servers forward the announcement ahead of that round's values, so
@@ -61,30 +62,34 @@ log = logging.getLogger("kvstore")
 T = TypeVar("T")
 
 SHORTEST_INTERVAL = 2.0
+"""The minimum seconds between two checkpoints, unless the user sets a number of rounds."""
 USUAL_INTERVAL = 30.0
+"""The seconds between two checkpoints of 30 to 500 MB."""
 LONGEST_INTERVAL = 900.0
+"""The maximum seconds between two checkpoints, however large they are."""
 SECONDS_PER_GB = 60.0
+"""The interval for each gigabyte of a large checkpoint."""
 WRITE_TIMEOUT = 600.0
 """Seconds beyond the usual timeout that servers have to write their files."""
 
 
 def interval_for(size: int) -> float:
-    """Return the seconds between two checkpoints of so many bytes, unless the user sets a number of rounds.
+    """Return the seconds between two checkpoints of `size` bytes, unless the user sets a number of rounds.
 
-    A failure costs the rounds since the last one. A small model is cheap to write, and a large one would keep the disk
-    busy all the time.
+    The interval grows with the size. A failure costs the rounds since the last checkpoint. A small model is cheap to
+    write, while a large one would keep the disk busy all the time.
     """
     seconds = max(SHORTEST_INTERVAL, min(size / 1e6, USUAL_INTERVAL), size / 1e9 * SECONDS_PER_GB)
     return min(seconds, LONGEST_INTERVAL)
 
 
 class PeriodicWriter:
-    """One worker's part in periodic checkpoints.
+    """One worker's part in periodic checkpoints: it schedules them, copies the state, and starts the writing.
 
     Attributes:
-        latest: the last checkpoint that this worker has copied, whether it is written or in reserve.
-        pending: the checkpoint of `LocalSteps` that will replace `latest`.
-        has_stopped: the training thread waits for the end of the process.
+        latest: The last checkpoint that this worker has copied, whether it is written or in reserve.
+        pending: The checkpoint of `LocalSteps` that will replace `latest`.
+        has_stopped: Whether the training thread is blocked in `stop_if_ending`, and waits for the process to end.
     """
 
     def __init__(
@@ -96,38 +101,47 @@ class PeriodicWriter:
         round_offset: int,
         enabled: bool,
     ) -> None:
-        """`round_offset`: the rounds of the training before this job."""
+        """`round_offset` is the number of rounds that the training had before this job."""
         self.enabled = enabled
         self.follows_pushes = True
-        """Whether `before_push` finds the moment of a checkpoint."""
+        """Whether `before_push` finds the moment of a checkpoint. It is False under `LocalSteps`."""
         self._worker = worker
         self._calls = worker.calls
         self._rank = worker.rank
         self._state_machine = state_machine
         self.own_files = own_files
+
         self.local_copy = None
         if config.gateway and config.local_checkpoints:
             self.local_copy = LocalCopy(worker.settings, state_machine.member.job, config.resume, own_files.local_disk)
+
         self._folder = Path(config.snapshot_dir)
         self._num_servers = config.num_servers
         self._earlier_jobs = jobs_resumed(config.resume)
         self._every = config.snapshot_every
         self._upload_rate = upload_rate(config)
         self._uploading_workers = 1 if config.gateway else config.num_workers - config.remote_workers
+
         self._has_been_due = False
         self.failures = Failures()
-        self._last_round, self._last_time = round_offset, time.monotonic()
-        """When the last checkpoint was due, or else this job began."""
-        self._round, self._step_began = -1, 0.0
-        """The rounds of this job before the current step, and the time of its first push."""
+        self._last_round = round_offset
+        self._last_time = time.monotonic()
+        """When the last checkpoint was due, or else when this job began."""
+        self._round = -1
+        """The number of this job's rounds before the current step."""
+        self._step_began = 0.0
+        """The time of the current step's first push."""
         self._pushed_in_step: set[Key] = set()
         self._announced: set[int] = set()
         """The moments for which this worker has announced a checkpoint that it has not copied yet."""
         self._pinned: list[Entry] = []
-        """A resumed script needs the state of objects that it has since discarded, so their entries stay alive.
-        Not those of `LocalSteps`, whose checkpoints end with it."""
+        """Keeps registry entries alive, because a resumed script needs the state of objects that it has discarded.
+
+        The entries of `LocalSteps` are not pinned, since its checkpoints end with it.
+        """
+
         self._copied_bytes = 0
-        """How much this worker itself had to write for the last checkpoint."""
+        """The bytes that this worker itself had to write for the last checkpoint."""
         self._writes_own_file = False
         self._writing: Handle | None = None
         self._writers: list[Taken] = []
@@ -137,20 +151,20 @@ class PeriodicWriter:
         self.pending = Pending()
         self.has_stopped = False
         self.is_urgent = False
-        """Whether a worker that is told to stop waits for a checkpoint. Not under `LocalSteps`."""
+        """Whether a worker that is told to stop is waiting for a checkpoint. This is never set under `LocalSteps`."""
         self._wanted_rounds: deque[int] = deque(maxlen=4)
-        """Another worker may ask for a checkpoint before this one has copied it."""
+        """The rounds that stopping workers have asked for, perhaps before this worker has copied them."""
         state_machine.on_other_stops = self._on_other_stops
 
     def include(self, entry: Entry) -> None:
-        """Note a new entry of the registry."""
+        """Pin a new registry entry for periodic checkpoints, and note whether this worker then holds the model."""
         if self.enabled:
             if self.follows_pushes or not entry._ends_with_local_steps:
                 self._pinned.append(entry)
             self._state_machine.member.holds_model |= entry.replicated
 
     def unpin(self) -> None:
-        """Free the entries that nothing else holds."""
+        """Release the pinned entries, which frees those that nothing else holds."""
         self._pinned.clear()
 
     @property
@@ -162,13 +176,18 @@ class PeriodicWriter:
         """If a step begins with this push, take the checkpoint that was announced, and announce one that is due."""
         if not (self.enabled and self.follows_pushes and pushed):
             return
+
         ahead = max(pushed, key=lambda key: key.round)
         if ahead.round <= self._round:
             self._warn_of_endless_step(ahead.key)
             return
-        ended = range(self._round + 1, ahead.round + 1)  # several, where rounds were left out without a push
-        self._round, self._step_began, self._pushed_in_step = ahead.round, time.monotonic(), set()
+
+        ended = range(self._round + 1, ahead.round + 1)  # Several, if rounds were aborted without a push.
+        self._round = ahead.round
+        self._step_began = time.monotonic()
+        self._pushed_in_step = set()
         number = ahead.rounds_in_all
+
         copy = self.copy_if_announced(ended, number, user_state)
         if copy is not None:
             self.is_urgent = False
@@ -181,21 +200,22 @@ class PeriodicWriter:
         self.announce_if_due(number + 1, self._round + 1, has_just_led=copy is not None and copy.leads)
 
     def stop_if_ending(self) -> None:
-        """After a fatal SIGTERM, never return. Call it where a push would take the job beyond `latest`."""
+        """Block forever if a fatal SIGTERM has arrived. Call this where a push would take the job beyond `latest`."""
         if is_ending():
             self.has_stopped = True
-            threading.Event().wait()  # the thread that saves ends the process, in a bounded time
+            threading.Event().wait()  # The saving thread ends the process within a bounded time.
 
     def join(self, timeout: float) -> None:
-        """Wait for all files that this worker is writing."""
+        """Wait up to `timeout` seconds in total for the files that this worker is writing."""
         deadline = time.monotonic() + timeout
         for taken in self._writers:
             taken.join(max(deadline - time.monotonic(), 0.0))
 
     def finish(self, timeout: float) -> None:
-        """Like `join`, but end the writers' pauses, since training is over."""
+        """Wait for this worker's files like `join`, but make the writers skip their pauses, since training is over."""
         if not any(writer.is_being_written for writer in self._writers):
             return
+
         was_in_a_hurry = in_a_hurry.is_set()
         in_a_hurry.set()
         try:
@@ -205,10 +225,15 @@ class PeriodicWriter:
                 in_a_hurry.clear()
 
     def _on_other_stops(self, request: WriteSnapshot | None) -> None:
-        """The store's background thread calls it."""
+        """React to another worker that is told to stop, or that has left (`request` is None).
+
+        A request without a round makes the next checkpoint urgent. Otherwise the checkpoint in reserve is written, if
+        it is of the requested round or if a worker has left. The store's background thread calls this.
+        """
         if request is not None and request.round is None:
             self.is_urgent = self.follows_pushes
             return
+
         if request is not None and request.round is not None and request.round not in self._wanted_rounds:
             self._wanted_rounds.append(request.round)
         latest = self.latest
@@ -216,21 +241,28 @@ class PeriodicWriter:
             latest.start()
 
     def skip_missed(self) -> None:
-        """After catching up, take no checkpoint that was announced for a round which this worker has missed."""
+        """Advance the current step after catching up, so that no checkpoint is taken for a missed round."""
         self._round = max(self._round, *(key.round - 1 for key in self._worker.keys.values()))
 
     def announce_if_due(self, number: int, moment: int, has_just_led: bool = False) -> None:
-        """If round `number` should have a checkpoint, the lowest live rank tells all workers to copy at `moment`."""
+        """If round `number` is due for a checkpoint, let the lowest live rank tell all workers to copy at `moment`.
+
+        Every rank calls this, and restarts its interval. The leader skips the checkpoint with a warning if the previous
+        one is still being written, or if it cannot find the directory. `has_just_led` means that this worker started
+        the previous checkpoint in the same call, so that being busy with it is expected.
+        """
         busy = self._is_busy()
         now = time.monotonic()
         if not self._is_time(number, now, busy or has_just_led):
             return
         is_late = now - self._last_time >= self._interval(busy=True) + PAUSE_BUDGET
         if busy and not (has_just_led or self._every or is_late):
-            return  # the writer pauses on purpose, so it is not late yet
+            return  # The writer pauses on purpose, so it is not late yet.
+
         self._last_round = number
         self._last_time = now
         self._has_been_due = True
+
         member = self._state_machine.member
         if not member.roster.is_leader(member.rank or 0):
             return
@@ -246,7 +278,10 @@ class PeriodicWriter:
             self._calls.start("announcing a checkpoint", to_all_servers(self._num_servers, message))
 
     def _warn_of_endless_step(self, key: Key) -> None:
-        """Warn if pushes continue while the highest round does not advance: a round has one checkpoint at most."""
+        """Warn once if pushes continue for a minute while the highest round does not advance.
+
+        A round has at most one checkpoint, so none would be written in that time.
+        """
         if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * USUAL_INTERVAL:
             self._step_began = math.inf
             log.warning(
@@ -258,33 +293,42 @@ class PeriodicWriter:
         self._pushed_in_step.add(key)
 
     def _is_busy(self) -> bool:
-        """Whether the previous checkpoint is still being written."""
+        """Return whether the previous checkpoint is still being written, by this worker or by the servers."""
         self._writers = [writer for writer in self._writers if writer.is_being_written]
         return bool(self._writers) or (self._writing is not None and not self._writing.done())
 
     def copy_if_announced(self, moments: Collection[int], number: int, user_state: UserState) -> Copy | None:
-        """Copy the state for the checkpoint of round `number`, if one was announced for any of these moments."""
+        """Copy the state for the checkpoint of round `number`, if one was announced for any of `moments`.
+
+        Return None if none was, if this worker is too far behind with its files, or if copying fails.
+        """
         busy = self._is_busy()
         leads = any(moment in moments for moment in self._announced) and not busy
         self._announced = {moment for moment in self._announced if moment > max(moments)}
         # The leader does not know how far the others are with their files, so they may be one behind.
         may_follow = len(self._writers) <= 1 or self.is_urgent
         follows = may_follow and any(moment in moments for moment in self._state_machine.snapshot_rounds)
+
         if not (leads or follows):
             return None
         return self._filled(Copy(number, leads, user_state))
 
     def copy_for_reserve(self, number: int, user_state: UserState) -> Copy | None:
-        """Copy the state of a round that has no checkpoint due."""
+        """Copy the state of a round that has no checkpoint due. Return None if no copy can be made now."""
         member = self._state_machine.member
-        if not self.enabled or (member.holds_model and self._is_busy()):  # the model's memory is being written
+        if not self.enabled or (member.holds_model and self._is_busy()):  # The model's memory is being written.
             return None
         return self._filled(Copy(number, member.roster.is_leader(self._rank), user_state, in_reserve=True))
 
     def _filled(self, copy: Copy) -> Copy | None:
+        """Serialize the registered state into `copy` and return it: the worker's own, and on the leader the model.
+
+        Return None if the model cannot be serialized, or if a large previous copy is still being written.
+        """
+        # Under `LocalSteps`, this copy takes over the memory of a large previous one, once that is written.
         previous = None if self.follows_pushes or self.latest is None else self._latest_copy()
         if previous is not None and previous.is_large:
-            if in_a_hurry.is_set() or not copy.in_reserve:  # the other workers write this round
+            if in_a_hurry.is_set() or not copy.in_reserve:  # The other workers write this round.
                 self.join(PATIENCE)
             if any(writer.is_being_written for writer in self._writers):
                 if not copy.in_reserve:
@@ -292,6 +336,7 @@ class PeriodicWriter:
                     log.warning(text, self._rank, copy.number)
                 return None
             copy.previous = previous
+
         if copy.leads:
             serialize = partial(self._worker.registry.states, replicated=True, periodic=True)
             model = self._serialized("copy of the model", copy, serialize)
@@ -299,11 +344,12 @@ class PeriodicWriter:
                 return None
             # The next copy may reuse that memory while this one is in reserve.
             copy.model = {name: state.copy() for name, state in model.items()} if copy.in_reserve else model
+
         self.copy_own(copy)
         return copy
 
     def copy_own(self, copy: Copy, names: Collection[str] | None = None) -> None:
-        """Put the current state of this worker's own entries into `copy`: of all, or of those with these names."""
+        """Serialize this worker's own registered entries into `copy`: all of them, or those in `names`."""
         if copy.own is not None:
             serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
             known = self._worker.registry.optimizers()
@@ -311,47 +357,64 @@ class PeriodicWriter:
             copy.update_own(partial(self._serialized, "own copy", copy, serialize), optimizers)
 
     def _serialized(self, stage: Stage, copy: Copy, serialize: Callable[[], T]) -> T | None:
+        """Return the result of `serialize`, or None if it raises KVStoreError.
+
+        A failure is logged and counted for `stage`, unless `copy` is in reserve.
+        """
         action = serialize if copy.in_reserve else self.failures.watching(stage, copy.number, serialize)
         return _logging_failure(copy.number, action, quietly=copy.in_reserve)
 
     def write(self, copy: Copy, in_reserve: bool = False) -> None:
-        """Have the checkpoint written by the servers and by a thread, or have all of them keep it in reserve.
+        """Start writing `copy` on the servers and in a thread, or with `in_reserve` have all of them hold it.
 
-        This worker must not have pushed since it made the copy: that would change its residuals and the servers' state.
+        Errors are logged and not raised. This worker must not have pushed since it made the copy, because that would
+        change its residuals and the servers' state.
         """
         _logging_failure(copy.number, partial(self._write, copy, in_reserve), quietly=in_reserve)
 
     def _write(self, copy: Copy, in_reserve: bool) -> None:
+        """Notify the servers if this worker leads, add the codec state, and make `copy` the `latest` checkpoint.
+
+        Its writing thread starts now, unless the copy is `in_reserve` and no stopping worker has asked for its round.
+        """
         keys = self._worker.keys
         number = copy.number
         model = copy.model
         user_state = copy.user_state
+
         if copy.leads:
             self._tell_servers(copy, [key for key in keys.values() if key.round], in_reserve)
+
         for key in keys.values():
             if key.has_aborted_residual:
-                key.encoder.forget_unsent()  # as its next push does
+                key.encoder.forget_unsent()  # The key's next push would do the same.
         arrays = self._worker.codec_states(increments=False)
         copied = (model, copy.own or {}, *arrays.values())
         self._copied_bytes = sum(array.nbytes for named in copied for array in named.values())
-        # Even an empty one from then on: a missing file counts as lost.
+
+        # Once a worker has written a file, it writes even an empty one, because a missing file counts as lost.
         self._writes_own_file |= bool(arrays or copy.own)
         has_own_file = self._writes_own_file and copy.own is not None
         checkpoint = PeriodicCheckpoint(
             self._folder, number, short_name(self._state_machine.member.job), self._num_servers + 1
         )
 
-        # The next round needs the memory of a large copy.
+        # The next round needs the memory of a large copy, so it is written without pauses.
         pauses = 0.0 if copy.is_large and not self.follows_pushes else PAUSE_BUDGET
 
         def write() -> None:
-            own = copy.own_to_write()  # it may have been corrected while it was in reserve
+            """Write this worker's own file, and on the leader the replicated model's part.
+
+            Runs in the writing thread.
+            """
+            own = copy.own_to_write()  # It may have been corrected while it was in reserve.
             content = None
             if has_own_file and own is not None:
                 if copy.has_newer_moments:
                     text = "worker %d saves round %d with its optimizer's moments of the next round, which has begun"
                     inform(text, self._rank, number)
                 content = Checkpoint(arrays | {name: {VALUE: state} for name, state in own.items()})
+
             self.own_files.write(checkpoint, content, copy.servers_part, pauses)
             if model:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
@@ -363,15 +426,22 @@ class PeriodicWriter:
         self.latest = taken = Taken(number, watched if has_own_file or model or copy.servers_part else None)
         self._latest_copy = weakref.ref(copy)
         copy.previous = None
+
         if not in_reserve or number in self._wanted_rounds:
             taken.start()
         self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]
 
     def _tell_servers(self, copy: Copy, pushed: list[DistKey], in_reserve: bool) -> None:
+        """Send each server a `TakeSnapshot` with the rounds of its `pushed` keys, without waiting for the answers.
+
+        With `in_reserve`, the servers hold the checkpoint instead of writing it. Otherwise the outcome is recorded in
+        `failures`.
+        """
         number = copy.number
 
         def failed(error: KVStoreError) -> None:
-            self.enabled = self.enabled and not isinstance(error, ConfigError)  # the next one would fail too
+            """Record and log the servers' error for a checkpoint that was due. A ConfigError turns checkpoints off."""
+            self.enabled = self.enabled and not isinstance(error, ConfigError)  # The next one would fail too.
             if not (in_reserve or isinstance(error, ClosedError)):
                 self.failures.note("servers", number, error)
                 log.warning("skipping the checkpoint of round %d: %s", number, error)
@@ -390,13 +460,18 @@ class PeriodicWriter:
                 in_reserve=in_reserve,
             )
             requests.append(Request(server_address(server), message))
+
         handle = self._calls.start(f"checkpoint of round {number}", requests, failed=failed, longer=WRITE_TIMEOUT)
         if not in_reserve:
             self._writing = handle
             handle.add_done_callback(lambda done: self.failures.note("servers", number) if done.succeeded() else None)
 
     def _is_time(self, rounds: int, now: float, busy: bool) -> bool:
-        """Whether a checkpoint should follow so many rounds. `busy`: the previous one is being written."""
+        """Return whether a checkpoint is due after `rounds` rounds. `busy` says if the last one is still being written.
+
+        An urgent request comes first, and then the minimum interval that uploads need. After that, the user's number of
+        rounds decides if there is one, and otherwise the time since the last checkpoint.
+        """
         if self.is_urgent and not (busy or self._announced):
             return True
         if self._upload_rate and self._has_been_due and now - self._last_time < self._upload_seconds():
@@ -407,19 +482,24 @@ class PeriodicWriter:
         return seconds >= SHORTEST_INTERVAL and seconds >= self._interval(busy)
 
     def _interval(self, busy: bool) -> float:
+        """Return the seconds between checkpoints of this store's size, and at least `USUAL_INTERVAL` while `busy`."""
         seconds = interval_for(max(sum(key.nbytes for key in self._worker.keys.values()), self._copied_bytes))
         return max(seconds, USUAL_INTERVAL) if busy else seconds
 
     def _upload_seconds(self) -> float:
-        """The servers are assumed to write three arrays of float32 per key, as with Adam."""
+        """Return the minimum seconds between two checkpoints that their upload needs, from their estimated size.
+
+        The servers are assumed to write three float32 arrays for each key, as with Adam.
+        """
         on_servers = 12 * sum(key.elements for key in self._worker.keys.values())
         return upload_seconds(on_servers + self._uploading_workers * self._copied_bytes, self._upload_rate)
 
 
 def _logging_failure(number: int, action: Callable[[], T], quietly: bool = False) -> T | None:
-    """Call `action`, and only log its error: a failed checkpoint must not stop the training.
+    """Return the result of `action`, or log its KVStoreError and return None, so that the training continues.
 
-    `quietly` is for a copy in reserve: the next checkpoint that is due reports the same error.
+    `number` is the checkpoint's round. `quietly` omits the log for a copy in reserve, since the next checkpoint that is
+    due reports the same error.
     """
     try:
         return action()

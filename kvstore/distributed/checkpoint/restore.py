@@ -26,18 +26,21 @@ log = logging.getLogger("kvstore")
 
 
 class Restorer:
-    """Restores one checkpoint on one rank. Its methods raise CheckpointError."""
+    """Reads one checkpoint on one rank, and restores its encoders and keys. Its methods raise CheckpointError."""
 
     def __init__(self, worker: WorkerState, source: Source) -> None:
         self.source = source
         self.own = Checkpoint()
-        """This rank's file, after `read_own`. `restore_encoder` takes the keys out of it."""
+        """The content of this rank's file, after `read_own`. `restore_encoder` removes each key that it restores."""
         self.own_file_problem = ""
         """Why that file could not be read, until `warn_of_own_file` has logged it."""
         self._worker = worker
 
     def read_own(self, required: bool, file: WorkerFile | None = None) -> None:
-        """Read this rank's file, or else `file`. Unless it is `required`, an error is left to `warn_of_own_file`."""
+        """Read `file`, or by default this rank's file, into `own`.
+
+        An error is raised only if the file is `required`. Otherwise it is kept for `warn_of_own_file`.
+        """
         try:
             self.own = self.source.read_worker(self._worker.rank) if file is None else file.read()
         except CheckpointError as error:
@@ -46,12 +49,14 @@ class Restorer:
             self.own_file_problem = str(error)
 
     def warn_of_own_file(self) -> None:
+        """Log once that this worker resumes without its local state, if its file could not be read."""
         if self.own_file_problem:
             text = "worker %d is resuming without its local state (residuals, buffers, local optimizer state): %s"
             log.warning(text, self._worker.rank, self.own_file_problem)
             self.own_file_problem = ""
 
     def warn_of_absent_ranks(self) -> None:
+        """Log a warning for each worker file in the checkpoint whose rank does not exist in this job."""
         for rank in sorted(self.source.ranks() - set(range(self._worker.num_workers))):
             log.warning(
                 "%s is not loaded, because this job has no worker %s: its local state and residuals are lost. "
@@ -61,7 +66,10 @@ class Restorer:
             )
 
     def restore_encoder(self, encoder: KeyEncoder, increments: bool) -> KeyEncoder:
-        """Give an encoder this rank's residual and codec state; for `increments` see `codec_state`."""
+        """Move this rank's saved residual and codec state for a key into `encoder`, and return the encoder.
+
+        The state of a codec that pushes increments is restored only with `increments`.
+        """
         saved = {name.removeprefix(CODEC): array for name, array in self.own.arrays.pop(encoder.key, {}).items()}
         arrays = {name: array for name, array in saved.items() if increments or not is_increment_state(name)}
         return filled_encoder(str(self.source.worker_file(self._worker.rank)), encoder, arrays)
@@ -69,13 +77,15 @@ class Restorer:
     def check_optimizer_state(
         self, saved: Checkpoint, keys: Iterable[DistKey], optimizer: Optimizer[Any] | None
     ) -> None:
+        """Raise CheckpointError unless the optimizer state in `saved` fits `keys` and `optimizer`."""
         check_states(str(self.source), saved, extents(keys), optimizer)
 
     def write_keys(self, keys: Collection[DistKey], states: Iterable[KeyState]) -> None:
-        """Send values and optimizer state to the servers."""
+        """Send the values and optimizer state of `keys` to the servers, and show the progress."""
         with self._worker.calls.showing("restoring keys", sum(key.nbytes for key in keys)):
             write_states(self._worker.calls, list(keys), states)
 
 
 def extents(keys: Iterable[DistKey]) -> dict[Key, Extent]:
+    """Return the shape and dtype of each key, by name."""
     return {key.key: (key.template.shape, key.dtype) for key in keys}
