@@ -17,17 +17,23 @@ from kvstore.bindings.torch.model.parameters import has_elements
 from torch.utils.data import DataLoader
 
 MOST_SAMPLES = 32
+"""The maximum number of samples that are read."""
 FEWEST_SAMPLES = 4
+"""The number of samples that are read even if that takes longer than `SECONDS`."""
 MOST_FIELDS = 8
+"""The maximum number of fields in a description, and of items read from a tuple or list."""
 SECONDS = 1.0
-"""Reading ends after this time, once it has the fewest samples."""
+"""Reading stops after this time, once `FEWEST_SAMPLES` have been read."""
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 Summary = dict[str, int | float]
 
 
 def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
-    """Return `Part.samples` for the dataset of a loader, which has a length."""
+    """Return `Part.samples` for a loader's dataset: for each field, one number per sample read.
+
+    The dataset must have a length. Fields that differ between two reads of a sample are left out.
+    """
     reader = DataLoader(
         loader.dataset,
         sampler=[index for index in _indices(len(loader.dataset)) for _ in range(2)],
@@ -38,6 +44,7 @@ def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
         multiprocessing_context=loader.multiprocessing_context,
         timeout=loader.timeout,
     )
+
     pairs: list[tuple[Summary, Summary]] = []
     deadline = time.monotonic() + SECONDS
     # With one seed, an augmentation that is too rare to show between the two reads is identical on all machines.
@@ -47,31 +54,40 @@ def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
             pairs.append(pair)
             if len(pairs) >= FEWEST_SAMPLES and time.monotonic() > deadline:
                 break
+
     names = dict.fromkeys(name for first, _ in pairs for name in first)
     constant = [name for name in names if all(first.get(name) == second.get(name) for first, second in pairs)]
     return {name: [first.get(name, 0) for first, _ in pairs] for name in constant[:MOST_FIELDS]}
 
 
 def _indices(size: int) -> list[int]:
-    """Any first few of them are spread evenly, and follow no period of the data, such as that of its labels."""
+    """Return up to `MOST_SAMPLES` distinct indices into a dataset of this size, starting with the last one.
+
+    Any first few of them are spread evenly, and follow no period of the data, such as that of its labels.
+    """
     spread = [int(number * _GOLDEN_RATIO % 1 * size) for number in range(MOST_SAMPLES - 1)]
     return list(dict.fromkeys([size - 1, *spread]))[:size]
 
 
 def _summarize(batch: Any) -> Summary:
-    is_plain = isinstance(batch, list) and len(batch) == 1  # `__getitems__` may return a batch in any form
+    """Return one number for each field of a sample. This is the `collate_fn` for batches of one sample."""
+    is_plain = isinstance(batch, list) and len(batch) == 1  # `__getitems__` may return a batch in any form.
     return dict(_fields("sample", batch[0] if is_plain else batch))
 
 
 def _fields(name: str, value: Any) -> Iterator[tuple[str, int | float]]:
-    """Objects of unknown classes yield nothing."""
+    """Yield a (name, number) pair for each field within `value`, recursing into mappings, tuples and lists.
+
+    The number is the mean magnitude for floats and images, and a CRC-32 for integers and strings. Only the file name of
+    a path counts. Objects of unknown classes yield nothing.
+    """
     if isinstance(value, Mapping):
         for key, inner in value.items():
             yield from _fields(f"{name}[{str(key)[:40]!r}]", inner)
     elif isinstance(value, str | os.PathLike):
         text = os.fsdecode(value)
-        if os.path.exists(text) or text.startswith(os.sep):  # noqa: PTH110  # it accepts texts of any length
-            text = text.rpartition(os.sep)[2]  # the directory may differ between machines
+        if os.path.exists(text) or text.startswith(os.sep):  # noqa: PTH110  # It accepts strings of any length.
+            text = text.rpartition(os.sep)[2]  # The directory may differ between machines.
         yield name, zlib.crc32(text.encode(errors="replace"))
     elif isinstance(value, tuple) or (isinstance(value, list) and not _has_only_numbers(value)):
         for index, inner in enumerate(value[:MOST_FIELDS]):
@@ -80,7 +96,7 @@ def _fields(name: str, value: Any) -> Iterator[tuple[str, int | float]]:
         if has_elements(value) and not value.is_nested:
             value = value.detach().cpu()
             yield from _fields(name, (value.float() if value.is_floating_point() else value).numpy())
-    elif isinstance(value, int | float | list) or hasattr(value, "__array_interface__"):  # as images of Pillow have
+    elif isinstance(value, int | float | list) or hasattr(value, "__array_interface__"):  # Pillow's images have it.
         array = np.asarray(value)
         if array.dtype.kind == "f" or (array.dtype == np.uint8 and array.ndim > 1):
             magnitudes = np.abs(array[np.isfinite(array)])

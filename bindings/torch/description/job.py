@@ -1,4 +1,4 @@
-"""`JobDescription`: compares one worker's description with the job's and a checkpoint's, and puts it into new ones."""
+"""`JobDescription`: compares one worker's description with the job's and a checkpoint's, and records it for new ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _NEW_OPTIMIZER = ". The new optimizer starts without state, with this run's sett
 
 
 class JobDescription:
-    """All workers call `compare` for the same subjects, in the same order."""
+    """Checks that this worker's model, data and optimizer match those of the other workers and the checkpoint.
+
+    All workers must call `compare` for the same subjects, in the same order.
+    """
 
     def __init__(self, store: KVStore) -> None:
         self._store = store
@@ -31,26 +34,36 @@ class JobDescription:
             self._saved = self._recorded()
         self._job = dict(self._saved)
         self._is_loaded = False
-        """Whether the script itself has chosen the checkpoint. It may well mean to continue with other data."""
+        """Whether the script itself has loaded the checkpoint. It may then well intend to continue with other data."""
 
     def compare(self, subject: Subject, own: Part) -> None:
-        """Raise MismatchError unless the job and its checkpoint have this part, or the difference is accepted."""
+        """Compare this worker's description of `subject` with the other workers' and with the checkpoint's.
+
+        Raises MismatchError for a difference that is not accepted. Otherwise, the job's description is recorded for
+        later checkpoints.
+        """
         own.accepts = accepts_mismatch()
         self._own[subject] = job = own
         parts = compare_in(self._store.group, subject, own)
         if parts:
             job = parts[parts.root]
+
         # A joiner needs the checkpoint only if the scheduler was replaced, and so has no record.
         if not (parts and self._store.replaces):
             is_accepted = any(part.accepts for part in (own, *parts.values()))
             self._compare_with_saved(subject, job, is_accepted)
+
+        # An optimizer of the same class keeps its saved settings, so those remain the job's.
         if subject is Subject.OPTIMIZER and not has_other_class(job, self._saved.get(subject, job)):
             job = self._saved.get(subject, job)
         self._job[subject] = job
         self._record()
 
     def refuse_changed_optimizer(self, own: Part) -> None:
-        """Raise MismatchError unless this is the checkpoint's optimizer. It is for a job that has finished before."""
+        """Raise MismatchError if the optimizer's settings differ from the checkpoint's, unless that is accepted.
+
+        This check is for a job whose checkpoint shows that it has already finished.
+        """
         saved = self._saved.get(Subject.OPTIMIZER, Part())
         text = report(Subject.OPTIMIZER, "this run", as_saved(own), "its checkpoint", saved)
         if text and not accepts_mismatch():
@@ -61,7 +74,10 @@ class JobDescription:
             )
 
     def forget_weights(self, names: Collection[str]) -> None:
-        """These parameters are trained or modified now. Checkpoints have them, so their initial values are free."""
+        """Remove these parameters from the description of the frozen weights, since they are trained or modified.
+
+        Checkpoints hold their values, so their initial values no longer have to match.
+        """
         for parts in (self._own, self._job):
             weights = parts.get(Subject.WEIGHTS, Part()).weights
             if described := weights.keys() & names:
@@ -70,7 +86,10 @@ class JobDescription:
                 self._record()
 
     def compare_loaded(self, modified: Collection[str]) -> None:
-        """Warn of differences from the checkpoint that the script has loaded, which has set the `modified` weights."""
+        """Warn of differences from a checkpoint that the script has loaded, ignoring the `modified` weights.
+
+        `modified` names the frozen weights that the load has set.
+        """
         self._saved = self._recorded()
         self._is_loaded = True
         self.forget_weights(modified)
@@ -79,20 +98,29 @@ class JobDescription:
         self._record()
 
     def _compare_with_saved(self, subject: Subject, part: Part, is_accepted: bool) -> None:
+        """Compare `part` with the checkpoint's description, and raise MismatchError if they differ.
+
+        It is only a warning if the difference `is_accepted`, if the data has grown, or if the script loaded the
+        checkpoint.
+        """
         saved = self._saved.get(subject, Part())
         advice = ""
         if subject is Subject.OPTIMIZER:
             part, advice = as_saved(part), _NEW_OPTIMIZER if has_other_class(part, saved) else _STATE_WINS
         text = report(subject, "this run", part, "its checkpoint", saved)
+
         if subject is Subject.DATA and has_grown(part, saved):
             advice = _GROWN
             is_accepted = True
         if not self._is_loaded:
             advice += _NEW_TRAINING
+
         refuse_or_warn(subject, text, is_accepted or self._is_loaded, advice)
 
     def _recorded(self) -> dict[Subject, Part]:
+        """Return the description that is stored in the library's checkpoint state, by subject."""
         return decode(self._store.checkpoints.library_state.description)
 
     def _record(self) -> None:
+        """Store the job's description in the library's checkpoint state, so that later checkpoints include it."""
         self._store.checkpoints.library_state.description = encode(self._job)

@@ -20,14 +20,15 @@ _OF_TRANSFORMERS = (
 _OF_ROPE = ("rope_theta", "rope_type", "factor", "partial_rotary_factor")
 _OF_PEFT = ("peft_type", "r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")
 _REPLACED_BY_PEFT = ".original_module."
-"""In the name of a head that PEFT has frozen to train a copy. It is often random, and has no effect."""
+"""Occurs in the name of a head that PEFT has frozen to train a copy. That head is often random, and unused."""
 MOST_TENSORS = 48
+"""The maximum number of frozen tensors in a description."""
 EDGE = 8
-"""So many values are read at each end of a tensor. The rows of added tokens are at the end."""
+"""The number of values that are read at each end of a tensor. The rows of added tokens are at the end."""
 
 
 def describe_configuration(model: nn.Module | None) -> Part:
-    """Read the outermost configurations of transformers and of PEFT, wherever they are in the model."""
+    """Return selected settings of the outermost transformers and PEFT configurations in the model, as text."""
     settings: dict[str, Any] = {}
     for module in () if model is None else model.modules():
         config = vars(module).get("config")
@@ -37,39 +38,53 @@ def describe_configuration(model: nn.Module | None) -> Part:
             rope = getattr(config, "rope_parameters", None) or getattr(config, "rope_scaling", None)
             if isinstance(rope, Mapping):
                 settings |= {name: rope[name] for name in _OF_ROPE if name in rope}
+
         if isinstance(adapters, Mapping) and adapters and "peft_type" not in settings:
             first = next(iter(adapters.values()))
             settings |= {name: getattr(first, name, None) for name in _OF_PEFT}
             settings["layers with adapters"] = sorted(_adapted_layers(module))
+
     return Part(settings={name: as_text(value) for name, value in settings.items() if value is not None})
 
 
 def describe_weights(frozen: Mapping[str, Tensor]) -> Part:
-    """Read the first and the last frozen parameter of each kind, such as the layers' query projections."""
+    """Return a few values of the first and the last frozen parameter of each kind.
+
+    Parameters are of one kind if their shapes match and their names differ only in digits, as with the layers' query
+    projections.
+    """
     names_by_kind: dict[tuple[str, torch.Size], list[str]] = {}
     for name, tensor in frozen.items():
         if _is_comparable(tensor) and _REPLACED_BY_PEFT not in name:
             names_by_kind.setdefault((re.sub(r"\d+", "", name), tensor.shape), []).append(name)
+
     chosen = dict.fromkeys(names[end] for end in (0, -1) for names in names_by_kind.values())
     return Part(weights={name: _edges(frozen[name]) for name in list(chosen)[:MOST_TENSORS]})
 
 
 def _adapted_layers(model: nn.Module) -> set[str]:
-    """`target_modules` has several spellings for the same layers."""
+    """Return the last name components of the layers that have adapters.
+
+    This is used instead of `target_modules`, which has several spellings for the same layers.
+    """
     return {name.rpartition(".")[2] for name, module in model.named_modules() if hasattr(module, "base_layer")}
 
 
 def _is_comparable(tensor: Tensor) -> bool:
-    """Quantized weights are not: their bytes depend on the method and on the precision that they were made from."""
+    """Return whether the tensor is an unquantized floating-point parameter, whose values machines can compare.
+
+    The bytes of quantized weights depend on the method, and on the precision from which they were made.
+    """
     if not (is_plain_parameter(tensor) and has_elements(tensor)):
         return False
-    is_packed = is_sharded(tensor) and tensor.shape[1:] == (1,)  # FSDP2 holds 4-bit weights as a column of floats
+    is_packed = is_sharded(tensor) and tensor.shape[1:] == (1,)  # FSDP2 holds 4-bit weights as a column of floats.
     return bool(tensor.is_floating_point() and tensor.element_size() > 1 and not is_packed)
 
 
 def _edges(tensor: Tensor) -> list[float]:
+    """Return the tensor's first and last `EDGE` values, to four digits. For a shard, return only the first."""
     flat = as_stored(tensor).reshape(-1)
     values = flat[:EDGE]
-    if not is_sharded(tensor):  # otherwise another process has the end
+    if not is_sharded(tensor):  # With shards, another process has the end.
         values = torch.cat([values, flat[-EDGE:]])
     return [float(f"{value:.4g}") for value in values.cpu().float().nan_to_num().tolist()]

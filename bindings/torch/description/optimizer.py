@@ -23,10 +23,14 @@ _STEP_COUNTS = ("T_max", "T_0", "total_iters", "total_steps", "step_size", "mile
 _PROBED_STEPS = (1, 10, 100, 1000)
 _PROBED = f"factors of the learning rate at steps {_PROBED_STEPS}"
 _MOST_GROUPS = 8
+"""The maximum number of an optimizer's parameter groups that are described."""
 
 
 def as_saved(part: Part) -> Part:
-    """Leave out the last step and a schedule that is a function. Both follow this run's epochs, not a checkpoint."""
+    """Return `part` without the last step, and without the samples of a schedule that is a function.
+
+    Both follow from this run's epochs, and are not restored from a checkpoint.
+    """
     by_size = {
         size: {name: value for name, value in settings.items() if not name.endswith(_PROBED)}
         for size, settings in part.by_size.items()
@@ -35,14 +39,18 @@ def as_saved(part: Part) -> Part:
 
 
 def has_other_class(part: Part, saved: Part) -> bool:
+    """Return whether an optimizer's class or kind in `part` differs from that in the `saved` description."""
     return any(saved.settings.get(name, value) != value for name, value in part.settings.items() if _is_class(name))
 
 
 def _is_class(name: str) -> bool:
+    """Return whether the setting with this name holds an optimizer's class or kind."""
     return name.rpartition(": ")[2] in ("class", "kind")
 
 
 class Hyperparameters:
+    """Collects the settings of a script's optimizers and schedulers, for comparison between machines."""
+
     def __init__(self) -> None:
         self._settings: dict[str, Any] = {}
         self._in_steps: dict[str, Any] = {}
@@ -50,59 +58,74 @@ class Hyperparameters:
         self._schedulers: WeakSet[LRScheduler] = WeakSet()
 
     def add(self, stateful_objects: Iterable[Any]) -> None:
-        """Read the optimizers and schedulers among these, unless they were read before."""
+        """Record the settings of the optimizers and schedulers among these objects, unless they were read before."""
         for stateful in stateful_objects:
             if isinstance(stateful, LRScheduler):
                 self._add_scheduler(stateful)
             elif isinstance(stateful, Optimizer):
-                with suppress(ParameterError):  # a script's own wrapper
+                with suppress(ParameterError):  # A script's own wrapper cannot be unwrapped.
                     self._add_optimizer(unwrap(stateful))
 
     def add_settings(self, settings: Mapping[str, Any]) -> None:
-        """Include settings of a framework that its optimizer does not show."""
+        """Record settings of a framework that its optimizer does not show."""
         self._settings |= settings
 
     def describe(self, size: str) -> Part:
-        """`size` is equal on machines that count equally many steps for the same data."""
+        """Return the recorded settings as a `Part`. Settings that are measured in steps are filed under `size`.
+
+        `size` must be equal on machines that count equally many steps for the same data.
+        """
         return Part(settings=_as_texts(self._settings), by_size={size: _as_texts(self._in_steps)})
 
     def _add_optimizer(self, optimizer: Optimizer) -> None:
+        """Record a new optimizer's class and, unless it has stepped or loaded state, its groups' hyperparameters."""
         if optimizer in self._optimizers:
             return
+
         prefix = f"optimizer {len(self._optimizers)}: " if self._optimizers else ""
         self._optimizers.add(optimizer)
         self._settings[f"{prefix}class"] = type(optimizer).__name__
         self._settings[f"{prefix}kind"] = kind_of(optimizer) if "." in kind_of(optimizer) else None
+
         if any(state.get("step", 0) for state in islice(optimizer.state.values(), 1)):
-            return  # it has loaded a checkpoint, so the script's values are unknown
+            return  # It has loaded a checkpoint, so the script's values are unknown.
+
         for number, group in enumerate(optimizer.param_groups[:_MOST_GROUPS]):
             values = {"lr": group.get("initial_lr", group.get("lr"))} | {name: group.get(name) for name in _OF_GROUPS}
-            if "max_momentum" not in group:  # otherwise a scheduler cycles them
+            if "max_momentum" not in group:  # Otherwise a scheduler cycles the momenta.
                 values |= {name: group.get(name) for name in _MOMENTA}
             place = f"{prefix}group {number}: " if number else prefix
             self._settings |= {place + name: value for name, value in values.items()}
 
     def _add_scheduler(self, scheduler: LRScheduler) -> None:
+        """Record the class and settings of a new scheduler and of its inner schedulers.
+
+        A schedule that is a function is described by its values at `_PROBED_STEPS`.
+        """
         if scheduler in self._schedulers:
             return
+
         prefix = f"scheduler {len(self._schedulers)}" if self._schedulers else "scheduler"
         self._schedulers.add(scheduler)
         attributes = vars(scheduler)
         self._settings[prefix] = type(scheduler).__name__
         self._settings |= {f"{prefix}: {name}": attributes.get(name) for name in _OF_SCHEDULERS}
         self._in_steps |= {f"{prefix}: {name}": attributes.get(name) for name in _STEP_COUNTS}
+
         for function in attributes.get("lr_lambdas", [])[:1]:
             factors = []
-            with suppress(Exception):  # the script's function may be undefined beyond its last step
+            with suppress(Exception):  # The script's function may be undefined beyond its last step.
                 for step in _PROBED_STEPS:
                     factors.append(round(float(function(step)), 4))
             self._in_steps[f"{prefix}: {_PROBED}"] = factors
+
         self.add(inner_schedulers(scheduler))
 
 
 def _as_texts(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the settings as strings, without those that are None."""
     texts = {}
     for name, value in settings.items():
         if value is not None:
-            texts[name] = as_text(value.tolist() if hasattr(value, "tolist") else value)  # a rate may be a tensor
+            texts[name] = as_text(value.tolist() if hasattr(value, "tolist") else value)  # A rate may be a tensor.
     return texts

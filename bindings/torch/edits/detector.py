@@ -22,19 +22,28 @@ RECURRING = 20
 
 @dataclass
 class _Track:
-    """The fingerprint of one tensor, and its changes by optimizers: in the last step, this window and the last one."""
+    """One tensor's known fingerprint, and how optimizers have changed it recently.
+
+    Attributes:
+        step: The change of the fingerprint in the last step.
+        window: The total change in the current window of steps.
+        last_window: The total change in the previous window.
+    """
 
     fingerprint: Tensor
     step: Tensor
     window: Tensor
     last_window: Tensor
     steps: int = 0
-    """How often an optimizer that has the tensor has stepped."""
+    """The number of steps taken by optimizers that have the tensor."""
     edits: tuple[tuple[int, float], ...] = ()
-    """The step and size of its last two edits."""
+    """The step number and size of the tensor's last two edits."""
 
     def is_routine(self, size: float) -> bool:
-        """Note an edit. Return whether the two steps before had similar ones, as an update by hand makes them."""
+        """Record an edit of this size, and return whether it looks like a manual update in every step.
+
+        It does if the two previous steps had edits too, and this one is at most four times the larger of them.
+        """
         earlier = self.edits
         self.edits = (*self.edits[-1:], (self.steps, size))
         in_a_row = [step for step, _ in earlier] == [self.steps - 2, self.steps - 1]
@@ -51,25 +60,29 @@ class Edits:
     """
 
     def __init__(self, parameters: Parameters, resumed: bool = False, enabled: bool = True) -> None:
-        """Args:
-        resumed: undo external updates before the first step, where the script repeats what it did at its start.
-        enabled: the bindings' `detect_edits`. If False, no weight is read and no update is ever reported.
+        """Take the current values of the parameters as known.
+
+        Args:
+            parameters: The binding's trained parameters.
+            resumed: Undo external updates before the first step, where a resumed script repeats its initialization.
+            enabled: The binding's `detect_edits`. If False, no weight is read and no update is ever reported.
         """
         self._parameters = parameters
         self._enabled = check_switch(enabled)
         self._tracks: dict[str, _Track] = {}
         self.untracked: list[Tensor] = []
-        """Tensors with a gradient that the last optimizer to step these parameters had besides them."""
+        """The tensors with a gradient, other than these parameters, of the last optimizer that stepped them."""
         self._updates: dict[str, None] = {}
         self._unjudged: tuple[list[str], Callable[[], list[float]]] | None = None
-        """The parameters of a comparison that the device may still be working on, and the sizes of their changes."""
+        """The pending comparison: its parameters, and a function that waits for the sizes of their changes."""
         self._since_whole = RECURRING
+
         resumed_values = parameters.tensors if resumed and enabled else {}
         self._resumed = {name: as_stored(tensor).to("cpu", copy=True) for name, tensor in resumed_values.items()}
         self.accept(parameters.tensors)
 
     def accept(self, names: Iterable[str]) -> None:
-        """Take the current values of these parameters as known; call it after writing to them."""
+        """Take the current values of these parameters as known. Call this after writing to them."""
         self._judge()
         for name, current in self._read(names).items() if self._enabled else ():
             track = self._tracks.get(name)
@@ -79,58 +92,67 @@ class Edits:
                 self._tracks[name] = _Track(current, *(torch.zeros_like(current) for _ in range(3)))
 
     def detect(self, names: Iterable[str]) -> list[str]:
-        """Compare these parameters with their known values; return the external updates, and note them for `take`."""
+        """Compare these parameters with their known values. Return the external updates, and keep them for `take`."""
         self._compare(names)
         return self._judge()
 
     def fingerprints(self) -> dict[str, Tensor]:
-        """Return the fingerprints of the known values."""
+        """Return the fingerprints of the known values, by parameter name."""
         return {name: track.fingerprint for name, track in self._tracks.items()}
 
     def take(self) -> list[str]:
-        """Return the parameters with an external update since the last call."""
+        """Return and clear the names of the parameters that have had an external update since the last call."""
         self._judge()
         updates = self._updates
         self._updates = {}
         return [name for name in updates if name in self._parameters.tensors]
 
     def trust_next_edit(self) -> None:
-        """Do not undo external updates in a resumed job: the user is restoring a checkpoint on purpose."""
+        """Stop undoing external updates in a resumed job, because the user is restoring a checkpoint on purpose."""
         self._resumed = {}
 
     def optimized(self) -> list[str]:
-        """Return the parameters that some `torch.optim.Optimizer` steps. The others' changes may be manual updates."""
+        """Return the names of the parameters that a `torch.optim.Optimizer` has stepped.
+
+        Changes of the other parameters may be manual updates.
+        """
         return [name for name in self._parameters.tensors if name in self._tracks and self._tracks[name].steps]
 
     def end_window(self) -> None:
-        """Begin the next window of steps."""
+        """Start the next window of steps over which movement is measured, and drop parameters that are gone.
+
+        This also ends the undoing of updates in a resumed job.
+        """
         self._judge()
         self._resumed = {}
         self._tracks = {name: track for name, track in self._tracks.items() if name in self._parameters.tensors}
         for track in self._tracks.values():
-            track.last_window, track.window = track.window, torch.zeros_like(track.window)
+            track.last_window = track.window
+            track.window = torch.zeros_like(track.window)
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Compare the optimizer's parameters, before its step changes them.
+        """Start comparing the optimizer's parameters with their known values, before its step changes them.
 
-        Only `take` and `after_step` wait for the result. A device has the step to work on in the latter.
+        The result is awaited only in `take` or `after_step`, when the device already has the step to work on.
         """
         names = self._parameters.names_in(optimizer)
         if names:
             self.untracked = self._parameters.untracked(optimizer)
             self._compare(names)
-            if self._resumed:  # an update has to be undone before the step
+            if self._resumed:  # An update has to be undone before the step.
                 self._judge()
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Count the changes since `before_step` as training."""
+        """Record the changes of the optimizer's parameters since `before_step` as training."""
         names = self._parameters.names_in(optimizer)
         if not names or not self._enabled:
             return
+
         by_name = self._read(names)
         found = [*by_name.values()]
         self._judge()
         self._since_whole += 1
+
         tracks = [self._tracks[name] for name in by_name]
         steps = for_each("sub", found, [track.fingerprint for track in tracks])
         windows = for_each("add", [track.window for track in tracks], steps)
@@ -141,24 +163,33 @@ class Edits:
             track.steps += 1
 
     def _read(self, names: Iterable[str]) -> dict[str, Tensor]:
-        """Return fingerprints in the model's order, so that the same names give the same buckets, and equal bits."""
+        """Return the fingerprints of these parameters, computed in the model's order.
+
+        The same names then give the same buckets, and so identical bits.
+        """
         wanted = set(names)
         return fingerprints({name: tensor for name, tensor in self._parameters.tensors.items() if name in wanted})
 
     def _compare(self, names: Iterable[str]) -> None:
-        """Begin to compare these parameters with their known values. It does not wait for the device."""
+        """Start comparing these parameters with their known values, without waiting for the device.
+
+        `_judge` finishes the comparison. The current values become the known ones.
+        """
         self._judge()
         if not self._enabled:
             return
         found = self._read(names)
         for name, current in list(found.items()):
             track = self._tracks.get(name)
-            if track is None or not self._parameters.fits(name):  # a change of structure, which the binding handles
+            if track is None or not self._parameters.fits(name):  # The binding handles a change of structure.
                 self.accept([name])
                 del found[name]
             elif not are_comparable(track.fingerprint, current):
-                track.fingerprint, track.step = track.fingerprint.to(current), track.step.to(current)
-                track.window, track.last_window = track.window.to(current), track.last_window.to(current)
+                track.fingerprint = track.fingerprint.to(current)
+                track.step = track.step.to(current)
+                track.window = track.window.to(current)
+                track.last_window = track.last_window.to(current)
+
         if found:
             tracks = [self._tracks[name] for name in found]
             changes = for_each("sub", [*found.values()], [track.fingerprint for track in tracks])
@@ -167,12 +198,17 @@ class Edits:
                 track.fingerprint = current
 
     def _judge(self) -> list[str]:
-        """Finish the last comparison, before anything changes the tracks. Return its external updates."""
+        """Finish the pending comparison, if any. Return its external updates, and keep them for `take`.
+
+        This must run before anything changes the tracks.
+        """
         if self._unjudged is None:
             return []
-        (compared, sizes), self._unjudged = self._unjudged, None
+        (compared, sizes) = self._unjudged
+        self._unjudged = None
         tensors = self._parameters.tensors
         edited = {name: size for name, size in zip(compared, sizes(), strict=True) if size and name in tensors}
+
         tables = renormalized_tables({name: tensors[name] for name in edited}, self._parameters.module)
         others = {name: size for name, size in edited.items() if name not in tables}
         candidates = len(compared) - len(tables)
@@ -182,12 +218,17 @@ class Edits:
         return updates
 
     def _large(self, edited: Mapping[str, float], compared: int) -> list[str]:
-        """Return the external updates among edits of these sizes. Replacing NaN by numbers is one, the reverse not."""
+        """Return the names of the edits that are large enough to be external updates.
+
+        `edited` has the size of each edit, and `compared` is the number of parameters that were compared. Replacing NaN
+        by numbers is an external update, but the reverse is not.
+        """
         tracks = [self._tracks[name] for name in edited]
         scales = iter(norms([part for t in tracks for part in (t.fingerprint, t.step, t.window, t.last_window)]))
         real = []
         above_window = []
         above_step = False
+
         for (name, size), track in zip(edited.items(), tracks, strict=True):
             value, step, window, last_window = (next(scales) for _ in range(4))
             if not math.isfinite(value) or size <= ROUNDING * value or track.is_routine(size):
@@ -196,6 +237,8 @@ class Edits:
             above_step |= not size <= 2 * step
             if not any(size <= 2 * movement for movement in (step, window, last_window)):
                 above_window.append(name)
+
+        # An edit of most tensors only has to exceed one step, unless it recurs.
         if 2 * len(real) <= compared or not above_step:
             return above_window
         recurring = self._since_whole < RECURRING
@@ -203,7 +246,12 @@ class Edits:
         return above_window if recurring else real
 
     def _undone_if_resumed(self, updates: list[str], compared: Iterable[str]) -> list[str]:
+        """Before a resumed job's first step, undo these external updates with a warning. Return the remaining ones.
+
+        Each `compared` parameter is protected only in its first comparison.
+        """
         saved = {name: self._resumed.pop(name) for name in compared if name in self._resumed}
+
         if undone := [name for name in updates if name in saved]:
             for name in undone:
                 as_stored(self._parameters.tensors[name].data).copy_(saved[name])
@@ -214,11 +262,12 @@ class Edits:
                 len(undone),
                 undone[0],
             )
+
         return [name for name in updates if name not in saved]
 
 
 def check_switch(value: object, name: str = "detect_edits") -> bool:
-    """Return the value of a binding's argument. Raise ParameterError unless it is a bool."""
+    """Return the value of the binding's argument `name`. Raise ParameterError unless it is a bool."""
     if not isinstance(value, bool):
         raise refused(name, repr(value), "True or False")
     return value

@@ -12,14 +12,17 @@ from kvstore.bindings.torch.model.parameters import Parameters, as_stored, is_sh
 from torch import Tensor
 
 DRIFT = 0.5
-"""Loaded or reinitialized weights differ from the earlier ones by more than this share of their norm."""
+"""Loaded or reinitialized weights differ from the earlier ones by more than this fraction of their norm."""
 
 
 class FrozenEdits:
     """Finds changes to frozen parameters, except to those that change all the time, as an EMA teacher's do."""
 
     def __init__(self, tensors: Mapping[str, Tensor], enabled: bool, parameters: Parameters) -> None:
-        """`parameters` leads to the model's module, if the binding was given one."""
+        """Record the fingerprints of the frozen `tensors`, unless disabled.
+
+        `parameters` provides the trained shapes, and the model's module if the binding was given one.
+        """
         self._parameters = parameters
         self._enabled = enabled
         self._known = self._fingerprints_of(tensors)
@@ -27,25 +30,32 @@ class FrozenEdits:
         self._drifting: set[str] = set()
 
     def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return those of `tensors` that are new, or changed by more than rounding since the last call."""
+        """Return the tensors that are new, or have changed by more than rounding since the last call.
+
+        A tensor that had also changed in the previous call is not reported again. Neither are half-precision moving
+        averages, nor tables that `max_norm` renormalizes.
+        """
         before = self._known
         self._known = self._fingerprints_of(tensors)
         kept = [name for name, current in self._known.items() if name in before and before[name].shape == current.shape]
         sizes = norms([self._known[name] - before[name].to(self._known[name]) for name in kept])
         values = norms([self._known[name] for name in kept])
+
         changed = set[str]()
         trained_shapes = {tensor.shape for tensor in self._parameters.tensors.values()}
         for name, size, value in zip(kept, sizes, values, strict=True):
-            # In half precision a moving average stalls, and moves again, in other rounds on each rank.
+            # In half precision, a moving average stalls and moves again in different rounds on each rank.
             may_be_average = tensors[name].element_size() < 4 and tensors[name].shape in trained_shapes
             if may_be_average and ROUNDING * value < size <= DRIFT * value:
                 self._drifting.add(name)
             if name in self._drifting:
                 continue
-            # A fault does not end the changes of a teacher, which go on in the other workers.
+
+            # NaN or Inf does not end the changes of a teacher, which continue on the other workers.
             goes_on = name in self._changed and not math.isfinite(size)
             if goes_on or size > rounding_of(tensors[name].dtype) * value:
                 changed.add(name)
+
         changed.difference_update(
             renormalized_tables({name: tensors[name] for name in changed}, self._parameters.module)
         )
@@ -55,9 +65,11 @@ class FrozenEdits:
         return {name: tensor for name, tensor in tensors.items() if name in new}
 
     def accept(self, tensors: Mapping[str, Tensor]) -> None:
+        """Take the current values of these tensors as known, so that they are not reported as changed."""
         self._known |= self._fingerprints_of(tensors)
 
     def _fingerprints_of(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the fingerprints of the plain floating-point parameters among `tensors`, or {} if disabled."""
         return {
             name: fingerprint(tensor)
             for name, tensor in tensors.items()
@@ -67,12 +79,15 @@ class FrozenEdits:
 
 
 def rounding_of(dtype: torch.dtype) -> float:
-    """Return the relative change that is no edit. Merging an adapter and unmerging it again rounds twice."""
+    """Return the relative change that counts as rounding in this dtype, and not as an edit.
+
+    Merging an adapter and unmerging it again rounds twice.
+    """
     return max(ROUNDING, float(torch.finfo(dtype).eps) / 2)
 
 
 def is_plain_parameter(tensor: Tensor) -> bool:
-    """Whether it is a parameter, or a shard of one, that is not of a subclass such as a quantized weight's."""
+    """Return whether the tensor is an `nn.Parameter`, or a shard of one, and not a subclass such as a quantized one."""
     if is_sharded(tensor):
         return isinstance(tensor, torch.nn.Parameter) and type(as_stored(tensor)) is Tensor
     return type(tensor) is torch.nn.Parameter

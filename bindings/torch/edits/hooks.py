@@ -12,24 +12,31 @@ from torch.optim import Optimizer
 
 
 class StepObserver(Protocol):
+    """An object that `StepHooks` calls before and after each optimizer step."""
+
     def before_step(self, optimizer: Optimizer) -> None: ...
 
     def after_step(self, optimizer: Optimizer) -> None:
-        return  # most subclasses act only before the step
+        return  # Most subclasses act only before the step.
 
 
 class StepHooks:
-    """The hooks work until `close`, or until the observer is freed. They keep neither it nor an optimizer alive."""
+    """Step hooks that forward to one observer, until `close` is called or the observer is freed.
+
+    The hooks keep neither the observer nor any optimizer alive.
+    """
 
     def __init__(self, observer: StepObserver) -> None:
         reference = weakref.ref(observer)
 
         def before_step(optimizer: Optimizer, *_: Any) -> None:
+            """Call the observer's `before_step`, if the observer is still alive."""
             observer = reference()
             if observer is not None:
                 observer.before_step(optimizer)
 
         def after_step(optimizer: Optimizer, *_: Any) -> None:
+            """Call the observer's `after_step`, if the observer is still alive."""
             observer = reference()
             if observer is not None:
                 observer.after_step(optimizer)
@@ -41,15 +48,20 @@ class StepHooks:
         self._handles: list[Any] = []
 
     def add(self, optimizer: Optimizer) -> None:
-        """Hook an optimizer, unless it is hooked already. Hooks that it has by now run earlier. Raises as `unwrap`."""
+        """Register the hooks on an optimizer, unless it has them already. Its existing hooks run before them.
+
+        Raises the error of `unwrap`.
+        """
         optimizer = unwrap(optimizer)
         if optimizer in self._hooked:
             return
+
         self._hooked.add(optimizer)
         self._handles.append(optimizer.register_step_pre_hook(self.pre_hook))
         self._handles.append(optimizer.register_step_post_hook(self.post_hook))
 
     def close(self) -> None:
+        """Remove the hooks from all optimizers."""
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
@@ -57,15 +69,16 @@ class StepHooks:
 
 
 def unwrap(optimizer: object) -> Optimizer:
-    """Return the optimizer that updates the weights. A wrapper's own `step` runs no hooks.
+    """Return the innermost optimizer, which updates the weights. A wrapper's own `step` runs no hooks.
 
-    Raises ParameterError: it is no optimizer of torch.optim, and wraps none.
+    Raises ParameterError if the object neither is nor wraps a `torch.optim.Optimizer`.
     """
     # `DistributedOptimizer` has `wrapped`. The wrappers of accelerate, Lightning and Fabric have `optimizer`.
     for attribute in ("wrapped", "optimizer"):
         inner = getattr(optimizer, attribute, None)
         if isinstance(inner, Optimizer) and inner is not optimizer:
             return unwrap(inner)
+
     if not isinstance(optimizer, Optimizer) or not takes_hooks(optimizer):
         allowed = "a torch.optim.Optimizer, or a sequence of them. For a wrapper, pass the optimizer inside it"
         raise refused("optimizer", type(optimizer).__name__, allowed)

@@ -1,4 +1,4 @@
-"""An embedding with `max_norm` renormalizes rows of its table in each forward pass. That is not the user's edit."""
+"""Finds embeddings with `max_norm`, which renormalize their table in each forward pass. That is not a user's edit."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ from torch import Tensor, nn
 
 
 def renormalized_tables(tensors: Mapping[str, Tensor], module: nn.Module | None) -> list[str]:
-    """Return the names of the tensors that are such tables. `module` is None if a binding was given bare parameters."""
+    """Return the names of the tensors that are the weights of embeddings with `max_norm`.
+
+    `module` is None if the binding was given bare parameters.
+    """
     matrices = {name: tensor for name, tensor in tensors.items() if tensor.dim() == 2}
     if not matrices:
         return []
     if module is None:
         return discovery.find_renormalized_tables(matrices)
+
     tables = set()
     for layer in module.modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm:

@@ -1,4 +1,4 @@
-"""Tells the frozen parameters that are state, such as an EMA teacher's, from those that a script's start recreates."""
+"""Separates frozen parameters that are state, such as an EMA teacher's, from those that a script recreates at start."""
 
 from __future__ import annotations
 
@@ -15,20 +15,24 @@ from torch import Tensor, nn
 
 
 class _Initial(NamedTuple):
+    """A frozen parameter's fingerprint, dtype and device at the time of `record`."""
+
     fingerprint: Tensor
     dtype: torch.dtype
     device: torch.device
 
 
 class ModifiedFrozen:
-    """A frozen parameter is *modified* once it differs from the value that `record` saw. It stays so.
+    """Tracks which frozen parameters have been modified, meaning that they differ from the values `record` saw.
+
+    Once a parameter is modified, it stays so.
 
     Attributes:
-        known: the names that were found or added so far.
+        known: The names of the modified parameters that were found or added so far.
     """
 
     def __init__(self, frozen: Mapping[str, Tensor], trained: Callable[[], Iterable[Tensor]]) -> None:
-        """`frozen` is read again at each call. Of its tensors, only parameters that are not `trained` count."""
+        """Track the parameters in `frozen` that `trained` does not return. Both are read again at each call."""
         self.known: set[str] = set()
         self.frozen = frozen
         self.trained = trained
@@ -40,19 +44,21 @@ class ModifiedFrozen:
             self._initial[name] = _Initial(current, self.frozen[name].dtype, self.frozen[name].device)
 
     def add(self, names: Iterable[str]) -> None:
-        """Count as modified what a checkpoint or another worker has set, so that the next checkpoint has it too."""
+        """Mark as modified the parameters that a checkpoint or another worker has set, so that checkpoints save them."""
         self.known.update(names)
 
     def find(self, exact: bool = False) -> list[str]:
-        """Return the modified parameters, in the model's order. It reads those that are not `known`.
+        """Return the names of the modified parameters, in the model's order, and add new ones to `known`.
 
-        With `exact`, it also returns those that differ only by rounding, and those of a subclass.
+        This reads all parameters that are not yet `known`. With `exact`, it also returns those that differ only by
+        rounding, and differing ones of a subclass.
         """
         trained = list(self.trained())
         trained_ids = set(map(id, trained))
         trained_shapes = {tensor.shape for tensor in trained}
         untrained = {name: t for name, t in self.frozen.items() if id(t) not in trained_ids and _is_readable(t)}
         unknown = [name for name, t in untrained.items() if name not in self.known and (exact or is_plain_parameter(t))]
+
         differing = set()
         for name, current in self._fingerprints(unknown):
             tensor = untrained[name]
@@ -62,32 +68,37 @@ class ModifiedFrozen:
             differing.add(name)
             if is_plain_parameter(tensor) and not _is_rounding(tensor, current, initial, trained_shapes):
                 self.known.add(name)
+
         return [name for name in untrained if name in self.known or (exact and name in differing)]
 
     def summary(self) -> list[int]:
-        """Return numbers that change when this process's parameters do. It reads only those that are `known`."""
+        """Return numbers that change whenever this process's frozen parameters do.
+
+        They are checksums for the `known` parameters, and version counters for the others, which are not read.
+        """
         readable = {name: tensor for name, tensor in self.frozen.items() if _is_readable(tensor)}
         versions = [version_of(t) for name, t in readable.items() if name not in self.known and not t.is_inference()]
         return versions + checksums(tensor for name, tensor in readable.items() if name in self.known)
 
     def _fingerprints(self, names: Iterable[str]) -> Iterator[tuple[str, Tensor]]:
+        """Return an iterator over each name and the fingerprint of that frozen tensor, on the host."""
         return on_host((name, fingerprint(self.frozen[name])) for name in names)
 
 
 def _is_readable(tensor: Tensor) -> bool:
-    """Whether it is a parameter whose values `as_stored` shows. Some quantized subclasses hide theirs."""
+    """Return whether the tensor is a parameter whose values `as_stored` exposes. Some quantized ones hide theirs."""
     if not isinstance(tensor, nn.Parameter) or nn.parameter.is_lazy(tensor):
         return False
     return has_elements(tensor) and type(as_stored(tensor)) is Tensor
 
 
 def _have_same_bytes(first: Tensor, second: Tensor) -> bool:
-    """The fingerprint of a mask with infinities has NaN, which equals nothing."""
+    """Compare two fingerprints bit by bit. That of a mask with infinities contains NaN, which equals nothing."""
     return bool(first.numpy().tobytes() == second.numpy().tobytes())
 
 
 def _is_rounding(tensor: Tensor, current: Tensor, initial: _Initial | None, trained_shapes: set[torch.Size]) -> bool:
-    """Whether a cast, another device, or merging and unmerging an adapter explains the change of the fingerprint."""
+    """Return whether a cast, another device, or merging and unmerging an adapter explains a fingerprint's change."""
     if initial is None or initial.fingerprint.shape != current.shape:
         return False
     if not (tensor.is_floating_point() and initial.dtype.is_floating_point):
@@ -96,5 +107,6 @@ def _is_rounding(tensor: Tensor, current: Tensor, initial: _Initial | None, trai
     # base of an adapter, it has the shape of a trained parameter.
     if tensor.shape in trained_shapes and (tensor.dtype, tensor.device) == (initial.dtype, initial.device):
         return False
+
     tolerance = max(rounding_of(tensor.dtype), rounding_of(initial.dtype))
     return bool((current - initial.fingerprint).norm() <= tolerance * initial.fingerprint.norm())

@@ -24,14 +24,17 @@ from torch import Tensor
 
 _Gathered = list[list[Tensor]]
 _MOST_BYTES = 2**31 - 1
+"""The largest valid message of the all-gather within a machine. Sizes are sent as int32."""
 
 
 class Machine:
-    """A rank's connections in a layout that is not flat.
+    """One rank's connections in a hierarchical layout, and the collectives that it runs within its machine.
 
     Args:
-        sums, messages: channels among the ranks of its machine, for the reduce-scatter and for the all-gather.
-        rail: the channel to the other machines; None if the rank is on no rail.
+        layout: The ranks of all machines.
+        sums: The channel among this machine's ranks for the reduce-scatter.
+        messages: The channel among this machine's ranks for the all-gather.
+        rail: The channel to the other machines, or None if this rank is on no rail.
     """
 
     def __init__(self, layout: Layout, sums: Channel, messages: Channel, rail: BaseChannel | None) -> None:
@@ -46,13 +49,15 @@ class Machine:
         self._next_tag = 0
 
     def reduce_scatter(self, flat: Tensor, pieces: Sequence[Piece]) -> None:
-        """Replace the pieces of this rank's rail by the machine's weighted sum, on the current stream.
+        """Replace the pieces of this rank's rail in `flat` by the machine's weighted sum, on the current stream.
 
-        The sum is in rank order, so its bits do not depend on the bucket, as those of a ring would.
+        All ranks of the machine must call this. The sum is in rank order, so its bits do not depend on the bucket, as
+        those of a ring all-reduce would.
         """
-        if self.layout.leaders_only and self._sums.size == 1:  # nothing has to leave the device
+        if self.layout.leaders_only and self._sums.size == 1:  # With a single rank, nothing has to leave the device.
             flat.mul_(self.layout.weight)
             return
+
         ranks = range(self._sums.size)
         for slab in segments(pieces, 1, batch.SLAB):
             shares = [[flat[p.start : p.start + p.n] for p in slab if p.rail == rank] for rank in ranks]
@@ -60,6 +65,7 @@ class Machine:
             own = shares[self.local_rank]
             sent = torch.cat([*itertools.chain(*shares)]).view(torch.uint8)
             received = self._sums.all_to_all(sent, sizes, [sizes[self.local_rank]] * len(ranks))()
+
             if own:
                 first, *others = received.to(flat.device).view(flat.dtype).view(len(ranks), -1).unbind()
                 total = first.to(torch.promote_types(flat.dtype, torch.float32))
@@ -69,32 +75,39 @@ class Machine:
                 for_each("copy_", own, means.split([len(part) for part in own]))
 
     def sum_rows(self, name: str, gradient: Tensor) -> Tensor:
-        """Return the machine's weighted sum of a sparse gradient. Call it in the thread of `reduce_scatter`."""
+        """Return the machine's weighted sum of a sparse gradient. Call this in the thread of `reduce_scatter`."""
         return finish(mean_of_rows(name, gradient, self._sums)) * (self._sums.size * self.layout.weight)
 
     def any(self, own: bool) -> bool:
-        """Return whether any rank of the machine passes True. Call it in the thread of `reduce_scatter`."""
+        """Return whether any rank of the machine passes True. Call this in the thread of `reduce_scatter`."""
         return [1] in self._sums.all_gather_numbers([own])
 
     def mean_of_rows(self, name: str, total: Tensor) -> Steps[Tensor]:
-        """Return the mean over all ranks, given the result of `sum_rows`. The first rail carries it."""
+        """Return a sparse gradient's mean over all ranks, given the machine's sum from `sum_rows`.
+
+        The first rail averages the sums, and then shares the result within each machine.
+        """
         tag = self.tag()
         parts = []
         if self.rail is not None and self.local_rank == 0:
             mean = yield from mean_of_rows(name, total, self.rail)
             parts = [part.cpu().reshape(-1).view(torch.uint8) for part in (mean.indices(), mean.values())]
+
         yield (arrival := self.all_gather(tag, parts))
         (ids, rows), *_ = arrival.result()
-        return coalesced(ids.clone().view(torch.int64), rows.clone().view(total.dtype), total)  # clones are aligned
+
+        # The clones are aligned.
+        return coalesced(ids.clone().view(torch.int64), rows.clone().view(total.dtype), total)
 
     def tag(self) -> int:
-        """Return the name of a later `all_gather`. All ranks of the machine ask for tags in the same order."""
+        """Return a new number for a later `all_gather`. All ranks of the machine must take tags in the same order."""
         return next(self._tags)
 
     def all_gather(self, tag: int, messages: Sequence[Tensor]) -> Future[_Gathered]:
-        """Return a future of the messages of each rank of the machine. A rank has at most one for each machine.
+        """Queue an all-gather within the machine, and return a future of each local rank's list of messages.
 
-        Rails deliver in any order, but collectives need one. So a thread runs them in the order of their tags.
+        A rank passes at most one message for each machine. Rails deliver in any order, but collectives need the same
+        order on all ranks, so a thread runs them in the order of their tags.
         """
         arrival: Future[_Gathered] = Future()
         self._early[tag] = messages, arrival
@@ -104,27 +117,34 @@ class Machine:
         return arrival
 
     def close(self, abort: bool = False) -> None:
-        """Release the connections, so that ranks that still wait for this one fail too."""
+        """Close the connections and fail the queued all-gathers, so that ranks that wait for this one fail too.
+
+        The `sums` channel, which hooks may share, is closed only with `abort`.
+        """
         if abort:
             self._sums.close()
         self._messages.close()
         if self.rail is not None:
             self.rail.close()
+
         while self._early:
             _, (_, arrival) = self._early.popitem()
             arrival.set_exception(lost_connection(self._messages.name, "This rank has closed its connections."))
 
     def _resolve(self, messages: Sequence[Tensor], arrival: Future[_Gathered]) -> None:
+        """Run one all-gather in the background thread, and set its result or exception on `arrival`."""
         try:
             arrival.set_result(self._gather(messages))
         except Exception as error:
             arrival.set_exception(error)
 
     def _gather(self, messages: Sequence[Tensor]) -> _Gathered:
+        """All-gather the number and sizes of the messages, then their bytes. Return each rank's list of messages."""
         channel = self._messages
         count = len(self.layout.machines)
         headers = channel.all_gather_numbers([len(messages), *map(len, messages), *[0] * (count - len(messages))])
         sizes = [header[1 : 1 + header[0]] for header in headers]
+
         own = torch.cat([*messages, torch.empty(0, dtype=torch.uint8)])
         received = finish(channel.exchange(0, [own] * channel.size, [*map(sum, sizes)], _MOST_BYTES))
         return [[*data.split(lengths)] if lengths else [] for data, lengths in zip(received, sizes, strict=True)]

@@ -9,10 +9,13 @@ from kvstore.bindings.torch.ddp.reduce.channel import Channel, reporting
 from torch import Tensor
 
 _LEAST_SEGMENT = 2**21
-"""Segments are large, because each wakes threads and interrupts backward. More ranks need smaller ones to keep a slow
-link busy through both stages of their all-reduce."""
+"""The minimum size of a segment between two ranks, in elements.
+
+Segments are large, because each one wakes threads and interrupts backward. More ranks need smaller segments, to keep a
+slow link busy through both stages of their all-reduce.
+"""
 _TAG = 0
-"""Gloo matches the messages of one tag in their order, and both ranks begin their exchanges in the same order."""
+"""The only gloo tag in use. Gloo matches a tag's messages in order, and both ranks exchange in the same order."""
 
 
 class PairChannel(Channel):
@@ -29,6 +32,10 @@ class PairChannel(Channel):
         return max(super().segment_elements(), _LEAST_SEGMENT)
 
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
+        """Post the receive and then the send.
+
+        Return a function that waits for both, and returns both ranks' messages.
+        """
         peer = 1 - self.rank
         own = messages[self.rank]
         sent = messages[peer].cpu().contiguous()

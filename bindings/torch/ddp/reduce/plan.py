@@ -1,10 +1,10 @@
-"""Cuts gradients into pieces, and assigns each piece to the ranks that encode and sum it. All ranks plan the same.
+"""Cuts gradients into pieces, and assigns each piece to the ranks that encode and sum it. All ranks get the same plan.
 
 A piece is encoded by one *rail* (see `Layout`), and summed by that rail's rank on one machine, its *owner*.
 
 A parameter is cut once, when it first appears. So results do not change when DDP regroups its buckets, and a rank can
 keep a residual for a piece. Large tensors are divided equally among all machines, and each piece goes to the rank with
-the fewest bytes so far, which balances every run of consecutive parameters, and thus every bucket.
+the fewest bytes so far. That balances every run of consecutive parameters, and thus every bucket.
 """
 
 from __future__ import annotations
@@ -27,15 +27,21 @@ from kvstore.errors import CheckpointError
 EVERY_RANK = -1
 """The owner of a piece that is all-gathered, and then summed by every rank."""
 
-_LEAST_ELEMENTS, _LEAST_ROWS = 8 * BLOCK, 64
-"""In smaller pieces, padding and column scales take more than about 6 % of the bytes."""
+_LEAST_ELEMENTS = 8 * BLOCK
+"""The preferred minimum size of a piece. Below it, padding and column scales take over about 6 % of the bytes."""
+_LEAST_ROWS = 64
+"""The preferred minimum number of rows in a piece, for the same reason."""
 _MOST_ELEMENTS = 8 * CHUNK_ELEMENTS
+"""The limit on a piece's target size in elements, however long the gradient's rows are."""
 _PIECES_PER_RANK = 8
-"""Small models are cut into smaller pieces nevertheless, so that each rank gets about this many."""
+"""Small models are cut below the preferred minimum size, so that each rank gets about this many pieces."""
 
 
 class Gradient(NamedTuple):
-    """One parameter's part of a flat tensor. `shape` lists the dimensions in the order in which they lie in memory."""
+    """Describes one parameter's part of a flat tensor.
+
+    `shape` lists the dimensions in memory order, and an `exempt` gradient is sent uncompressed.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -48,7 +54,7 @@ class Gradient(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """The next `n` elements of a gradient, the machine that sums them, and the rail that carries them."""
+    """One piece of a gradient: its next `n` elements, the machine that sums them, and the rail that carries them."""
 
     n: int
     owner: int
@@ -57,7 +63,10 @@ class Cut(NamedTuple):
 
 @dataclass
 class Entry:
-    """What all ranks know about one parameter. `cuts` is empty if it has yet to be cut for this layout."""
+    """The plan's record of one parameter, the same on all ranks: its shape, its number of rounds, and its cuts.
+
+    `cuts` is empty if the parameter has yet to be cut for this layout.
+    """
 
     shape: tuple[int, ...]
     round: int = 0
@@ -65,7 +74,16 @@ class Entry:
 
 
 class Piece(NamedTuple):
-    """Elements `start .. start + n` of the flat tensor, which are encoded as one chunk: a gradient's `place`-th."""
+    """The elements `start .. start + n` of the flat tensor, which are encoded as one chunk in one round.
+
+    Attributes:
+        gradient: The gradient that the piece is part of.
+        place: The piece's index within that gradient.
+        owner: The machine that sums the piece, or `EVERY_RANK`.
+        rail: The rail that carries the piece.
+        params: The codec parameters for this round.
+        round: The gradient's round number, from 1.
+    """
 
     gradient: Gradient
     place: int
@@ -78,16 +96,17 @@ class Piece(NamedTuple):
 
     @property
     def key(self) -> str:
+        """The name of the piece, 'parameter/index', under which its residual and codec state are kept."""
         return f"{self.gradient.name}/{self.place}"
 
     def context(self, rank: int) -> Context:
-        """Return the context in which `rank` encodes this piece."""
+        """Return the codec context with which `rank` encodes this piece."""
         _, shape, dtype, _ = self.gradient
         return Context(self.key, self.n, rank=rank, round=self.round, seed=self.params.seed, dtype=dtype, shape=shape)
 
 
 class Plan:
-    """The pieces of all parameters seen so far, and how many rounds each has had."""
+    """Records how each parameter seen so far is cut into pieces, and how many rounds it has had."""
 
     def __init__(self, params: Params, machines: int, entries: dict[str, Entry] | None = None, rails: int = 1) -> None:
         self.params = params
@@ -96,18 +115,21 @@ class Plan:
         # An uncompressed gradient keeps the momentum, because the optimizer has none if the codec does.
         self._uncompressed = NoneParams(momentum=params.momentum, on_nonfinite=params.on_nonfinite)
         self._loads = [0.0] * (rails * machines)
-        """The bytes that each rank sums, rail after rail."""
+        """The bytes of the owned pieces that each rank sums, rail after rail."""
         self._gathered = [0.0] * rails
+        """The bytes of the all-gathered pieces that each rail carries."""
 
     def is_uncut(self, gradient: Gradient) -> bool:
-        """Whether a gradient has had rounds, but only in another layout."""
+        """Return whether a gradient has loaded state from another layout, and has no cuts for this one yet."""
         return gradient.n > 0 and gradient.name in self.entries and not self.entries[gradient.name].cuts
 
     def next_round(self, gradients: Sequence[Gradient]) -> list[Piece]:
-        """Count a round for these gradients, which lie one after the other, and return their pieces in that order.
+        """Count a round for these consecutive gradients of a flat tensor, and return their pieces in order.
+
+        New gradients are cut first. During the warm-up rounds, the pieces are uncompressed.
 
         Raises:
-            CheckpointError: a loaded state has another shape for one of them. Nothing has changed then.
+            CheckpointError: A loaded state has another shape for one of the gradients. Nothing has changed.
         """
         for name, shape, _, _ in gradients:
             if name in self.entries and self.entries[name].shape != shape:
@@ -116,6 +138,7 @@ class Plan:
                     f"load a state that was saved with the same model and the same arguments of DDP",
                     key=name,
                 )
+
         pieces = []
         start = 0
         total = 0.0
@@ -124,6 +147,7 @@ class Plan:
             if gradient.n and not entry.cuts:
                 total = total or sum(map(self._bytes, gradients))
                 entry.cuts = self._cut(gradient, total)
+
             entry.round += 1
             params = self._uncompressed if entry.round <= self.params.warmup_rounds else self._params_for(gradient)
             for place, (n, owner, rail) in enumerate(entry.cuts):
@@ -132,32 +156,44 @@ class Plan:
         return pieces
 
     def _params_for(self, gradient: Gradient) -> Params:
+        """Return the codec parameters for a gradient: uncompressed if it is exempt, small, or unfit for the codec."""
         small = gradient.n < self.params.min_elements or not make_codec(self.params).compresses(gradient.shape)
         return self._uncompressed if gradient.exempt or small else self.params
 
     def _bytes(self, gradient: Gradient) -> int:
+        """Return the encoded size of a gradient, which is at least 1 unless the gradient is empty."""
         if not gradient.n:
             return 0
         return max(make_codec(self._params_for(gradient)).key_bytes(gradient.shape, gradient.dtype), 1)
 
     def _cut(self, gradient: Gradient, total: float) -> list[Cut]:
-        """Cut a gradient that came with `total` bytes of others, and give each piece to the least loaded rank."""
+        """Cut a gradient into pieces, and assign each to the least loaded rank or rail.
+
+        `total` is the encoded size of the whole bucket, in bytes. Pieces have no owner with up to two machines, or if
+        the codec cannot encode twice. A codec that needs whole arrays gets a single piece.
+        """
         codec = make_codec(self._params_for(gradient))
         n = gradient.n
         ranks = self.machines
         size = self._bytes(gradient)
+
         if codec.unit == "key":
             return [Cut(n, EVERY_RANK, _assign(self._gathered, size))]
+
         columns = columns_of(gradient.shape) if isinstance(codec, Balanced) else 1
         most = min(max(CHUNK_ELEMENTS, 2 * _LEAST_ROWS * columns), _MOST_ELEMENTS)
-        # With two ranks an all-gather sends as much as the two stages do, and quantises only once.
+
+        # With two ranks, an all-gather sends as much as the two stages do, and quantizes only once.
         if ranks <= 2 or not encodes_twice(codec):
             lengths = _lengths(n, math.ceil(n / most), columns, codec.bucket_elements)
             return [Cut(length, EVERY_RANK, _assign(self._gathered, size * length / n)) for length in lengths]
+
+        # Choose the number of pieces. If there are enough for all ranks, make it a multiple of their number.
         worthwhile = n // max(_LEAST_ELEMENTS, _LEAST_ROWS * columns)
         count = max(worthwhile, math.ceil(_PIECES_PER_RANK * ranks * size / total), math.ceil(n / most))
         if count >= ranks:
             count = ranks * math.ceil(n / (ranks * most))
+
         cuts = []
         for length in _lengths(n, count, columns, codec.bucket_elements):
             rail, owner = divmod(_assign(self._loads, size * length / n), ranks)
@@ -166,34 +202,37 @@ class Plan:
 
 
 def _assign(loads: list[float], load: float) -> int:
-    """Add a load to the lowest one, and return its place."""
+    """Add `load` to the lowest entry of `loads`, and return that entry's index."""
     place = min(range(len(loads)), key=loads.__getitem__)
     loads[place] += load
     return place
 
 
 def _lengths(n: int, count: int, columns: int, bucket: int) -> list[int]:
-    """Divide n elements into at most `count` nearly equal runs: of whole rows if there are enough, else of blocks.
+    """Divide `n` elements into at most `count` nearly equal runs, and return their lengths.
 
-    No run ends inside one of the codec's buckets.
+    Runs consist of whole rows if there are enough rows, and otherwise of blocks. No run ends inside one of the codec's
+    buckets of `bucket` elements.
     """
     unit = BLOCK if n >= count * _LEAST_ELEMENTS else 64
     if columns > 1 and n >= 8 * count * columns:
         unit = math.lcm(columns, 64) if columns < 64 else columns
         bucket = math.lcm(bucket, columns)
+
     bounds = {round(n * place / count / unit) * unit for place in range(count)}
     bounds = {round(bound / bucket) * bucket for bound in bounds if bound < n}
     return [end - start for start, end in pairwise([*sorted(bound for bound in bounds if bound < n), n])]
 
 
 def segments(pieces: Sequence[Piece], machines: int, least: float) -> list[list[Piece]]:
-    """Group pieces into segments of about `least` elements or more, which pass through the all-reduce one by one.
+    """Group pieces into segments of about `least` elements or more, which pass through the all-reduce in turn.
 
-    Pieces with an owner and all-gathered ones never share a segment. A segment does not end within a run of pieces
-    that is divided among all machines.
+    Pieces with an owner come first, and never share a segment with all-gathered ones. A segment does not end within a
+    run of pieces that is divided among all machines.
     """
     found: list[list[Piece]] = []
     for gathered in (False, True):
+        # NaN means that no segment of this kind has been started.
         size = math.nan
         for piece in pieces:
             if (piece.owner == EVERY_RANK) != gathered:

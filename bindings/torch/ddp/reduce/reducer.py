@@ -36,7 +36,10 @@ T = TypeVar("T")
 
 
 class _Job(NamedTuple):
-    """The all-reduce of one tensor on `device`, which may begin after the event `ready`."""
+    """One task of the background thread, such as the all-reduce of a tensor on `device`.
+
+    Its `steps` may run once the device event `ready` has passed, and `future` gets their result.
+    """
 
     steps: Steps[Any]
     device: torch.device
@@ -45,7 +48,11 @@ class _Job(NamedTuple):
 
 
 def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
-    """Raises ParameterError or UnknownNameError as `KVStore.set_gradient_compression`, also if servers are needed."""
+    """Parse the hook's compression settings into a policy in which NaN and Inf propagate by default.
+
+    Raises ParameterError or UnknownNameError as `KVStore.set_gradient_compression` does. ParameterError is also raised
+    if no codec is given, or if the codec needs servers.
+    """
     policy = CompressionPolicy.parse(propagating(compression_params))
     if policy.default is None:
         raise refused("compression_params", None, "a codec such as {'type': 'auto'}")
@@ -55,10 +62,11 @@ def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
 
 
 class Reducer:
-    """Averages flat tensors over all ranks. Every rank submits the same gradients in the same order.
+    """Averages flat tensors over all ranks. Every rank must submit the same gradients in the same order.
 
-    Tensors begin in that order. Where the channel allows it, one that waits for other ranks lets later ones run.
-    After an error other than NonFiniteError the ranks are out of step, so every later tensor fails with it too.
+    The all-reduces begin in that order. Where the channel allows it, one that waits for other ranks lets later ones
+    run. After any error other than NonFiniteError the ranks are out of step, so every later tensor fails with that
+    error too.
     """
 
     def __init__(
@@ -70,42 +78,50 @@ class Reducer:
         exempt: Collection[str] = (),
         remedy: str = "",
     ) -> None:
-        """Without a `machine` the layout is flat. `remedy` is added to the warning about identical batches.
+        """Create the reducer. Without a `machine`, the layout is flat.
 
+        `exempt` names the uncompressed parameters, and `remedy` is appended to the warning about identical batches.
         Raises ParameterError if the codec does not suit this many ranks.
         """
         assert policy.default is not None
         policy.check_workers(world_size)
+
         self._policy = policy
         self._params: Params = policy.default
         self._exempt = exempt
         self._rank = rank
         self._machine = machine
+
         self._layout = Layout.flat(world_size)
         if machine is not None:
             self._layout = machine.layout
         self._sender, self._rail = self._layout.place(rank)
         self._plan = Plan(self._params, len(self._layout.machines), rails=self._layout.rails)
         self._memory = Memory()
+
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-reduce")
         self._connect: Callable[[], BaseChannel] | None = None
         self._channel: BaseChannel | None = None
         self._streams: dict[torch.device, Any] = {}
+
         self._batches = Batches()
         self._fingerprints = FingerprintExchange(world_size, remedy)
+
         self._segment = 0
         self._share_bytes = 0
         self._wait_seconds = 0.0
+
         self._warm = False
         self._settings_checked = False
         self._all_on_devices = False
         self._failure: KVStoreError | None = None
+
         if machine is not None:
             weakref.finalize(self, machine.close)
 
     @property
     def bytes_sent(self) -> int:
-        """The bytes that this rank has sent to other machines, headers included. On one machine: to other ranks."""
+        """The bytes sent to other machines, including headers. In a flat layout, the bytes sent to other ranks."""
         channel = self._channel
         if self._machine is not None:
             channel = self._machine.rail
@@ -120,59 +136,74 @@ class Reducer:
         return {"total": {"raw_bytes": raw_bytes, "sent_bytes": self.bytes_sent, "wait_seconds": self._wait_seconds}}
 
     def wait(self, job: Future[None]) -> None:
-        """Wait for a result of `submit`, and count the time in `stats`. Raises its error."""
+        """Wait for a future of `submit`, and add the time to `wait_seconds` in `stats`. Raises the future's error."""
         start = time.perf_counter()
         job.result()
         self._wait_seconds += time.perf_counter() - start
 
     def connect_by(self, connect: Callable[[], BaseChannel]) -> None:
-        """Set the function by which the background thread gets its channel among all ranks."""
+        """Set the function that the background thread calls, on first use, to open its channel among all ranks."""
         self._connect = connect
 
     def submit(self, flat: Tensor, gradients: Sequence[Gradient]) -> Future[None]:
-        """Begin to replace `flat` by its mean, after what the current stream has queued.
+        """Start replacing `flat` by its mean over all ranks, after the work queued on the current stream.
 
-        In a flat layout it returns at once. Otherwise it issues the reduce-scatter within the machine, and waits for
+        In a flat layout, this returns at once. Otherwise it issues the reduce-scatter within the machine, and waits for
         other machines only in the first steps, while the ranks compare settings and gradients.
 
-        When the future is done the device has finished too, so any stream may read the result. Its errors:
-            PeerLostError, OperationTimeoutError: another rank has ended, or does not take part.
-            MismatchError: the ranks have different settings, models or states.
-            NonFiniteError: NaN or infinity on some rank, with 'on_nonfinite': 'refuse'.
-            CheckpointError: the loaded state is another model's.
+        When the returned future is done, the device has finished too, so any stream may read the result. It can fail
+        with:
+            PeerLostError, OperationTimeoutError: Another rank has ended, or does not take part.
+            MismatchError: The ranks have different settings, models or states.
+            NonFiniteError: Some rank has NaN or Inf, with 'on_nonfinite': 'refuse'.
+            CheckpointError: The loaded state is another model's.
         """
         return self._start_after(lambda: self._begin(flat, gradients), flat.device)
 
     def submit_rows(self, name: str, gradient: Tensor) -> Future[Tensor]:
-        """As `submit`, for a sparse gradient. It is sent uncompressed, and the future has the mean as a new tensor."""
+        """Start averaging a sparse gradient, uncompressed. Return a future of the mean, as a new tensor.
+
+        The errors are those of `submit`.
+        """
         return self._start_after(lambda: self._begin_rows(name, gradient), gradient.device)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a copy of the state, which `torch.load` can read with its defaults. Call it between steps."""
+        """Return a copy of the state, which `torch.load` can read with its defaults. Call this between steps."""
         return Saved.of(self._params.type, self._rank, self._layout, self._plan.entries, self._memory).as_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a state, on every rank. Raises CheckpointError, and changes nothing, if it does not fit."""
+        """Replace the plan and the residuals by a saved state. Every rank must call this.
+
+        Raises CheckpointError, and changes nothing, if the state does not fit.
+        """
         entries, self._memory = Saved.parse(state, self._params.type).restore(self._rank, self._layout)
         self._plan = Plan(self._params, self._plan.machines, entries, self._layout.rails)
         self._settings_checked = False
 
     def _begin(self, flat: Tensor, gradients: Sequence[Gradient]) -> Steps[None]:
-        """Do the caller's part of `submit`, and return that of the background thread."""
+        """Run the calling thread's part of `submit`, and return the steps for the background thread.
+
+        This plans the round, starts any pending comparisons, and reduce-scatters within the machine.
+        """
         uncut = any(map(self._plan.is_uncut, gradients))
         settings = None
         if not self._settings_checked:
             settings = settings_of(self._params, self._exempt, gradients, self._plan.entries)
+
         pieces = self._plan.next_round(gradients)
         self._settings_checked = True
+
         own = [piece for piece in pieces if piece.rail == self._rail]
         self._share_bytes += sum(piece.n for piece in own) * flat.element_size()
+
+        # In the first steps, the ranks compare their settings and gradients.
         if self._machine is None:
-            if settings or not self._fingerprints.is_done:  # earlier comparisons may still change what it `wants`
+            if settings or not self._fingerprints.is_done:  # Queued comparisons may still change what it `wants`.
                 self._start(self._compare(flat, gradients, settings), flat.device)
         elif settings or self._fingerprints.wants(gradients):
-            # A mismatch would garble the reduce-scatter, or abort the process.
+            # Wait for the result, because a mismatch would garble the reduce-scatter, or abort the process.
             self._start(self._compare(flat, gradients, settings), flat.device).result()
+
         if uncut:
             self._inherit(gradients, pieces, own)
         if self._machine is not None:
@@ -180,6 +211,7 @@ class Reducer:
         return self._average(flat, gradients, pieces)
 
     def _begin_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:
+        """Sum a sparse gradient within the machine, count its bytes, and return the background thread's steps."""
         if self._machine is not None:
             gradient = self._machine.sum_rows(name, gradient)
         if self._rail == 0:
@@ -187,18 +219,24 @@ class Reducer:
         return self._average_rows(name, gradient)
 
     def _inherit(self, gradients: Sequence[Gradient], pieces: Sequence[Piece], own: Sequence[Piece]) -> None:
-        """Take over the residuals and momentum of a state from another layout, summed as gradients are."""
+        """Move the residuals and momentum that were loaded from another layout into this rank's `own` pieces.
+
+        They are summed within the machine, just as gradients are.
+        """
         for part in UNSENT:
             flat = self._memory.take_whole(part, gradients)
             if self._machine is not None and self._machine.any(flat is not None):
-                if flat is None:  # the sum needs every rank of the machine
+                if flat is None:  # The sum needs every rank of the machine.
                     flat = torch.zeros(sum(piece.n for piece in pieces))
                 self._machine.reduce_scatter(flat, pieces)
             if flat is not None:
                 self._memory.put(part, flat, own)
 
     def _start_after(self, begin: Callable[[], Steps[T]], device: torch.device) -> Future[T]:
-        """Start the steps that `begin` returns. If it fails, they fail with its error, in their turn."""
+        """Call `begin` in this thread, queue the steps that it returns, and return their future.
+
+        If `begin` raises, or an earlier all-reduce has failed, the future gets that error in its turn.
+        """
         if self._failure is not None:
             return self._start(_raising(self._failure), device)
         try:
@@ -208,12 +246,17 @@ class Reducer:
         return self._start(steps, device)
 
     def _start(self, steps: Steps[T], device: torch.device) -> Future[T]:
+        """Queue `steps` on the background thread, after the device's current work, and return their future."""
         job = _Job(steps, device, _queued_work(device), Future())
         self._thread.submit(self._advance, job)
         return job.future
 
     def _advance(self, job: _Job) -> None:
-        """Run a job until it ends, or until it waits for messages: their arrival schedules it again."""
+        """Run a job in the background thread until it ends or has to wait. The awaited future then requeues it.
+
+        When the job ends, its own future gets the result or the error. An error other than NonFiniteError fails the
+        whole reducer.
+        """
         try:
             if self._failure is not None:
                 raise self._failure.fresh()
@@ -227,29 +270,38 @@ class Reducer:
                 self._fail(error)
             job.future.set_exception(error)
             return
+
         if arrival is None:
             job.future.set_result(result)
         else:
             arrival.add_done_callback(lambda _: self._resume(job))
 
     def _resume(self, job: _Job) -> None:
+        """Queue a job again after its messages have arrived, or fail it if the background thread has shut down."""
         try:
             self._thread.submit(self._advance, job)
-        except RuntimeError as error:  # the interpreter is exiting
+        except RuntimeError as error:  # The interpreter is exiting.
             job.future.set_exception(error)
 
     def _fail(self, error: Exception) -> None:
+        """Record `error` for all later calls, and close the channels, so that the other ranks fail too."""
         if isinstance(error, KVStoreError):
             self._failure = error.fresh()
         else:
             self._failure = KVStoreError(f"an earlier all-reduce failed: {error!r}")
-        traceback.clear_frames(error.__traceback__)  # gloo closes its connections only when nothing refers to them
+
+        # Gloo closes its connections only when nothing refers to them.
+        traceback.clear_frames(error.__traceback__)
         if self._channel is not None:
             self._channel.close()
         if self._machine is not None:
             self._machine.close(abort=True)
 
     def _compare(self, flat: Tensor, gradients: Sequence[Gradient], settings: Settings | None) -> Steps[None]:
+        """Compare the `settings`, if given, and the gradients' fingerprints with the other ranks.
+
+        Along with the settings, the ranks agree on the segment size, and on whether to encode on their devices.
+        """
         channel = self._open()
         rail = self._rail_channel()
         if settings:
@@ -258,19 +310,26 @@ class Reducer:
             if rail is not None:
                 segment = int(min(rail.segment_elements(), 2**30))
             on_devices, sizes = zip(*channel.all_gather_numbers([encodes_on_device(flat), segment]), strict=True)
-            # The two coders frame their messages differently, so all ranks use the host's if one has to.
+
+            # The two coders frame their messages differently, so all ranks use the host coder if one has to.
             self._all_on_devices = all(on_devices)
             self._segment = max(sizes)
+
         if self._fingerprints.wants(gradients):
             self._fingerprints.compare(channel, flat, gradients)
         yield None
 
     def _average_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:
+        """Return a sparse gradient's mean over all ranks, through the machine's first rail or the flat channel."""
         if self._machine is not None:
             return (yield from self._machine.mean_of_rows(name, gradient))
         return (yield from mean_of_rows(name, gradient, self._open()))
 
     def _average(self, flat: Tensor, gradients: Sequence[Gradient], pieces: Sequence[Piece]) -> Steps[None]:
+        """Run the compressed all-reduce of `flat`, in place, with the device coder if possible or else on the host.
+
+        Raises NonFiniteError if a rank had NaN or Inf and `on_nonfinite` is 'refuse'.
+        """
         coder: Coder
         machines = self._plan.machines
         if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
@@ -282,10 +341,12 @@ class Reducer:
             least = self._segment
             self._warm_up()
             coder = HostCoder(values, self._memory, self._policy.watch, self._sender, machines)
+
         cut = segments(pieces, machines, least * self._layout.rails)
         yield from all_reduce(cut, coder, self._rail_channel(), self._machine)
         if values is not flat:
             flat.copy_(values)
+
         nonfinite = coder.finish()
         if nonfinite is not None and self._params.on_nonfinite == "refuse":
             ranks = self._layout.machines[nonfinite]
@@ -296,6 +357,7 @@ class Reducer:
             )
 
     def _open(self) -> BaseChannel:
+        """Return the channel among all ranks, and connect it on first use."""
         if self._channel is None:
             assert self._connect is not None
             self._channel = self._connect()
@@ -303,22 +365,28 @@ class Reducer:
         return self._channel
 
     def _rail_channel(self) -> BaseChannel | None:
+        """Return the channel for compressed messages: this rank's rail, if any, or in a flat layout all ranks."""
         if self._machine is None:
             return self._open()
         return self._machine.rail
 
     def _warm_up(self) -> None:
+        """Warm up the host's codec kernels on the first call. Only rank 0 announces it."""
         if not self._warm:
             warm_up(self._policy, announce=self._rank == 0)
             self._warm = True
 
     @contextmanager
     def _on_stream(self, device: torch.device, ready: Any) -> Iterator[Any]:
-        """Work on a stream of this thread, beside backward's, after the event `ready`. Yield it, if there is one."""
+        """Run the block on this thread's own stream of `device`, after the event `ready`, and yield that stream.
+
+        The stream runs alongside backward's. For a device without streams, this yields None.
+        """
         module = _stream_module(device)
         if module is None:
             yield None
             return
+
         module.set_device(device)
         if device not in self._streams:
             self._streams[device] = module.Stream(device)
@@ -329,12 +397,13 @@ class Reducer:
 
 
 def _raising(error: Exception) -> Steps[Any]:
+    """Return steps that yield once, and then raise `error`."""
     yield None
     raise error
 
 
 def _run_until_waiting(steps: Steps[T]) -> tuple[Future[Any] | None, T | None]:
-    """Return the future that the steps have to wait for, or else their result."""
+    """Advance `steps`. Return (future, None) at the first unfinished future, or (None, result) at their end."""
     try:
         while True:
             arrival = next(steps)
@@ -345,7 +414,7 @@ def _run_until_waiting(steps: Steps[T]) -> tuple[Future[Any] | None, T | None]:
 
 
 def _queued_work(device: torch.device) -> Any:
-    """Return an event after what the device's current stream has queued, or None if it has no streams."""
+    """Record and return an event on the device's current stream, or return None if it has no streams."""
     module = _stream_module(device)
     if module is None:
         return None

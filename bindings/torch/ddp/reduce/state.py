@@ -1,6 +1,6 @@
-"""What the all-reduce keeps between steps, and the format in which `state_dict` returns it.
+"""The state that the all-reduce keeps between steps, and the format in which `state_dict` returns it.
 
-The format holds only what `torch.load` accepts by default:
+The format holds only types that `torch.load` accepts by default:
 
     version      2
     codec        the codec's name
@@ -9,7 +9,7 @@ The format holds only what `torch.load` accepts by default:
     parameters   name -> {shape, round, cuts: [[elements, owner, rail], ...]}; equal on all ranks
     memory       piece -> {name: tensor}: residuals, momentum and the codec's own state; differs between ranks
 
-A state of another layout is repartitioned. Until a parameter's next round it has no cuts, and 'name/whole' holds its
+A state from another layout is repartitioned. Until a parameter's next round it has no cuts, and 'name/whole' holds its
 residual and momentum as this rank's terms of the mean over ranks. Version 1 has flat layouts, and no rails.
 """
 
@@ -33,7 +33,7 @@ from torch import Tensor
 
 VERSION = 2
 UNSENT = ("residual", "momentum")
-"""The parts of the memory that another layout takes over. They are linear in the gradients."""
+"""The parts of the memory that carry over to another layout. They are linear in the gradients."""
 _MEAN = "/mean"
 _WHOLE = "/whole"
 
@@ -41,12 +41,15 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 def mean_key(piece: Piece) -> str:
-    """The name under which the owner keeps what it needs to encode a piece's mean."""
+    """Return the key under which a piece's owner keeps the state for encoding the piece's mean."""
     return piece.key + _MEAN
 
 
 class Memory:
-    """This rank's residuals, momentum and codec state by piece: in an encoder, on a device, or just loaded."""
+    """This rank's residuals, momentum and codec state, by piece.
+
+    A piece's state is in a host encoder, in `residuals` on a device, or, until its first use, in the loaded arrays.
+    """
 
     def __init__(self, loaded: dict[str, dict[str, Array]] | None = None) -> None:
         self._loaded = loaded or {}
@@ -54,20 +57,23 @@ class Memory:
         self.residuals: dict[str, Tensor] = {}
 
     def encoder(self, key: str, make: Callable[[], KeyEncoder]) -> KeyEncoder:
-        """Return the encoder of a piece in host memory."""
+        """Return a piece's host encoder. On first use, create it with `make` and give it any loaded state."""
         if key not in self._encoders:
             self._encoders[key] = make()
             self._encoders[key].load_state(self._loaded.pop(key, {}))
         return self._encoders[key]
 
     def residual(self, key: str, device: torch.device) -> Tensor | None:
-        """Return the residual of a piece on a device, if it has one. The next belongs into `residuals`."""
+        """Return a piece's residual on `device`, or None. The caller stores the next residual in `residuals`."""
         if "residual" in (loaded := self._loaded.pop(key, {})):
             self.residuals[key] = torch.from_numpy(loaded["residual"]).to(device)
         return self.residuals.get(key)
 
     def take_whole(self, part: str, gradients: Sequence[Gradient]) -> Tensor | None:
-        """Remove what another layout has left of this part of `UNSENT`, and return it as a flat tensor, if any."""
+        """Remove the residuals or momentum (`part`) left by another layout, and return them as one flat tensor.
+
+        Gradients without any get zeros. Return None if none of the gradients has this part.
+        """
         found = [self._loaded.get(gradient.name + _WHOLE, {}).pop(part, None) for gradient in gradients]
         if all(array is None for array in found):
             return None
@@ -75,13 +81,16 @@ class Memory:
         return torch.cat([torch.zeros(each.n) if array is None else torch.from_numpy(array) for each, array in pairs])
 
     def put(self, part: str, flat: Tensor, pieces: Sequence[Piece]) -> None:
-        """Take over this part of `UNSENT` from a flat tensor, for pieces that have not been encoded yet."""
+        """Store these pieces' slices of `flat` as their residual or momentum (`part`), skipping all-zero slices.
+
+        The pieces must not have been encoded yet.
+        """
         for piece in pieces:
             if (values := flat[piece.start : piece.start + piece.n]).any():
                 self._loaded.setdefault(piece.key, {})[part] = values.clone().numpy()
 
     def saved(self) -> dict[str, dict[str, Tensor]]:
-        """Return copies in host memory."""
+        """Return a copy of all state as CPU tensors, by piece and part."""
         arrays = self._loaded | {key: encoder.state() for key, encoder in self._encoders.items()}
         arrays |= {key: {"residual": residual.cpu().numpy()} for key, residual in self.residuals.items()}
         return {
@@ -92,13 +101,15 @@ class Memory:
 
 
 class _Parameter(msgspec.Struct):
+    """The saved form of a plan's `Entry`."""
+
     shape: list[_Count]
     round: _Count
     cuts: list[Cut]
 
 
 class Saved(msgspec.Struct):
-    """A checked state. `world_size` is 0 if it was saved before the first step."""
+    """A validated state of the hook. `world_size` is 0 if it was saved before the first step."""
 
     codec: str
     rank: _Count = 0
@@ -109,45 +120,55 @@ class Saved(msgspec.Struct):
 
     @classmethod
     def of(cls, codec: str, rank: int, layout: Layout, entries: Mapping[str, Entry], memory: Memory) -> Saved:
+        """Return a copy of a reducer's plan entries and memory."""
         parameters = {name: _Parameter([*entry.shape], entry.round, [*entry.cuts]) for name, entry in entries.items()}
         machines = [] if layout.is_flat else [[*ranks] for ranks in layout.machines]
         return cls(codec, rank, layout.world_size, machines, parameters, memory.saved())
 
     @property
     def layout(self) -> Layout:
+        """The layout in which the state was saved."""
         return Layout.of(self.machines or [range(self.world_size)])
 
     @classmethod
     def parse(cls, state: object, codec: str) -> Saved:
-        """Check and copy what `as_dict` returned, for a hook with this codec. Raises CheckpointError."""
+        """Validate and copy a result of `as_dict`, for a hook with this codec.
+
+        Raises CheckpointError if the state is damaged, has an unknown version, or belongs to another codec.
+        """
         version = state.get("version") if isinstance(state, Mapping) else None
         if version not in (1, VERSION):
             raise CheckpointError(
                 f"the hook's state has version {version!r}, but this release reads 1 and {VERSION}: pass what "
                 f"`state_dict` returned, and upgrade if it came from a later release"
             )
+
         try:
             saved = msgspec.convert(state, cls)
         except msgspec.ValidationError as error:
             raise CheckpointError(f"the hook's state is damaged: {error}") from error
+
         if saved.codec != codec and saved.parameters:
             text = f"the hook's state belongs to the codec {saved.codec!r}, not {codec!r}: start without it to switch"
             raise CheckpointError(text)
+
         saved._check_pieces()
         saved.memory = saved._copy_memory()
         return saved
 
     def as_dict(self) -> dict[str, Any]:
+        """Return a copy of the state in the module's format, which has only plain containers and CPU tensors."""
         parameters = {
             name: {"shape": [*found.shape], "round": found.round, "cuts": [[*cut] for cut in found.cuts]}
             for name, found in self.parameters.items()
         }
+
         fields = msgspec.structs.asdict(self)
-        fields["codec"] = str(self.codec)  # `torch.load` refuses an enum with `weights_only`
+        fields["codec"] = str(self.codec)  # With `weights_only`, `torch.load` refuses an enum.
         return {"version": VERSION, **fields, "parameters": parameters, "memory": self._copy_memory()}
 
     def check_owner(self, rank: int, world_size: int) -> None:
-        """Raise CheckpointError if the memory is another rank's."""
+        """Raise CheckpointError if the state has residuals that belong to another rank or world size."""
         if self.memory and (rank, world_size) != (self.rank, self.world_size):
             raise CheckpointError(
                 f"the hook's state holds the residuals of rank {self.rank} of {self.world_size}, but this is rank "
@@ -157,10 +178,14 @@ class Saved(msgspec.Struct):
             )
 
     def restore(self, rank: int, layout: Layout) -> tuple[dict[str, Entry], Memory]:
-        """Return the plan's entries and the memory for this rank. Raises as `check_owner`."""
+        """Return the plan's entries and the memory for this rank in `layout`. Raises the error of `check_owner`.
+
+        If the state comes from another layout, its cuts are dropped, and its memory is joined into whole parameters.
+        """
         self.check_owner(rank, layout.world_size)
         cuts = [cut for found in self.parameters.values() for cut in found.cuts]
         same = layout.machines == self.layout.machines and all(cut.rail < layout.rails for cut in cuts)
+
         entries = {
             name: Entry(tuple(found.shape), found.round, [*found.cuts] if same else [])
             for name, found in self.parameters.items()
@@ -169,7 +194,10 @@ class Saved(msgspec.Struct):
         return entries, Memory(arrays if same or not arrays else self._whole(arrays))
 
     def _whole(self, arrays: dict[str, dict[str, Array]]) -> dict[str, dict[str, Array]]:
-        """Join each parameter's pieces, scaled so that the mean over ranks is what the result has not received yet."""
+        """Join the residuals and momentum of each parameter's pieces into arrays under 'name/whole'.
+
+        They are scaled so that their mean over ranks is the part of the gradients that the results still lack.
+        """
         whole = {key: parts for key, parts in arrays.items() if key.endswith(_WHOLE)}
         factors = {"": 1 / self.layout.weight, _MEAN: self.world_size}
         for name, found in self.parameters.items():
@@ -191,11 +219,15 @@ class Saved(msgspec.Struct):
         }
 
     def _check_pieces(self) -> None:
+        """Raise CheckpointError unless the machines, the cuts and the memory are consistent with each other."""
         if self.machines and (
             not all(self.machines) or sorted(itertools.chain(*self.machines)) != [*range(self.world_size)]
         ):
             raise CheckpointError(f"the hook's state is damaged: {self.machines} are not its {self.world_size} ranks")
+
         owners, rails = (len(self.machines), self.layout.rails) if self.machines else (self.world_size, 1)
+
+        # Each parameter's cuts must be valid, and must cover it exactly.
         lengths: dict[str, int] = {}
         for name, found in self.parameters.items():
             valid = all(n > 0 and EVERY_RANK <= owner < owners and 0 <= rail < rails for n, owner, rail in found.cuts)
@@ -204,6 +236,8 @@ class Saved(msgspec.Struct):
             elif not valid or sum(cut.n for cut in found.cuts) != math.prod(found.shape):
                 raise CheckpointError(f"the hook's state is damaged: the chunks of {name!r} are invalid", key=name)
             lengths |= {f"{name}/{place}": cut.n for place, cut in enumerate(found.cuts)}
+
+        # Each entry of the memory must belong to a piece. Loading it into an encoder validates its arrays.
         for key, parts in self.memory.items():
             n = lengths.get(key.removesuffix(_MEAN))
             if n is None or not all(isinstance(part, Tensor) for part in parts.values()):

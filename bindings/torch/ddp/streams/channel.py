@@ -23,13 +23,24 @@ from kvstore.bindings.torch.ddp.streams.mailbox import HEADER, Mailbox
 from torch import Tensor
 
 _SEGMENT_ELEMENTS = 2**20
-"""A segment costs no round trip here. This size keeps several cores busy, and is encoded in a few milliseconds."""
+"""The segment size. It keeps several cores busy, and takes a few milliseconds to encode.
+
+A segment costs no round trip on this channel.
+"""
 _READ_BYTES = 2**20
+"""The size of the buffer for one read from a socket."""
 _DRAIN_SECONDS = 2.0
-_LONGEST_WAIT = 3600.0  # selectors refuse very long timeouts
+"""How long the thread keeps writing queued bytes after `stop`."""
+_LONGEST_WAIT = 3600.0
+"""The maximum timeout of one `select`, in seconds. Selectors refuse very long timeouts."""
 
 
 class _Request(NamedTuple):
+    """An exchange for the background thread: the bytes for each peer, and the future of the peers' messages.
+
+    `most` is the largest valid size of a received message.
+    """
+
     tag: int
     messages: dict[int, memoryview]
     most: int
@@ -37,16 +48,19 @@ class _Request(NamedTuple):
 
 
 class StreamChannel(BaseChannel):
-    """Messages carry their tag and length, so sending never waits for a peer, and exchanges may overlap in any order.
+    """A channel with one socket to each other rank, which a background thread serves.
 
-    They pass through host memory.
+    Messages carry their tag and length, so sending never waits for a peer, and exchanges may overlap in any order. They
+    pass through host memory.
 
     Args:
-        timeout: seconds in which no byte has moved, after which an exchange fails.
-        linger: seconds that the last bytes get to reach the other ranks after `close`. The process waits for that
-            when it exits.
-        release: called in the background thread, after `streams` have been closed.
-        ranks: see `BaseChannel`.
+        rank: This process's rank in the channel.
+        streams: A connected socket for each other rank.
+        timeout: An exchange fails after this many seconds in which no byte has moved.
+        linger: The seconds that the last bytes get to reach the other ranks after `close`. An exiting process waits for
+            that.
+        release: Called in the background thread, after `streams` have been closed.
+        ranks: See `BaseChannel`.
     """
 
     ordered = False
@@ -71,19 +85,25 @@ class StreamChannel(BaseChannel):
     def exchange(
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
     ) -> Steps[list[Tensor]]:
+        """Hand the messages to the background thread, yield the future of the replies, and return them by rank."""
         own = messages[self.rank]
         arrival = self._send(tag, messages, most)
         del messages
         yield arrival
+
         received = {peer: torch.from_numpy(np.frombuffer(data, np.uint8)) for peer, data in arrival.result().items()}
         return [own if peer == self.name else received[peer].to(own.device) for peer in self.ranks]
 
     def close(self) -> None:
+        """Ask the background thread to write its queued bytes and close the sockets. This returns at once."""
         self._pump.stop()
 
     def _send(self, tag: int, messages: Sequence[Tensor], most: int) -> Future[dict[int, bytearray]]:
+        """Copy the peers' messages to the host, queue them, and return the future of the peers' own messages."""
         others = {peer: message for peer, message in zip(self.ranks, messages, strict=True) if peer != self.name}
-        on_host = {message: message.cpu().numpy().data for message in set(others.values())}  # tensors hash by identity
+
+        # A message that goes to several peers is copied only once. Tensors hash by identity.
+        on_host = {message: message.cpu().numpy().data for message in set(others.values())}
         request = _Request(tag, {peer: on_host[message] for peer, message in others.items()}, most, Future())
         self.bytes_sent += sum(HEADER.size + len(message) for message in others.values())
         self._pump.put(request)
@@ -111,6 +131,7 @@ class _Pump:
         self._stop_by = math.inf
         self._stopped = False
         self._buffer = memoryview(bytearray(_READ_BYTES))
+
         self._waker, self._woken = socket.socketpair()
         self._selector = selectors.DefaultSelector()
         self._waker.setblocking(False)
@@ -118,30 +139,38 @@ class _Pump:
         for peer, stream in streams.items():
             stream.setblocking(False)
             self._selector.register(stream, selectors.EVENT_READ, peer)
+
         self._thread = threading.Thread(target=self._run, name="gradkv-streams", daemon=True)
         atexit.register(self._join)
         self._thread.start()
 
     def put(self, request: _Request) -> None:
+        """Queue an exchange and wake the thread. If the thread has stopped, the request's future fails."""
         self._requests.put(request)
         self._wake()
         if self._stopped:
             self._refuse_requests()
 
     def stop(self) -> None:
-        """Write the queued bytes, which other ranks may need to report a mismatch, and close. Returns at once."""
+        """Ask the thread to write the queued bytes and then close. This returns at once.
+
+        Other ranks may need those bytes to report a mismatch.
+        """
         self._stop_by = min(self._stop_by, time.monotonic() + _DRAIN_SECONDS)
         self._wake()
 
     def _join(self) -> None:
+        """Stop the thread and wait for it. This runs at exit."""
         self.stop()
         self._thread.join()
 
     def _wake(self) -> None:
-        with contextlib.suppress(OSError):  # it has been woken often enough, or has ended
+        """Interrupt the thread's `select`, by writing a byte to its wake-up socket."""
+        with contextlib.suppress(OSError):  # Wake-ups are already pending, or the thread has ended.
             self._waker.send(b"\0")
 
     def _run(self) -> None:
+        """Move bytes until stopped and drained. Then fail all pending exchanges, and release the sockets."""
         try:
             while self._stop_by == math.inf or (self._has_unsent() and time.monotonic() < self._stop_by):
                 self._move_bytes()
@@ -158,7 +187,10 @@ class _Pump:
             atexit.unregister(self._join)
 
     def _close_streams(self) -> None:
-        """End each stream, and wait until the other rank ends it too: then that rank has all that it needs."""
+        """Half-close each stream, and wait up to `linger` seconds for the peer to end it too, before closing it.
+
+        A peer that has ended its stream has received all that it needs.
+        """
         deadline = time.monotonic() + self._linger
         for stream in self._streams.values():
             _end_writing(stream)
@@ -173,9 +205,11 @@ class _Pump:
         return any(map(self._mailbox.unsent, self._streams))
 
     def _move_bytes(self) -> None:
+        """Wait for socket events until the next deadline, handle them, and let the mailbox check for a timeout."""
         for peer, stream in self._streams.items():
             writing = selectors.EVENT_WRITE if self._mailbox.unsent(peer) else 0
             self._selector.modify(stream, selectors.EVENT_READ | writing, peer)
+
         seconds = min(self._mailbox.deadline, self._stop_by) - time.monotonic()
         for key, _ in self._selector.select(min(seconds, _LONGEST_WAIT)):
             if key.data is None:
@@ -185,34 +219,42 @@ class _Pump:
         self._mailbox.tick(time.monotonic())
 
     def _take_requests(self) -> None:
+        """Drain the wake-up socket, and begin all queued exchanges in the mailbox."""
         self._woken.recv_into(self._buffer)
         while not self._requests.empty():
             tag, messages, most, self._arrivals[tag] = self._requests.get()
             self._mailbox.begin(tag, messages, most, time.monotonic())
 
     def _serve(self, peer: int) -> None:
+        """Write as many of a peer's queued bytes as fit, and then read once. End the stream if the peer closed it."""
         stream = self._streams[peer]
-        with contextlib.suppress(OSError):  # the socket is full, or closed: reading finds that after the last byte
+
+        # An error means that the socket is full or closed. Reading detects a closed socket after its last byte.
+        with contextlib.suppress(OSError):
             while data := self._mailbox.unsent(peer):
                 self._mailbox.sent(peer, stream.send(data), time.monotonic())
+
         try:
             count = stream.recv_into(self._buffer)
         except BlockingIOError:
             return
         except OSError:
             count = 0
+
         if count:
             self._mailbox.received(peer, self._buffer[:count], time.monotonic())
         else:
             self._end(peer)
 
     def _end(self, peer: int) -> None:
+        """Tell the mailbox that a peer's stream has ended, and close that socket."""
         self._mailbox.ended(peer)
         with self._streams.pop(peer) as stream:
             self._selector.unregister(stream)
             _end_writing(stream)
 
     def _resolve(self) -> None:
+        """Set the result or the error on the future of each exchange that the mailbox has finished."""
         for tag, outcome in self._mailbox.take_outcomes().items():
             if isinstance(outcome, dict):
                 self._arrivals.pop(tag).set_result(outcome)
@@ -220,15 +262,20 @@ class _Pump:
                 self._arrivals.pop(tag).set_exception(outcome)
 
     def _refuse_requests(self) -> None:
+        """Fail all queued requests with PeerLostError."""
         with contextlib.suppress(queue.Empty):
             while True:
                 self._refuse(self._requests.get_nowait().arrival)
 
     def _refuse(self, arrival: Future[dict[int, bytearray]]) -> None:
+        """Fail one exchange with a PeerLostError that says that this rank has closed its streams."""
         arrival.set_exception(lost_connection(self._rank, "This rank has closed its streams."))
 
 
 def _end_writing(stream: socket.socket) -> None:
-    """Closing would not do: forked processes, such as a DataLoader's, have copies of the socket."""
+    """Shut down the writing side of a socket, so that the peer sees the end of the stream.
+
+    Closing is not enough, because forked processes, such as a DataLoader's, have copies of the socket.
+    """
     with contextlib.suppress(OSError):
         stream.shutdown(socket.SHUT_WR)

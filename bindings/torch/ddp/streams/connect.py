@@ -1,7 +1,7 @@
 """Replaces a channel of collectives by streams if its ranks are far apart.
 
-Each rank runs a gateway and dials all others, so a pair connects if either rank can reach the other. The ranks decide
-everything from what they have all-gathered over the first channel, so they all decide the same.
+Each rank runs a gateway and dials all the others, so a pair connects if either rank can reach the other. Every decision
+is based on data that the ranks have all-gathered over the first channel, so all ranks decide the same.
 """
 
 from __future__ import annotations
@@ -30,39 +30,47 @@ from kvstore.timings import timings_in_environment
 log = logging.getLogger("kvstore")
 
 _DOUBTFUL_ROUND_TRIP = 0.1
-"""Busy CPUs can explain a shorter round trip, so it is measured again: the shorter, the more often."""
+"""Busy CPUs can explain a round trip below this many seconds. The shorter it is, the more often it is remeasured."""
 _CONNECT_SECONDS = 10.0
+"""How long the ranks try to connect their streams before they fall back to collectives."""
 _POLL_SECONDS = 0.05
 _FLUSH_SECONDS = 1.0
-"""The data has arrived by then. This is for the ends of the streams, which other ranks wait for."""
+"""How long a closing tunnel gets to deliver the ends of its streams, which other ranks wait for.
+
+The data has already arrived by then.
+"""
 
 
 class _Offer(msgspec.Struct):
-    """Where a rank's gateway listens, or why it has none."""
+    """The address of a rank's gateway, or the reason why it has none."""
 
     gateway: tuple[str, int] | None = None
     problem: str = ""
 
 
 class _Progress(msgspec.Struct):
-    """The state of the streams that a rank has dialed, by the rank dialed, and whether its time is up."""
+    """One rank's report while connecting: its streams' status by the rank dialed, and whether its time is up."""
 
     links: dict[int, LinkStatus]
     expired: bool
 
 
 def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
-    """Return a channel of streams if some ranks are far apart and all can be connected, else `channel`.
+    """Return a `StreamChannel` if some ranks are far apart and all can be connected, and otherwise `channel`.
 
-    Every rank calls it. `timeout` is the process group's. Raises as `exchange`, and ParameterError for a bad variable.
+    Every rank must call this. `timeout` is the process group's. Raises the errors of `exchange`, and ParameterError for
+    an invalid environment variable.
     """
     round_trip = _counted(channel.round_trip())
     if round_trip < FAR:
         return channel
+
+    # On one machine, or if another measurement is fast, the ranks were merely busy.
     machines = channel.find_hosts(host_fingerprint())
     rechecks = range(int(_DOUBTFUL_ROUND_TRIP / round_trip))
-    if len(machines) == 1 or any(_counted(channel.round_trip()) < FAR for _ in rechecks):  # the ranks were merely busy
+    if len(machines) == 1 or any(_counted(channel.round_trip()) < FAR for _ in rechecks):
         return channel
+
     config = _settings()
     secret = channel.all_gather(secrets.token_hex(32), "the secret of the streams", str)[0]
     with contextlib.ExitStack() as unless_used:
@@ -75,6 +83,7 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
         unless_used.pop_all()
 
     def release() -> None:
+        """Close the tunnel and the original channel, once the streams have been closed."""
         tunnel.close(_FLUSH_SECONDS)
         channel.close()
 
@@ -82,11 +91,12 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
 
 
 def _counted(round_trip: float) -> float:
+    """Return the round trip on which to base decisions, after any timings set in the environment are applied."""
     return timings_in_environment().round_trip_of(round_trip)
 
 
 def _settings() -> Config:
-    """Read the variables that apply here. The others belong to stores."""
+    """Return a `Config` from the three environment variables that apply to streams. The others are for stores."""
     variables = {ENVIRONMENT[name] for name in ("gateway_port", "dead_after", "heartbeat")}
     config = read_config({name: text for name, text in os.environ.items() if name in variables}, required=())
     parse_ports(config.gateway_port or "0", "gateway_port")
@@ -94,13 +104,17 @@ def _settings() -> Config:
 
 
 def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Offer]:
-    """A rank that cannot listen may still dial the others."""
+    """Start this rank's tunnel and gateway. Return the tunnel, or None on failure, and the offer for the peers.
+
+    A rank that cannot listen still gets a tunnel, so it can dial the others.
+    """
     if not hasattr(socket, "send_fds"):
         return None, _Offer(problem="its operating system has no Unix sockets")
     try:
         tunnel = Tunnel(secret, config.dead_after)
     except KVStoreError as error:
         return None, _Offer(problem=str(error))
+
     try:
         with _listen(own_host(secret), config.gateway_port or "0") as listener:
             tunnel.serve(listener)
@@ -110,26 +124,30 @@ def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Offer]:
 
 
 def chosen_interface() -> str:
-    """Return the interface that the user has chosen for gloo or else for NCCL, or ''."""
+    """Return the network interface that the user has chosen for gloo, or else for NCCL, or ''."""
     return os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or nccl_interface()
 
 
 def own_host(secret: str) -> str:
-    """Return the address of gloo's or NCCL's interface, else that on the route to the master. Raises AddressError."""
+    """Return this machine's address on gloo's or NCCL's interface, or else on the route to MASTER_ADDR.
+
+    Raises AddressError if there is none.
+    """
     interface = chosen_interface()
     master = os.environ.get("MASTER_ADDR", "")
     if not master and not interface:
         master = socket.gethostname()
+
     try:
         return advertised_host(Config(root_uri=master, interface=interface, secret=secret))
-    except AddressError as error:  # its text names the variables of stores
+    except AddressError as error:  # Its message names variables that apply only to stores.
         if interface:
             raise AddressError(f"it has no address on interface {interface!r}") from error
         raise AddressError(f"it has no route to {master!r}") from error
 
 
 def _listen(host: str, ports: str) -> socket.socket:
-    """Listen on the first free port of a range. Raises AddressError."""
+    """Return a socket that listens on the first free port of the range `ports`. Raises AddressError if none is."""
     for port in parse_ports(ports, "gateway_port"):
         try:
             return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
@@ -141,15 +159,23 @@ def _listen(host: str, ports: str) -> socket.socket:
 def _connect(
     channel: Channel, tunnel: Tunnel | None, offer: _Offer, cleanup: contextlib.ExitStack
 ) -> dict[int, socket.socket] | None:
-    """Return the stream to each other rank, or None if collectives remain in use. `cleanup` closes the streams."""
+    """Connect a stream between each pair of ranks, and return this rank's sockets by peer. This is a collective.
+
+    Return None, so that collectives remain in use, if a pair does not connect in time or all links turn out to be
+    short. The sockets are registered with `cleanup`.
+    """
     rank = channel.rank
     offers = list(channel.all_gather(offer, "the gateways of the streams", _Offer).values())
     peers = [peer for peer in range(channel.size) if peer != rank]
     gateways = {peer: gateway for peer in peers if (gateway := offers[peer].gateway)}
-    ends: dict[tuple[int, int], socket.socket] = {}  # by the rank that dials, and the rank dialed
+
+    # Dial in both directions. The sockets are keyed by (dialing rank, dialed rank).
+    ends: dict[tuple[int, int], socket.socket] = {}
     if tunnel is not None:
         ends |= {(peer, rank): cleanup.enter_context(tunnel.accept(str(peer))) for peer in peers}
         ends |= {(rank, peer): cleanup.enter_context(tunnel.open(at, str(rank))) for peer, at in gateways.items()}
+
+    # All-gather the status of the streams, until every pair is connected or some rank's time is up.
     deadline = time.monotonic() + _CONNECT_SECONDS
     while True:
         progress = _Progress({}, expired=True)
@@ -158,6 +184,7 @@ def _connect(
             progress = _Progress(statuses, expired=time.monotonic() > deadline)
         reports = channel.all_gather(progress, "connecting the streams", _Progress).values()
         links = [report.links for report in reports]
+
         chosen = {pair: _quickest(pair, links) for pair in itertools.combinations(range(channel.size), 2)}
         unconnected = [pair for pair, direction in chosen.items() if direction is None]
         if not unconnected:
@@ -167,9 +194,11 @@ def _connect(
                 _warn(unconnected[0], offers, links, channel.ranks)
             return None
         time.sleep(_POLL_SECONDS)
+
     directions = [direction for direction in chosen.values() if direction is not None]
     if all(_counted(links[dialer][dialed].round_trip) < FAR for dialer, dialed in directions):
-        return None  # the ranks were merely busy
+        return None  # The ranks were merely busy.
+
     streams = {sum(direction) - rank: ends.pop(direction) for direction in directions if rank in direction}
     for unused in ends.values():
         unused.close()
@@ -177,7 +206,7 @@ def _connect(
 
 
 def _quickest(pair: tuple[int, int], links: Sequence[dict[int, LinkStatus]]) -> tuple[int, int] | None:
-    """Return the dialing and the dialed rank of the pair's stream with the shorter round trip, if one is connected."""
+    """Return the (dialing, dialed) ranks of the pair's connected stream with the shorter round trip, or None."""
     statuses = {(one, other): links[one].get(other, LinkStatus()) for one, other in itertools.permutations(pair)}
     connected = {direction: status.round_trip for direction, status in statuses.items() if status.connected}
     return min(connected, key=connected.__getitem__, default=None)
@@ -186,6 +215,7 @@ def _quickest(pair: tuple[int, int], links: Sequence[dict[int, LinkStatus]]) -> 
 def _warn(
     pair: tuple[int, int], offers: Sequence[_Offer], links: Sequence[dict[int, LinkStatus]], ranks: Sequence[int]
 ) -> None:
+    """Warn that a pair of ranks could not connect, with the cause for each direction and the settings to fix it."""
     causes = []
     for dialer, dialed in itertools.permutations(pair):
         gateway = offers[dialed].gateway
@@ -194,6 +224,7 @@ def _warn(
         elif dialed in links[dialer]:
             problem = links[dialer][dialed].problem or "no response"
             causes.append(f"Rank {ranks[dialer]} cannot reach {join_tcp(gateway[0], str(gateway[1]))}: {problem}.")
+
     log.warning(
         "ranks %d and %d cannot open parallel connections, so gradients are sent by gloo, "
         "which is several times slower on a long link. %s Set GLOO_SOCKET_IFNAME to the interface that leads to the "

@@ -24,6 +24,15 @@ HEADER = struct.Struct("<QQ")
 
 @dataclass
 class _Stream:
+    """The buffers of the stream to one peer.
+
+    Attributes:
+        unsent: The queue of (tag, bytes) that are yet to be written.
+        incomplete: The received bytes that do not form a whole message yet.
+        messages: The received messages, by tag.
+        ended: Whether the peer's stream has ended.
+    """
+
     unsent: deque[tuple[int, memoryview]] = field(default_factory=deque)
     incomplete: bytearray = field(default_factory=bytearray)
     messages: dict[int, bytearray] = field(default_factory=dict)
@@ -39,13 +48,16 @@ class _Stream:
 
 @dataclass
 class _Exchange:
+    """An exchange in flight: the largest valid message size, and the peers whose message is not fully written."""
+
     most: int
     unsent: set[int]
 
 
 class Mailbox:
-    """An exchange is complete when all messages of the other ranks have arrived and this rank's have been written.
+    """Buffers one rank's outgoing and incoming messages, and tracks its exchanges. It does no I/O.
 
+    An exchange is complete when the messages of all other ranks have arrived, and this rank's have been written.
     Exchanges fail after `timeout` seconds in which no byte was read or written.
     """
 
@@ -59,27 +71,28 @@ class Mailbox:
 
     @property
     def deadline(self) -> float:
-        """When `tick` has to be called next."""
+        """The time at which `tick` must be called next, or infinity if no exchange is in flight."""
         return self._progress + self._timeout if self._exchanges else math.inf
 
     def begin(self, tag: int, messages: Mapping[int, memoryview], most: int, now: float) -> None:
-        """Queue a message for each other rank, and expect at most `most` bytes from each."""
+        """Start exchange `tag`: queue a message for each other rank, and expect at most `most` bytes from each."""
         exchange = self._exchanges[tag] = _Exchange(most, set())
         for peer, stream in self._streams.items():
             if not stream.ended:
                 parts = (memoryview(HEADER.pack(tag, len(messages[peer]))), messages[peer])
                 stream.unsent.extend((tag, part) for part in parts if part)
                 exchange.unsent.add(peer)
+
         self._progress = now
         self._settle(tag)
 
     def unsent(self, peer: int) -> memoryview | None:
-        """Return the next bytes to write to a rank's stream."""
+        """Return the next bytes to write to a peer's stream, or None if there are none."""
         unsent = self._streams[peer].unsent
         return unsent[0][1] if unsent else None
 
     def sent(self, peer: int, count: int, now: float) -> None:
-        """Note that the first `count` bytes of `unsent` were written."""
+        """Record that the first `count` bytes of `unsent(peer)` have been written, which may complete an exchange."""
         unsent = self._streams[peer].unsent
         self._progress = now
         tag, part = unsent.popleft()
@@ -90,9 +103,11 @@ class Mailbox:
             self._settle(tag)
 
     def received(self, peer: int, data: bytes | memoryview, now: float) -> None:
+        """Add bytes read from a peer's stream, extract the whole messages, and finish the exchanges that have ended."""
         stream = self._streams[peer]
         self._progress = now
         stream.incomplete += data
+
         while len(stream.incomplete) >= HEADER.size:
             tag, length = HEADER.unpack_from(stream.incomplete)
             end = HEADER.size + length
@@ -105,7 +120,7 @@ class Mailbox:
                 return
 
     def ended(self, peer: int) -> None:
-        """Note the end of a rank's stream. That is an error only for exchanges that lack its message."""
+        """Record that a peer's stream has ended. Only the exchanges that still lack its message fail."""
         self._streams[peer].ended = True
         self._streams[peer].unsent.clear()
         for tag, exchange in list(self._exchanges.items()):
@@ -113,8 +128,10 @@ class Mailbox:
             self._settle(tag)
 
     def tick(self, now: float) -> None:
+        """If the deadline has passed, fail all exchanges in flight with a timeout that names the late ranks."""
         if now < self.deadline:
             return
+
         tag, exchange = next(iter(self._exchanges.items()))
         late = [peer for peer, stream in self._streams.items() if tag not in stream.messages or peer in exchange.unsent]
         error = timed_out(self._rank, f"It waited {self._timeout:g} s for rank {', '.join(map(str, late))}.")
@@ -122,17 +139,19 @@ class Mailbox:
         self._exchanges.clear()
 
     def take_outcomes(self) -> dict[int, Outcome]:
-        """Return the exchanges that have ended since the last call, by tag."""
+        """Return and clear the outcomes of the exchanges that have ended since the last call, by tag."""
         outcomes = self._outcomes
         self._outcomes = {}
         return outcomes
 
     def _settle(self, tag: int) -> None:
+        """If exchange `tag` is in flight and has completed or failed, move it to the outcomes."""
         if tag in self._exchanges and (outcome := self._outcome(tag)) is not None:
             self._outcomes[tag] = outcome
             del self._exchanges[tag]
 
     def _outcome(self, tag: int) -> Outcome | None:
+        """Return an exchange's error, or remove and return its messages if it is complete. None means it is pending."""
         exchange = self._exchanges[tag]
         for peer, stream in self._streams.items():
             if stream.announced(tag) > exchange.most:
@@ -140,6 +159,7 @@ class Mailbox:
             if stream.ended and tag not in stream.messages:
                 detail = f"Rank {peer} has exited or failed, or was unreachable for KVSTORE_DEAD_AFTER."
                 return lost_connection(self._rank, detail).fresh(rank=peer)
+
         if exchange.unsent or any(tag not in stream.messages for stream in self._streams.values()):
             return None
         return {peer: stream.messages.pop(tag) for peer, stream in self._streams.items()}
