@@ -34,10 +34,16 @@ if TYPE_CHECKING:
 
 
 def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
-    """Return the arrays by name. Raises unless they are floating-point, and either writable or of an immutable type."""
+    """Flatten a possibly nested mapping of arrays into a dict by key, and check that they can be trained.
+
+    Raises:
+        ParameterError: `arrays` is not a mapping, or is empty.
+        ArrayError: An array is not floating-point, or is read-only although its type is mutable.
+    """
     if not isinstance(arrays, Mapping) or not arrays:
         allowed = "a mapping from names to arrays, such as dict(enumerate(arrays))"
         raise wrong_parameter("LocalSteps", "arrays", type(arrays), allowed)
+
     named = dict(single_values(arrays, None, "LocalSteps"))
     for key, array in named.items():
         template = describe(array, key) if is_immutable(array) else check_writable(array, key)
@@ -49,7 +55,10 @@ def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
 
 
 def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, Template], *, subset: bool = False) -> dict[Key, Any]:
-    """Return the arrays by name. Raises unless their names, shapes and dtypes are those of `expected`, or a subset."""
+    """Flatten `arrays` into a dict by key, and raise unless their names, shapes and dtypes match `expected`.
+
+    With `subset`, some of the expected names may be missing.
+    """
     named = flatten(arrays)
     if differing := named.keys() - expected.keys() if subset else named.keys() ^ expected.keys():
         listed = ", ".join(sorted(map(str, differing))[:3])
@@ -61,28 +70,37 @@ def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, Template], *, sub
 
 
 def read(named: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
-    """Yield the `host_view` of each array, in any order. Tensors on a device are copied in buckets, when needed."""
+    """Yield each key with a NumPy array of its values on the host, in no particular order.
+
+    Arrays on the host are not copied where `host_view` can avoid it. Device tensors are copied lazily, in buckets.
+    """
     on_device = {key: array for key, array in named.items() if _is_device_tensor(array)}
     yield from ((key, host_view(array, key)) for key, array in named.items() if key not in on_device)
     if on_device:
-        from kvstore.values.buckets import on_host  # imports PyTorch
+        from kvstore.values.buckets import on_host  # This import loads PyTorch.
 
         yield from ((key, host_view(tensor, key)) for key, tensor in on_host(on_device.items()))
 
 
 def write(arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> Mapping[Any, Any]:
-    """Write the values into `arrays` and return it, or return new arrays where they are immutable."""
+    """Write `values` into the user's arrays of the same keys, rounded to their dtypes, and return the mapping to use.
+
+    The result is `arrays` itself if all values were written in place. Immutable arrays are replaced, and the result is
+    then a new mapping of the same structure. Device tensors are uploaded together.
+    """
     named = dict(single_values(arrays, None, "LocalSteps"))
     values = ((key, rounded(value, describe(named[key], key).dtype)) for key, value in values)
     replaced: dict[Key, Any] = {}
 
     def write_one(key: Key, value: NDArray) -> None:
+        """Write `value` into the array of `key`, or put a new array into `replaced` if that array is immutable."""
         if is_immutable(named[key]):
             replaced[key] = like(describe(named[key], key), value)
         else:
             write_into(named[key], value, key, copy=copy_past_caches)
 
     def uploads() -> Iterator[tuple[Any, Any]]:
+        """Yield (device tensor, new value on the host) pairs to copy, and write all other values directly."""
         for key, value in values:
             if _is_device_tensor(named[key]):
                 yield named[key].detach(), torch_tensor(host_view(value, key).reshape(named[key].shape))
@@ -90,26 +108,35 @@ def write(arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> M
                 write_one(key, value)
 
     if any(map(_is_device_tensor, named.values())):
-        from kvstore.values.buckets import copy_all  # imports PyTorch
+        from kvstore.values.buckets import copy_all  # This import loads PyTorch.
 
         copy_all(uploads())
     else:
         for key, value in values:
             write_one(key, value)
+
     return cast(Mapping[Any, Any], mirrored(arrays, list((named | replaced).values()))) if replaced else arrays
 
 
 def _is_device_tensor(array: Any) -> bool:
+    """Return whether `array` is a PyTorch tensor that is neither on the CPU nor on the meta device."""
     return is_tensor(array) and not (array.is_cpu or array.is_meta)
 
 
 def broadcast(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
-    """Return rank 0's values in its dtypes on the host, in the store's own copy if it has one."""
+    """Broadcast rank 0's arrays through the store, and return host copies of them in rank 0's dtypes.
+
+    All ranks must call this. Mutable arrays that have rank 0's dtype are also overwritten in place. Where the store
+    keeps its own copy of a pulled value, the result shares that memory.
+    """
+    # An array of another dtype than rank 0's cannot receive the broadcast, so a converted copy takes its place.
     converted = {key: rounded(host_view(named[key], key), dtype) for key, dtype in kv.differing_dtypes(named).items()}
     named = {**named, **converted}
+
     outs = {key: host_view(array, key).copy() if is_immutable(array) else array for key, array in named.items()}
     if outs:
         kv.broadcast(list(named), list(named.values()), out=list(outs.values()))
+
     borrowed = {key: kv.borrow_pulled_copy(key) for key in outs}
     return {
         key: host_view(out, key).copy() if borrowed[key] is None else borrowed[key].reshape(describe(out, key).shape)
@@ -120,17 +147,23 @@ def broadcast(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
 def device_weights(
     kv: KVStore, named: Mapping[Key, Any], compression_params: Mapping[str, Any] | str | None, has_delay: bool
 ) -> DeviceWeights | None:
-    """Return what runs the rounds on a GPU; None if these settings would copy whole weights to the host anyway."""
+    """Return a `DeviceWeights` that runs rounds on the GPU, or None if the rounds have to run on the host.
+
+    Rounds on a GPU need a distributed store, PyTorch tensors, and the `balanced` codec without momentum or error
+    feedback. Other settings would copy the whole weights to the host anyway.
+    """
     if compression_params is None or not kv.type.startswith("dist") or not any(map(is_tensor, named.values())):
         return None
+
     params = parse_params(compression_params)
     if params.type != "balanced" or params.momentum or feedback_enabled(make_codec(params)):
         return None
-    from kvstore.local_steps.rounds.device import DeviceWeights  # imports PyTorch
+
+    from kvstore.local_steps.rounds.device import DeviceWeights  # This import loads PyTorch.
 
     return DeviceWeights(kv, has_delay)
 
 
 def checksum(arrays: Iterable[NDArray]) -> int:
-    """Return a number that depends on the arrays' bytes, and not on their order."""
+    """Return the sum of the arrays' CRC-32 checksums, which does not depend on their order."""
     return sum(zlib.crc32(as_bytes_view(np.ravel(array))) for array in arrays)

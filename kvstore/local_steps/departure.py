@@ -18,23 +18,25 @@ from kvstore.values.dtypes import NDArray
 from kvstore.wording import remedy
 
 _NEWS_SECONDS = 3.0
-"""Added to a `round_deadline`, because the scheduler learns the workers' steps from their heartbeats."""
+"""Seconds added to `round_deadline` when waiting for other workers, whose steps reach the scheduler only by heartbeats.
+"""
 _TRAINED_KEYS: WeakKeyDictionary[KVStore, set[Key]] = WeakKeyDictionary()
-"""The names of all arrays that have ever been trained on each store, which cannot delete a key."""
+"""The names of all arrays that have ever been trained on each store. A store cannot delete a key."""
 
 
 class Departure:
-    """The part of a `LoopEngine` that outlives it. It must not refer to the model, or to a copy of its weights.
+    """The part of a `LoopEngine` that ends its training run together with the other workers, and that outlives it.
 
-    A script may drop its model long before its next run begins, and the garbage collector frees it at another time on
-    each worker. The workers make the same calls here, whether their engine still exists or not.
+    A script may drop its model long before its next run begins, and the garbage collector frees the model at a
+    different time on each worker. So the workers make the same collective calls here, whether or not their engine still
+    exists. This object must not refer to the model, or to a copy of its weights.
 
     Attributes:
-        schedule, catch_up: those of the engine, which replaces them when it restarts.
-        finishes: how often the worker has finished at its current step. It pairs up the calls of a joiner, which may
-            have missed the first, with the others'.
-        exchanges: those of the rounds that may be in flight. The store holds each until it has ended.
-        trained_keys: the names of all arrays that have ever been trained on the store.
+        schedule, catch_up: The engine's objects. The engine replaces them when it restarts.
+        finishes: How often the worker has called `finish` at its current step. This number matches a joiner's calls
+            with the other workers' calls, since the joiner may have missed their first.
+        exchanges: The handles of the rounds that may be in flight. The store keeps each alive until it has ended.
+        trained_keys: The names of all arrays that have ever been trained on the store.
     """
 
     def __init__(self, kv: KVStore, schedule: Schedule, catch_up: CatchUp) -> None:
@@ -46,9 +48,16 @@ class Departure:
         self.trained_keys = _TRAINED_KEYS.setdefault(kv, set())
 
     def furthest(self, step: int, call: str) -> int:
-        """Return `step` once all workers have reached it, or a later step as soon as any worker has passed it."""
+        """Wait until all workers have reached `step` or any has passed it, and return the furthest step reported.
+
+        This is a collective through the scheduler, and `call` is part of its topic. In a job with a `round_deadline`
+        whose workers are replaceable, the wait for late workers is limited by that deadline.
+
+        Raises:
+            OperationTimeoutError: Another worker has not answered in time.
+        """
         kv = self._kv
-        kv.participation.step = self.schedule.steps  # the last call of `step` may have been refused
+        kv.participation.step = self.schedule.steps  # The last call of `step` may have been refused.
         deadline = None
         if self.catch_up.round_deadline is not None and kv.checkpoints.workers_replaceable:
             deadline = self.catch_up.round_deadline + _NEWS_SECONDS
@@ -61,16 +70,26 @@ class Departure:
         return int(max([step, *steps.values()]))
 
     def forget_finish(self) -> None:
-        """Call it before the step count is set, or others would count idle steps up to the old one."""
+        """Reset the count of `finish` calls, and withdraw the step and exception time that this worker reports.
+
+        Call this before the step count is set. Otherwise other workers would count idle steps up to the old count.
+        """
         self._kv.participation.step = None
         self._kv.participation.raised_at = None
         self.finishes = 0
 
     def leave(self) -> None:
-        """End the run. Raises ConfigError if the other workers train on, since they would wait for this one."""
+        """End this worker's run, after waiting for the other workers to end theirs.
+
+        It does not wait if this worker is alone, is behind the job, or has called `finish`.
+
+        Raises:
+            ConfigError: The other workers have trained on into a new round, in which they would wait for this worker.
+        """
         schedule = self.schedule
         step = schedule.steps
         may_be_awaited = self._kv.num_workers > 1 and not (self.catch_up.is_behind or self.finishes)
+
         while may_be_awaited and (furthest := self.furthest(step, "close")) > step:
             step = furthest
             if any(schedule.last_start(fragment, step) > schedule.steps for fragment in range(schedule.fragments)):
@@ -79,12 +98,19 @@ class Departure:
                     "the other workers train on, so it has to leave the job. If it ran out of memory, as under "
                     "auto_find_batch_size, start it again with a smaller batch size"
                 )
+
         self.forget_finish()
 
     def release_keys(self, keep: Iterable[Key] = ()) -> dict[Key, NDArray]:
-        """Empty the keys that were ever trained, except those in `keep`. Return their new values. All ranks call it."""
+        """Replace the values of all keys that were ever trained, except those in `keep`, with empty arrays.
+
+        All ranks must call this. It first waits for the rounds in flight.
+
+        Returns:
+            The empty array of each released key.
+        """
         for exchange in list(self.exchanges):
-            with suppress(KVStoreError):  # the result is no longer needed
+            with suppress(KVStoreError):  # The result is no longer needed.
                 exchange.wait()
 
         names = sorted(self.trained_keys.difference(keep), key=str)

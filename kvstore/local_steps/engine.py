@@ -1,4 +1,7 @@
-"""`Engine`: one worker's local steps. `kvstore.LocalSteps` documents the calls that it passes on."""
+"""`Engine`: counts one worker's local steps and runs its rounds.
+
+`kvstore.LocalSteps` forwards its calls to an engine, and has their full documentation.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,10 @@ Arrays = Mapping[Any, Any]
 
 
 class Phase(Enum):
-    """Says what the arrays are that the user passes next. `load_state_dict` leaves TRAINING until the next step."""
+    """How the engine interprets the arrays that the user passes next.
+
+    The phase is `TRAINING`, except between `load_state_dict` and the next step.
+    """
 
     TRAINING = auto()
     RESUMING = auto()
@@ -58,9 +64,13 @@ class Engine:
     """Counts a worker's steps, and starts and ends the rounds that are due.
 
     Attributes:
-        schedule: the step count, and the steps at which rounds begin and end. `restart` replaces it.
-        clock: returns the time in seconds, which is modelled if the job's `timings` say so.
-        start, frozen, catch_ups, times_left_out, recovery: as in `kvstore.LocalSteps`.
+        schedule: Holds the step count, and the steps at which rounds begin and end. `restart` replaces it.
+        clock: Returns the time in seconds. The time is modelled instead of measured if the job's `timings` say so.
+        start: The arrays with the initial weights, from which training begins.
+        frozen: The names of arrays that are no longer trained.
+        catch_ups: How often this worker has caught up with the job, after it joined or was late.
+        times_left_out: How often the servers have left this worker out of a round as faulty.
+        recovery: The advice at the end of the warning about being left out.
     """
 
     def __init__(
@@ -72,17 +82,21 @@ class Engine:
         label: Callable[[str], AbstractContextManager[object]] = nullcontext,
         export_bytes: int = 0,
     ) -> None:
-        """Join the job's rounds with these arrays.
+        """Take over the store, and overwrite `arrays` with the job's initial weights. All ranks must call this.
 
         Args:
-            run: the training run, if the caller has begun it.
-            label: names the stages of a round for a profiler.
-            export_bytes: the size of the files that the binding saves under TMPDIR for `gradkv export`.
+            kv: A synchronous store.
+            arrays: The weights, as a possibly nested mapping.
+            settings: The validated settings, which are compared among the workers.
+            run: The training run, if the caller has already begun it.
+            label: Returns a context manager that names a stage of a round for a profiler.
+            export_bytes: The size of the files that the binding saves under TMPDIR for `gradkv export`.
         """
         check_store(kv)
         keys = list(flatten(arrays))
         settings.check_codec()
         settings.check_fragments(len(keys))
+
         self.kvstore = kv
         self.settings = settings
         self._compare_settings(keys)
@@ -97,6 +111,7 @@ class Engine:
         self._label = label
         self._checkpoints = kv.checkpoints.steps
         self._attached: list[Piggyback] = []
+
         self._current_run = run or begin_run(kv, settings.run_name)
         self._begin(arrays)
         kv.checkpoints.after_load(self._follow_store_load)
@@ -104,11 +119,15 @@ class Engine:
     # Setting up a run
 
     def _compare_settings(self, keys: list[Key]) -> None:
+        """Compare the settings and `timings` with the other workers' in a collective, and raise if they differ."""
         timings = msgspec.to_builtins(self.kvstore.timings) or "measured"
         self.kvstore.group.check_settings("LocalSteps", self.settings.compared(keys) | {"timings": timings})
 
     def _warn_unless_it_fits(self, named: Mapping[Key, Any], export_bytes: int) -> None:
-        """It only warns: the optimizer's state may be smaller than assumed, and the machine may have swap."""
+        """Log warnings if this machine seems to lack the memory or disk space for local steps on these arrays.
+
+        This does not raise: the optimizer's state may be smaller than assumed, and the machine may have swap.
+        """
         settings = self.settings
         placement = self.kvstore.checkpoints.placement()
         templates = [describe(array, key) for key, array in named.items()]
@@ -117,20 +136,29 @@ class Engine:
         has_fragments = settings.may_split or (settings.fragments or 1) > 1
         export_copy = export_bytes if placement.exports_through_memory() else 0
         needs = Footprint(parameters, itemsize, placement, settings.delay != 0, has_fragments, export_copy)
+
         of_memory = needs.memory_warning(free_memory(), placement.stored_in_memory())
         for text in filter(None, [of_memory, needs.disk_warning(placement.room_on_disk())]):
             log.warning("%s", text)
 
     def _begin(self, arrays: Arrays) -> None:
+        """Set up a training run from `arrays`: configure the store, broadcast the weights and find the first step.
+
+        This creates the schedule, the partition and their helpers, and sets `start`. The constructor and `restart` call
+        it on all ranks.
+        """
         kv = self.kvstore
         settings = self.settings
         named = flatten(arrays)
         self._token = take_over(kv, settings.outer, settings.compression_params)
         self.schedule = schedule = Schedule(settings, kv.rank, kv.num_workers, self.clock())
         self._reports = Reports(kv, schedule, settings)
-        self._planned_end: int | None = None  # known only with shared data
+        self._planned_end: int | None = None  # The job's last step, known only with shared data.
         if not kv.checkpoints.resuming:
-            del kv.checkpoints.library_state.round_length  # an earlier run's steps and costs do not hold for this one
+            # The round length depends on an earlier run's steps and costs, which do not hold for this run.
+            del kv.checkpoints.library_state.round_length
+
+        # Creating the partition broadcasts the weights. That time must not count as training.
         device = None
         with schedule.time.blocking(self.clock):
             if not settings.cpu_offload:
@@ -139,25 +167,33 @@ class Engine:
             self._set_up_scaling()
             if isinstance(self._times, Piggyback):
                 self._partition.attach(self._times, is_resumed=False)
+
         self._phase = Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
+
+        # A joiner, a replacement or a resumed worker continues at the job's step count.
         self._catch_up = CatchUp(kv, self._partition, settings.round_deadline)
         job_step = kv.participation.job_step
         if self._catch_up.is_behind and job_step is not None:
             schedule.move_to(job_step)
         elif kv.joined_at:
             schedule.move_to(steps_after(kv, kv.joined_at, schedule.length))
+
         self._periodic = PeriodicSteps(kv, self._partition, schedule)
         self._partition.follow_schedule()
-        has_fragments = schedule.fragments > 1 or settings.may_split  # the resumed job may have had them
+
+        # Fragments are pushed at different steps, so a resumed worker may have unsent progress. With `may_split`, the
+        # job may have had fragments when it wrote the checkpoint.
+        has_fragments = schedule.fragments > 1 or settings.may_split
         if kv.checkpoints.resuming and schedule.steps and has_fragments:
-            self._synced = False  # also on a worker that has no unsent progress, since others may
+            self._synced = False  # Also if this worker has no unsent progress, since others may.
             for fragment in self._partition:
                 fragment.local_steps = schedule.steps - fragment.last_start(schedule.steps)
         self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
     def _set_up_scaling(self) -> None:
+        """Enable `auto_scale` if it is wanted and the job has several workers, and attach the schedule's piggybacks."""
         kv = self.kvstore
         settings = self.settings
         schedule = self.schedule
@@ -168,13 +204,26 @@ class Engine:
         self._partition.attach_schedule()
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
+        """Begin again at step count `steps`, from rank 0's `arrays` and with a new outer optimizer state.
+
+        All ranks must call this. It waits for rounds in flight, rebuilds the schedule and the partition, and attaches
+        the caller's piggybacks again. With `steps` 0, it begins the script's next training run.
+
+        Returns:
+            The arrays to continue from.
+        """
         kv = self.kvstore
         self._compare_settings(list(flatten(arrays)))
         self._partition.join()
-        if steps == 0:  # at a later step, checkpoints still describe the script's position by their step count
+
+        # At a later step the run stays the same, since checkpoints still describe the script's position by their step
+        # count.
+        if steps == 0:
             self._current_run = begin_run(kv, self._current_run.record.name)
-        del kv.checkpoints.library_state.round_length  # also in a resumed job
-        del self._partition, self._periodic, self._catch_up  # frees their copies of the model first
+        del kv.checkpoints.library_state.round_length  # `_begin` would keep it in a resumed job.
+
+        # Free the old copies of the model before `_begin` allocates new ones.
+        del self._partition, self._periodic, self._catch_up
         self._begin(arrays)
         self._partition.attach(*self._attached, is_resumed=self.steps > 0)
         self.schedule.move_to(steps)
@@ -183,21 +232,28 @@ class Engine:
         return self.start
 
     def attach(self, *piggybacks: Piggyback) -> None:
+        """Send these piggybacks with the first fragment's rounds, also after a `restart`.
+
+        All ranks must call this before their first step. A late call or a repeated name raises `ConfigError`.
+        """
         for piggyback in piggybacks:
             self._check_new(piggyback)
         self._partition.attach(*piggybacks, is_resumed=self.steps > 0)
         self._attached += piggybacks
 
     def _check_new(self, piggyback: Piggyback) -> None:
+        """Raise `ConfigError` if training has begun, or a piggyback of the same name is already attached."""
         attached = self._partition.first.piggybacks
         if self._catch_up.has_announced or any(piggyback.name == other.name for other in attached):
             raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
 
     def set_delay(self, steps: int) -> None:
+        """Use a fixed delay of `steps` from now on. Raises `ParameterError` if the schedule does not allow it."""
         self.schedule.set_delay(steps)
-        self.settings = self.settings.changed("delay", steps)  # `restart` keeps it
+        self.settings = self.settings.changed("delay", steps)  # So that `restart` keeps the delay.
 
     def set_round_deadline(self, duration: object) -> None:
+        """Validate `duration`, and use it as the `round_deadline` of this worker's next rounds."""
         self.settings = self.settings.changed("round_deadline", duration)
         self._catch_up.round_deadline = self.settings.round_deadline
 
@@ -209,24 +265,37 @@ class Engine:
 
     @property
     def syncs_next(self) -> bool:
+        """Whether the next step begins or ends a round, or catches up with the job."""
         return any(self._partition.due()) or self._catch_up.is_behind
 
     @property
     def writes_next(self) -> bool:
+        """Whether the next step may write the weights, because it ends a round or catches up with the job."""
         _, ending = self._partition.due()
         return bool(ending) or self._catch_up.is_behind
 
     def note_training(self) -> None:
-        """The script has trained a step. Call it before any work for `step`, which counts as a round's overhead."""
+        """Tell the time source that the script has trained one step.
+
+        Call this before any preparation for `step`, which counts as the overhead of a round.
+        """
         self._times.note_step(self.steps, self.schedule.parts_at(self.steps))
 
     def step(self, arrays: Arrays) -> Arrays:
+        """Count one step, start and end the rounds that are due, and return the arrays to continue from.
+
+        A worker that is behind the job first catches up, and then usually returns the global weights without counting
+        the step. A step in which no round begins or ends returns `arrays` unchanged. Raises `ConfigError` if a newer
+        `LocalSteps` has taken over the store.
+        """
         check_owner(self.kvstore, self._token)
         self._current_run.has_trained = True
+
         if self._catch_up.is_behind:
             caught_up = self._enter_rounds(arrays)
             if caught_up is not None:
                 return caught_up
+
         self._periodic.before_step()
         if not self._catch_up.has_announced:
             self._catch_up.announce([], self.steps)
@@ -236,6 +305,7 @@ class Engine:
         weights: dict[Key, Any] = {}
         if starting or ending or self.steps == 0 or self._phase is Phase.RESUMING_WITHOUT_STORE:
             weights = self._validate(arrays)
+
         self._count_step(weights)
         self._reports.after_step()
         self._synced = bool(starting) and self.schedule.rounds_synchronize_all
@@ -247,20 +317,33 @@ class Engine:
             return self._run_rounds(starting, ending, arrays, weights)
 
     def finish(self, arrays: Arrays) -> Arrays:
+        """Synchronize all workers with a final round, if their weights differ, and return the merged arrays.
+
+        All ranks must call this. It also marks the training as finished for periodic checkpoints, and gives the final
+        reports.
+        """
         check_owner(self.kvstore, self._token)
         self._current_run.has_trained = True
-        workers = len(self.kvstore.workers)  # the others may leave after the last round
+        workers = len(self.kvstore.workers)  # The others may leave after the last round.
+
         with self.schedule.time.blocking(self.clock):
             arrays = self._take_last_round(arrays)
             self.schedule.time.is_overlapped = False
+
         self._periodic.after_finish()
         self._partition.follow_schedule()
         self._reports.after_finish(workers, self._planned_end)
         return arrays
 
     def _count_step(self, weights: Mapping[Key, Any]) -> None:
+        """Advance the schedule by one step, and count that step for each fragment unless it is an idle step.
+
+        `weights` is read only in the first step, whose size is recorded, and after a resume without the store's
+        checkpoint, when it becomes an external update. The phase returns to `TRAINING`.
+        """
         if self._phase is Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
+
         for fragment in self._partition:
             if self.steps == 0:
                 fragment.observe_first_step(weights)
@@ -269,8 +352,11 @@ class Engine:
         if not self.schedule.is_idle:
             self.schedule.time.note_step_end(self.clock())
         self.schedule.count_step()
-        if not self.schedule.auto.is_saved:  # a later resume with "auto" would take an earlier job's for this one's
+
+        # Drop an earlier job's saved round length. A later resume with "auto" would mistake it for this job's.
+        if not self.schedule.auto.is_saved:
             del LibraryState(self.kvstore.checkpoints.user_state).round_length
+
         self._catch_up.entered_at_finish = False
         self._phase = Phase.TRAINING
 
@@ -288,7 +374,10 @@ class Engine:
             self._partition.follow_schedule()
 
     def _prepare_and_start(self, fragments: list[Fragment], weights: Mapping[Key, Any]) -> None:
-        """Start the rounds even if Ctrl-C interrupts their preparation, since all ranks must begin the same rounds."""
+        """Prepare and start the rounds of `fragments`.
+
+        The rounds start even if Ctrl-C interrupts the preparation, since all ranks must begin the same rounds.
+        """
         try:
             self._prepare_rounds(fragments)
         finally:
@@ -296,9 +385,15 @@ class Engine:
                 self._start_rounds(fragments, weights)
 
     def _prepare_rounds(self, starting: list[Fragment]) -> None:
+        """Agree on the first round's length if that is due, and update periodic checkpoints before rounds start.
+
+        Any push requires the previous checkpoint to be completed first. A round of the first fragment also announces
+        the next checkpoint.
+        """
         deadline = self.settings.round_deadline
         last_step = self._planned_end
         agree_on_first_length(self.kvstore, self.schedule, self._partition.size, last_step, deadline, self.clock)
+
         if starting:
             label = self._label if self._checkpoints.enabled else nullcontext
             with label("gradkv::checkpoint"), self.schedule.time.waiting(self.clock):
@@ -307,20 +402,31 @@ class Engine:
             self._periodic.announce(self.steps)
 
     def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], is_final: bool = False) -> None:
+        """Announce this worker's step to the servers, and push the pseudo-gradients of `fragments` without waiting.
+
+        The rounds borrow the memory of `weights` if there is no delay or this is the final round, and otherwise take a
+        snapshot. A final round, or a round of the first fragment, is recorded for checkpoints.
+        """
         borrow = is_final or self.schedule.max_delay == 0
         with self._label("gradkv::send"):
-            # With `balance`, this step may have passed the count at which their rounds begin.
+            # With `balance`, this step may have passed the step count at which the fragments' rounds begin.
             announced = self.steps if is_final else max(fragment.last_start(self.steps) for fragment in fragments)
             self._catch_up.announce(fragments, announced, is_final)
+
             for fragment in fragments:
                 size = sum(array.size for array in fragment.global_weights.values())
                 stopwatch = self._times.stopwatch(self.steps, size / max(self._partition.size, 1))
                 fragment.start_round(weights, self.steps, self.frozen, stopwatch, borrow=borrow, bits=self._bits())
+
             if is_final or self._partition.first in fragments:
                 record_round(self.kvstore, self.steps)
 
     def _bits(self) -> int | None:
-        """A codec that the user has chosen stays as it is. A job with fragments has no bandwidth to spare."""
+        """Return the number of bits per element for the round that begins, or None to keep the codec's own.
+
+        `bits_for` decides, but only for the default codec and a single fragment. A codec that the user has chosen stays
+        as it is, and a job with fragments has no bandwidth to spare.
+        """
         kv = self.kvstore
         schedule = self.schedule
         if not is_default_codec(self.settings.compression_params) or schedule.fragments > 1:
@@ -329,9 +435,14 @@ class Engine:
         return bits_for(schedule.grid.length(self.steps - 1), self._planned_end, parameters, len(kv.workers))
 
     def _end_rounds(self, fragments: list[Fragment], arrays: Arrays, weights: Mapping[Key, Any]) -> Arrays:
-        """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
+        """Wait for the pending rounds of `fragments`, write their results into `arrays`, and return the arrays.
+
+        If a wait raises, none of the results is applied. If the servers have left this worker out, it continues from
+        the global weights in all fragments.
+        """
         if not fragments:
             return arrays
+
         try:
             with self._label("gradkv::wait"), self.schedule.time.waiting(self.clock):
                 for fragment in fragments:
@@ -341,6 +452,7 @@ class Engine:
             if is_aborted(error):
                 self._synced = False
             raise
+
         reasons = [fragment.left_out for fragment in fragments if fragment.left_out]
         with self._label("gradkv::apply"):
             if reasons:
@@ -349,6 +461,7 @@ class Engine:
                 # A generator, so that only one new array exists at a time.
                 results = (pair for fragment in fragments for pair in fragment.result(weights))
                 arrays = write(arrays, results)
+
         for fragment in fragments:
             if fragment.pending is not None:
                 self.schedule.note_round(flights[fragment])
@@ -357,20 +470,34 @@ class Engine:
         return arrays
 
     def _after_rounds(self, starting: list[Fragment], ending: list[Fragment], arrays: Arrays) -> Arrays:
+        """Finish a step that has started or ended rounds, and return the arrays to continue from.
+
+        A worker that turns out to be behind only catches up. Otherwise, the start of the first fragment's round copies
+        the state for a periodic checkpoint, and the end of that round updates the reports.
+        """
         if self._catch_up.is_behind:
             return self.catch_up(arrays)
+
         if self._partition.first in starting and self._checkpoints.enabled:
             with self._label("gradkv::checkpoint"):
                 self._periodic.copy(self.steps, self._validate(arrays))
         self._periodic.after_step()
+
         if self._partition.first in ending:
             self._reports.after_round(self._planned_end)
         return arrays
 
     def _take_last_round(self, arrays: Arrays) -> Arrays:
+        """Complete all pending rounds, run a final round of all fragments, and return the merged arrays.
+
+        The worker first catches up, and counts idle steps up to a step count that all workers have. The final round is
+        skipped if all workers already have the same weights, or if the others have already continued past that step.
+        """
         weights = self._validate(arrays)
         if self._phase is Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
+
+        # With `balance`, workers skip step counts. Advance to one that all of them have.
         last_step = self.schedule.common_step()
         arrays = self.catch_up(arrays)
         with self.schedule.idling():
@@ -381,7 +508,9 @@ class Engine:
             pending = [fragment for fragment in self._partition if fragment.pending is not None]
             arrays = self._end_rounds(pending, arrays, self._validate(arrays))
             arrays = self.catch_up(arrays)
-            if self.steps > last_step:  # the others have finished without this worker, and have continued
+
+            # In this case the others have finished without this worker, and have continued to train.
+            if self.steps > last_step:
                 return arrays
             if self._synced:
                 self._catch_up.announce([], self.steps, final=True)
@@ -398,7 +527,11 @@ class Engine:
 
     @contextmanager
     def _synchronizing(self) -> Iterator[None]:
-        """Let Ctrl-C interrupt only waits, since all ranks must begin the same rounds. Those may borrow the weights."""
+        """Defer Ctrl-C except during waits, and on exit copy the weights that pending rounds have borrowed.
+
+        Ctrl-C is deferred because all ranks must begin the same rounds. The copy is needed because training will change
+        the weights.
+        """
         with held():
             try:
                 yield
@@ -408,32 +541,48 @@ class Engine:
                         fragment.pending.copy_borrowed()
 
     def _validate(self, arrays: Arrays) -> dict[Key, Any]:
+        """Flatten `arrays` into a dict by key, and raise unless they match the model's names, shapes and dtypes."""
         return validate(arrays, self._partition.templates)
 
     # A worker that was faulty or late, or has joined
 
     def _recover(self, arrays: Arrays, reason: str) -> Arrays:
-        """Continue from the global weights in all fragments: one that kept its NaN would spread it to the others."""
+        """Reset all fragments to the global weights after the servers left this worker out, and return the arrays.
+
+        A fragment that kept its NaN would spread it to the others, so all are reset, once their rounds in flight have
+        ended. This increments `times_left_out` and logs a warning with `reason`.
+        """
         for fragment in self._partition:
             if fragment.pending is not None and fragment.pending.handle is not None:
                 fragment.wait()
+
         arrays = write(arrays, self._partition.reset())
         self.times_left_out += 1
-        self._checkpoints.discard(own_only=True)  # the copy of its optimizer may be corrupt too
+        self._checkpoints.discard(own_only=True)  # The copy of this worker's optimizer state may be corrupt too.
+
         text = "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s"
         log.warning(text, self.kvstore.rank, self.steps, reason, self.recovery)
         return arrays
 
     def catch_up(self, arrays: Arrays) -> Arrays:
-        """Continue from the job's weights and step count, if this worker has joined a running job or was late."""
+        """Continue from the job's weights and step count, if this worker has joined a running job or was late.
+
+        Returns:
+            The arrays to continue from. They are unchanged if the worker is not behind.
+        """
         if not self._catch_up.is_behind:
             return arrays
         return self._enter_rounds(arrays) or arrays
 
     def _enter_rounds(self, arrays: Arrays) -> Arrays | None:
-        """Catch up, and return the global weights; None if a joiner's first step is still valid."""
+        """Pull the global weights, move to the job's step count, and return `arrays` with those weights written in.
+
+        The worker's own progress and any unwritten periodic checkpoint are discarded. The result is None, and `arrays`
+        is unchanged, if a joiner's first step is still valid because it began at the job's current weights.
+        """
         self._validate(arrays)
         self._checkpoints.discard()
+
         schedule = self.schedule
         clock = self.clock
         parts = schedule.parts_at(self.steps)
@@ -441,6 +590,7 @@ class Engine:
             entry = self._catch_up.enter(self.steps, schedule.length_adapts)
             if self.kvstore.replaces and self.catch_ups == 0:
                 check_job_is_at(self.kvstore, self._current_run)
+
             self.catch_ups += 1
             schedule.move_to(entry.steps)
             self._catch_up.entered_at_finish = entry.is_final
@@ -449,6 +599,7 @@ class Engine:
             self._synced = entry.is_final or (schedule.is_at_round and schedule.rounds_synchronize_all)
             if schedule.balancer is not None:
                 schedule.balancer.after_catch_up(entry.keeps_step, parts)
+
             if entry.keeps_step:
                 return None
             return write(arrays, self._partition.reset())
@@ -456,6 +607,11 @@ class Engine:
     # Weights and state that do not come from training
 
     def set_weights(self, arrays: Arrays) -> None:
+        """Record `arrays`, which may be a subset of the model, as external updates of the global weights.
+
+        The next round sends them. The call is ignored in phase `RESUMING`, where the arrays are part of the loaded
+        checkpoint.
+        """
         weights = validate(arrays, self._partition.templates, subset=True)
         if self._phase is Phase.RESUMING:
             return
@@ -464,24 +620,37 @@ class Engine:
             self._phase = Phase.TRAINING
 
     def rebind(self, arrays: Arrays) -> Arrays:
+        """Train this set of arrays from now on, and return them with rank 0's values in the new or changed ones.
+
+        All ranks must call this. A pending periodic checkpoint is completed first.
+        """
         named = flatten(arrays)
         self._periodic.complete()
         return write(arrays, self._partition.rebind(named).items())
 
     def state_dict(self) -> dict[str, Any]:
+        """Wait for the rounds in flight, and return the step count together with the partition's state."""
         return {"steps": self.steps} | self._partition.state(self._synced)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the step count and pending rounds from a `state_dict`, and pull the servers' global weights.
+
+        If the global weights do not match the saved state, the pending rounds are dropped, and the arrays of the next
+        step replace the global weights. Raises `ParameterError` if `state` is not a result of `state_dict`.
+        """
         if not isinstance(state, Mapping) or not isinstance(state.get("steps"), int) or "sent" not in state:
             raise wrong_parameter("LocalSteps", "state", state, "the result of state_dict")
+
         self._checkpoints.discard()
         self._partition.pull()
         self.schedule.move_to(state["steps"])
         self._catch_up.has_announced = False
+
+        # Find out whether the store has loaded the same checkpoint.
         dtypes = self._partition.dtypes_checksum()
         if "checksum" in state and state.get("dtypes", dtypes) == dtypes:
             store_matches = state["checksum"] == self._partition.checksum()
-        else:  # written by an earlier version, or `kv.load` has converted the global weights
+        else:  # An earlier version wrote the state, or `kv.load` has converted the global weights.
             store_matches = self.kvstore.round > 0 or self.steps < self.schedule.length
 
         self._phase = Phase.RESUMING if store_matches else Phase.RESUMING_WITHOUT_STORE
@@ -490,18 +659,29 @@ class Engine:
         self._partition.follow_schedule()
 
     def convert_restored(self, arrays: Arrays, saved: Arrays) -> None:
-        """After `load_state_dict`, the arrays have got the `saved` values. Correct those that had another dtype."""
+        """Correct the restored `arrays` whose `saved` values had another dtype, so that their progress is kept.
+
+        Call this after `load_state_dict`, once the saved values have been copied into the arrays. It does nothing
+        unless the store has loaded the same checkpoint.
+        """
         if self._phase is Phase.RESUMING:
             write(arrays, self._partition.with_saved_progress(saved).items())
 
     def follow_checkpoint(self) -> None:
-        """Take the rounds' length and the outer optimizer that the store has loaded. All ranks call it."""
+        """Adopt the round length and the outer optimizer that the store has loaded. All ranks must call this.
+
+        An explicit `auto_scale=True` overrides the loaded optimizer.
+        """
         if self.schedule.auto_scale is not None:
             keep_auto_scale(self.kvstore, self.settings.outer)
             self.schedule.auto_scale.outer_obstacle = outer_obstacle(self.kvstore, self.settings.outer)
         self._follow_saved_agreement()
 
     def _follow_saved_agreement(self) -> None:
+        """Reload the workers' agreement on the round length from the store, if checkpoints save it for this schedule.
+
+        It waits for rounds in flight, and broadcasts the agreement's table, so all ranks must call it.
+        """
         auto = self.schedule.auto
         if auto.is_saved:
             self._partition.join()
@@ -509,9 +689,14 @@ class Engine:
             auto.after_round()
 
     def _follow_store_load(self, checkpoint: Checkpoint) -> None:
-        """It cannot wait for `load_state_dict`, which is no collective."""
+        """Follow a checkpoint that `kv.load` has just loaded, unless a newer `LocalSteps` owns the store.
+
+        The store calls this after each load. The work cannot wait for `load_state_dict`, which is not a collective.
+        """
         if not is_owner(self.kvstore, self._token):
             return
-        if not LibraryState(checkpoint.extra.get(USER_STATE, {})).round_length:  # a load keeps entries that it lacks
+
+        # A load keeps the entries that the checkpoint lacks, so a stale round length has to be deleted.
+        if not LibraryState(checkpoint.extra.get(USER_STATE, {})).round_length:
             del self.kvstore.checkpoints.library_state.round_length
         self.follow_checkpoint()

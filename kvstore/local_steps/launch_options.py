@@ -1,6 +1,6 @@
-"""The settings of the callback that `launch --local-steps` attaches.
+"""Encodes and decodes the settings of the callback that `launch --local-steps` attaches.
 
-They reach other machines in the join token, so each is plain data, and is checked again there.
+The settings reach other machines in the join token, so each is plain data, and is validated again there.
 """
 
 from __future__ import annotations
@@ -18,19 +18,26 @@ DEFAULTS = {"sync_every": "auto", "delay": "auto", "share_data": True}
 
 
 def encode_options(options: Iterable[str]) -> str:
-    """Return the value of `Config.local_steps` for options of the form NAME=VALUE. Raises ConfigError."""
+    """Validate options of the form NAME=VALUE, and return them as the JSON text for `Config.local_steps`.
+
+    Dashes in a name become underscores. An invalid option raises `ConfigError`.
+    """
     given = {}
     for option in options:
         name, _, text = option.partition("=")
         if not text.strip():
             raise ConfigError(f"{OPTION} {option!r} has no value: write NAME=VALUE, such as sync_every=50")
         given[name.strip().replace("-", "_")] = _read_value(text.strip())
+
     _checked(given)
     return json.dumps(given, separators=(",", ":"))
 
 
 def decode_options(text: str) -> dict[str, Any]:
-    """Return the arguments of the callback, given `Config.local_steps`. Raises ConfigError."""
+    """Parse the JSON text of `Config.local_steps`, and return the callback's validated arguments with `DEFAULTS`.
+
+    Invalid text or settings raise `ConfigError`.
+    """
     given = _read_value(text)
     if not isinstance(given, dict):
         raise ConfigError(f"{ENVIRONMENT['local_steps']} is {text!r}: unset it, and use `gradkv launch --local-steps`")
@@ -38,6 +45,10 @@ def decode_options(text: str) -> dict[str, Any]:
 
 
 def _read_value(text: str) -> Any:
+    """Parse an option's value: "none" is None, JSON is decoded, and other text is returned as it is.
+
+    Invalid JSON that starts with a brace or bracket raises `ConfigError`.
+    """
     if text.lower() == "none":
         return None
     try:
@@ -49,7 +60,10 @@ def _read_value(text: str) -> Any:
 
 
 def _checked(given: Mapping[str, Any]) -> dict[str, Any]:
-    """A tool may take minutes to reach its Trainer, so check now what does not depend on the model."""
+    """Validate the `given` settings on top of `DEFAULTS`, and return their converted values by standard name.
+
+    A tool may take minutes to reach its Trainer, so everything that does not depend on the model is checked early.
+    """
     arguments = {**DEFAULTS, **given}
     settings = Settings.parse(arguments, Interface.LAUNCH, OPTION)
     settings.check_codec()

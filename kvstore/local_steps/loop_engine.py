@@ -1,11 +1,11 @@
 """`LoopEngine`: the engine of a binding that follows the script's training loop, and so can share its data or end it.
 
-Bindings use its methods and plain values only. `tests/test_layout.py` keeps them from the parts behind those.
+Bindings use only its methods and plain values. `tests/test_layout.py` checks that they do not access its components.
 
-Loops may end at different steps. A worker that wants to finish tells the scheduler its step. The answer is that step
-once all workers are there, or a later one as soon as any worker has passed it (`server/scheduler/collective.py`). The
-worker then counts *idle* steps up to that one, so that the others' rounds complete, and asks again. DDP's `Join` treats
-uneven inputs in the same way.
+Loops may end at different steps. A worker that wants to finish reports its step to the scheduler. The answer is that
+step once all workers are there, or a later one as soon as any worker has passed it (`server/scheduler/collective.py`).
+The worker then counts *idle* steps up to that one, so that the others' rounds complete, and asks again. DDP's `Join`
+treats uneven inputs in the same way.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
 
 
 class Status(msgspec.Struct, frozen=True):
-    """The state of a worker that every process of its replica knows after each call."""
+    """A snapshot of a worker's state, which every process of its replica receives after each call."""
 
     steps: int = 0
     next_step: int = 1
@@ -55,23 +55,30 @@ class Status(msgspec.Struct, frozen=True):
     step_jumps: int = 0
     """How often the step count has moved ahead of the registered state, such as a learning-rate scheduler's."""
     byte_counts: dict[str, int] = {}
+    """The model's traffic so far: `raw_bytes`, `sent_bytes` and `pulled_bytes`."""
     straggler_seconds: float = 0.0
     times_left_out: int = 0
-    """The binding sets it once it has reset the inner optimizer, or followers would miss that in a failed call."""
+    """How often the worker was left out of a round.
+
+    The binding sets this once it has reset the inner optimizer. Otherwise followers would miss the reset in a failed
+    call.
+    """
     workers: tuple[int, ...] = ()
     should_stop: bool = False
+    """Whether another worker has asked the job to stop, or the others have already finished."""
     stands_by: bool = False
+    """Whether the worker is on standby, and should count idle steps instead of training."""
     shares_may_change: bool = False
     """Whether this worker's share of the data depends on events: joins, losses, or the speed of the workers."""
     scaling: Scaling | None = None
-    """None without `auto_scale`."""
+    """The factors of `auto_scale` for the next step, or None if it is off."""
 
 
 class LoopEngine(Engine):
-    """Adds shared data, standby, loops that end at different steps, and the checks of a job's health.
+    """An `Engine` that adds shared data, standby, loops that end at different steps, and the job's health checks.
 
     Attributes:
-        departure: ends the run together with the other workers, also after this engine was freed.
+        departure: Ends the run together with the other workers, also after this engine has been freed.
     """
 
     def __init__(
@@ -85,7 +92,10 @@ class LoopEngine(Engine):
         checks: JobChecks,
         export_bytes: int = 0,
     ) -> None:
-        """The binding fills its own columns of `facts` and `checks`, and has to `attach` them."""
+        """Create the engine as `Engine` does, and reset the finish state that an earlier run has left in the store.
+
+        The binding fills its own columns of the piggybacks `facts` and `checks`, and has to `attach` both.
+        """
         super().__init__(kv, arrays, settings, run, label, export_bytes)
         self._facts = facts
         self._checks = checks
@@ -97,53 +107,77 @@ class LoopEngine(Engine):
         self._job_runs_loop = False
         self._inner_obstacle: str | None = None
         self._stops_others = True
-        self._is_early = False  # whether it counts idle steps, because another worker has trained further
+        self._is_early = False  # Whether this worker counts idle steps because another has trained further.
         self._earlier_step_jumps = int(kv.checkpoints.lacks_own_checkpoint or kv.checkpoints.resumes_without_file)
+
         self._byte_counts: dict[str, int] | None = None
-        """Cached until a round ends, like the two below: the store takes too long to compute them in every step."""
+        """The traffic counters.
+
+        Like the next two values, they are cached until a round ends, because the store takes too long to compute them
+        in every step.
+        """
         self._rounds = 0
         self._workers: tuple[int, ...] = ()
+
         self._may_be_overlooked = self._catch_up.is_behind
         self.departure = Departure(kv, self.schedule, self._catch_up)
         self._forget_finish()
-        kv.participation.tally = kv.participation.throughput = None  # those of an earlier run
+        kv.participation.tally = kv.participation.throughput = None  # These describe an earlier run.
         self.departure.trained_keys.update(self._partition.templates)
         self._follow_loop()
 
     # The script's loop and its data
 
     def visit_multiples(self, interval: float) -> None:
-        """Let no straggler skip the end of an interval of so many steps, or below 1 of this share of the job."""
+        """Require that stragglers do not skip the step counts that are multiples of `interval`.
+
+        `interval` is a number of steps or, if it is below 1, a fraction of the job's steps.
+        """
         self._intervals.add(interval)
 
     def allow_skipping(self) -> None:
-        """The script misses nothing if a straggler visits only the ends of those intervals."""
+        """Allow a straggler to skip step counts, except the multiples that were passed to `visit_multiples`.
+
+        Call this if the script misses nothing at the other step counts.
+        """
         self._may_skip = True
         self._follow_loop()
 
     def note_obstacle(self, reason: str | None) -> None:
-        """Say why `auto_scale` cannot cover the inner optimizer, or None. The servers then do not scale either."""
+        """Record why `auto_scale` cannot be applied to the inner optimizer, or None if it can.
+
+        While there is a reason, the servers do not scale the outer optimizer either.
+        """
         self._inner_obstacle = reason
         if self.schedule.auto_scale is not None:
             self.schedule.auto_scale.inner_obstacle = reason
 
     def share_samples(self, size: int, seed: int, job_runs_loop: bool, divides: bool) -> LedgerPiggyback:
-        """Divide the data. All ranks call it, before their first step.
+        """Start sharing a dataset among the workers, and return the attached piggyback that assigns its samples.
 
-        `job_runs_loop`: the job's data ends the loop, which has no collectives with other workers. So a straggler may
-        take fewer steps without leaving one of those waiting. `divides`: the script asked for `divide_accumulation`.
+        All ranks must call this before their first step. It also compares the related settings among the workers.
+
+        Args:
+            size: The size of the dataset, as `LedgerPiggyback` takes it.
+            seed: The seed of the order of the samples.
+            job_runs_loop: Whether the job's data ends the loop, and the loop has no collectives with other workers. A
+                straggler may then take fewer steps without leaving such a collective waiting.
+            divides: Whether the script has asked for `divide_accumulation`.
         """
         kv = self.kvstore
         settings = self.settings
         if divides:
             settings = settings.changed("divide_accumulation", True)
+
         ledger = LedgerPiggyback(kv, size, seed, self.schedule)
         self._check_new(ledger)
+
         if not self.schedule.length_adapts:
             kv.group.check_settings("LocalSteps with shared data", {"divide_accumulation": divides})
         elif job_runs_loop:
             balances = self._balances_by_default or self.schedule.balancer is not None
             kv.group.check_settings("LocalSteps with shared data", {"balance": balances})
+
         if settings.follows_diversity and not self.settings.follows_diversity:
             self._follow_diversity(settings)
         self.attach(ledger)
@@ -153,35 +187,52 @@ class LoopEngine(Engine):
         return ledger
 
     def suggest_division(self, accumulation: int, ends_by_data: bool) -> None:
-        """The script has left out `divide_accumulation`. The job says once what that would gain, if anything."""
+        """Report this worker's gradient `accumulation`, so that the job can suggest `divide_accumulation`.
+
+        Call this if the script has not set that option. The job says once what the division would gain, if anything.
+        """
         self._facts.set(Fact.UNDIVIDED_BATCHES, accumulation)
         self._division_hint = DivisionHint(self.settings, ends_by_data)
 
     def _follow_diversity(self, settings: Settings) -> None:
-        """Turn on what the division needs. With a fixed length, the constructor could not know that it would."""
+        """Switch to `settings` that follow the gradient diversity, and install their outer optimizer and scaling.
+
+        `divide_accumulation` needs this. With a fixed round length, the constructor could not know that it would be
+        requested. Raises `ConfigError` if the step count has advanced, except in a resumed job or a replacement worker.
+        """
         kv = self.kvstore
-        if self.steps and not (kv.checkpoints.resuming or kv.replaces):  # the loaded outer momentum would be cleared
+
+        # A new outer optimizer would clear the outer momentum that was loaded.
+        if self.steps and not (kv.checkpoints.resuming or kv.replaces):
             raise ConfigError("share_data(divide_accumulation=True) is too late: call it before loading a checkpoint")
+
         self.settings = settings
         kv.set_optimizer(settings.outer)
         self._set_up_scaling()
-        self._follow_saved_agreement()  # a resumed job would otherwise lose its parts
+        self._follow_saved_agreement()  # A resumed job would otherwise lose the division of its accumulation.
         self._partition.follow_schedule()
 
     @property
     def _balances_by_default(self) -> bool:
+        """Whether `balance` is unset, the round length is automatic, and there are several workers."""
         return self.settings.balance is None and self.schedule.length_adapts and self.kvstore.num_workers > 1
 
     def _follow_loop(self) -> None:
-        """Pass on what is known of the loop. Call it when that changes, and when the schedule has new parts."""
+        """Configure the schedule from what is known about the script's loop: scaling obstacle, balancing and standby.
+
+        This creates a balancer if the job balances by default. Call it whenever that knowledge changes, and whenever
+        the schedule has new components.
+        """
         kv = self.kvstore
         schedule = self.schedule
         settings = self.settings
         self.note_obstacle(self._inner_obstacle)
+
         if schedule.balancer is None and self._balances_by_default and self._job_runs_loop:
-            # Without a key of its own, so that checkpoints load with and without it.
+            # The balancer gets no key of its own, so that checkpoints load with and without it.
             schedule.balance_by(Balancer(kv.rank, kv.num_workers, schedule.time, key=None))
             self._partition.attach_schedule()
+
         if (balancer := schedule.balancer) is not None:
             # A worker on standby pushes a whole round early, which would start the deadline for the others.
             may_idle = self._job_runs_loop and settings.round_deadline is None
@@ -192,6 +243,7 @@ class LoopEngine(Engine):
     # The state
 
     def status(self) -> Status:
+        """Return the worker's current `Status`, refreshing the cached store statistics at round boundaries."""
         kv = self.kvstore
         schedule = self.schedule
         if self._byte_counts is None or schedule.is_at_round:
@@ -199,6 +251,7 @@ class LoopEngine(Engine):
             self._workers = kv.workers
         if self._byte_counts is None:
             self._byte_counts = _count_bytes(kv)
+
         return Status(
             steps=schedule.steps,
             next_step=schedule.next_step(schedule.steps),
@@ -218,11 +271,12 @@ class LoopEngine(Engine):
 
     @property
     def is_at_round(self) -> bool:
-        """Whether a round that carries the tables has begun in the last step."""
+        """Whether the last step has begun a round of the first fragment, which carries the piggybacks."""
         return self.schedule.is_at_round
 
     @property
     def sends_tables_next(self) -> bool:
+        """Whether the next step begins a round of the first fragment, which carries the piggybacks."""
         starts, _ = self.schedule.due(fragment=0, is_pending=False)
         return starts
 
@@ -233,16 +287,20 @@ class LoopEngine(Engine):
 
     @property
     def is_straggler(self) -> bool:
+        """Whether this worker takes fewer than half of the steps of the current round."""
         return 2 * self.schedule.own_steps < self.schedule.length
 
     # Steps
 
     def in_round(self) -> AbstractContextManager[None]:
-        """Enclose the binding's part of a round. `sync_every="auto"` would otherwise take it for training."""
+        """Return a context manager whose time counts as round overhead, for the binding's part of a round.
+
+        `sync_every="auto"` would otherwise count that time as training.
+        """
         return self.schedule.time.blocking(self.clock)
 
     def note_pause(self, began: float) -> None:
-        """Count the time since this reading of `clock` as a wait, so that it does not look like a slow step."""
+        """Count the time since `began`, a reading of `clock`, as waiting, so that it does not look like a slow step."""
         time = self.schedule.time
         now = self.clock()
         time.block(began)
@@ -250,14 +308,22 @@ class LoopEngine(Engine):
         time.unblock(now)
 
     def note_step(self, optimizer_settings: Sequence[float]) -> None:
-        """`note_training`, with the facts that `JobChecks` compares."""
+        """Record that the script has trained a step, for the timing, the shared data and the job's health checks.
+
+        Bindings call this instead of `note_training`. `optimizer_settings` has the learning rate, betas and weight
+        decay of each parameter group, and may be empty.
+        """
         self.note_training()
         steps = self.steps
         time = self.schedule.time
         balancer = self.schedule.balancer
+
         self._checks.note_step(steps, optimizer_settings)
-        if optimizer_settings:  # they begin with the first group's learning rate and beta1
+
+        # The settings begin with the first group's learning rate and beta1.
+        if optimizer_settings:
             self.schedule.auto.note_optimizer(*optimizer_settings[:2])
+
         if self._ledger is not None:
             self._ledger.time_step(self.clock())
         if balancer is not None:
@@ -265,15 +331,22 @@ class LoopEngine(Engine):
             self._checks.note_duration(time.seconds_in_step(self.clock()), balancer.is_common_step(steps), job_seconds)
 
     def take_step(self, arrays: Arrays) -> bool:
-        """Run `step` in place, and report it to workers that wait to finish. Return whether it wrote the arrays."""
+        """Run `step` on `arrays` in place, and return whether that step was due to write them.
+
+        The new step count is also reported to the scheduler, for workers that wait to finish.
+        """
+        # The others may have finished before the scheduler heard of this joiner. Check that once, at its first round.
         if self._may_be_overlooked and not self._catch_up.is_behind and any(self._partition.due()):
-            self._may_be_overlooked = False  # the others may have finished before the scheduler heard of this joiner
+            self._may_be_overlooked = False
             self._catch_up.notice_missed_finish(self.steps)
-        if not self._catch_up.is_behind:  # before the step, since its round may wait for a worker that wants to finish
+
+        # Report the step before it is taken, since its round may wait for a worker that wants to finish.
+        if not self._catch_up.is_behind:
             self.kvstore.participation.step = self.schedule.next_step(self.steps)
         self.departure.finishes = 0
         self._has_asked = False
         self.kvstore.participation.raised_at = None
+
         syncs = self.syncs_next
         writes = syncs and self.writes_next
         if syncs:
@@ -283,43 +356,66 @@ class LoopEngine(Engine):
         return writes
 
     def note_exception(self) -> None:
-        """Record that an exception has ended the loop before `finish`; see `server/scheduler/busy.py`."""
+        """Record the time at which an exception has ended the loop, unless `finish` was already called.
+
+        The scheduler reads that time in `server/scheduler/busy.py`.
+        """
         if not self.departure.finishes:
             self.kvstore.participation.raised_at = monotonic()
 
     def stand_by(self, idle_step: Callable[[], bool]) -> None:
-        """Count idle steps until one has the result of a round, or this worker is needed again."""
+        """Count idle steps while this worker is on standby, until one of them applies the result of a round.
+
+        `idle_step` takes one step, and returns whether it has applied a result.
+        """
         with self.schedule.idling():
             has_result = False
             while self.schedule.stands_by and not has_result:
                 has_result = idle_step()
 
     def reach_last_step(self, arrays: Arrays, idle_step: Callable[[], object], stops_others: bool) -> None:
-        """Count idle steps up to the furthest worker's step. `finish` has to follow."""
+        """Count idle steps until this worker has reached the furthest worker's step. `finish` has to follow.
+
+        The worker first catches up if it is behind. It warns if its loop has ended before another worker's.
+
+        Args:
+            arrays: The weights, which catching up overwrites.
+            idle_step: Takes one step without training.
+            stops_others: Whether to ask workers that are still training to stop after their next round, instead of
+                waiting for their loops to end.
+        """
         if stoppers := [rank for rank, stops in self._facts.received(Fact.STOP).items() if stops]:
             log.warning("the job stops at step %d, because worker %d has ended its loop", self.steps, stoppers[0])
+
         self.catch_up(arrays)
         self._stops_others = stops_others
         schedule = self.schedule
         target = self.steps
+
         while self.kvstore.num_workers > 1:
             with schedule.idling():
                 while schedule.steps < max(target, schedule.common_step()):
                     idle_step()
-            if self._others_have_finished or self._has_asked:  # the second: `finish` is repeated after Ctrl-C
+
+            # `_has_asked` is already set if `finish` is repeated after Ctrl-C.
+            if self._others_have_finished or self._has_asked:
                 break
             self._has_asked = True
             target = self.departure.furthest(schedule.steps, f"finish {self.departure.finishes + 1}")
             if target == schedule.steps:
                 break
+
             if not self._is_early:
                 self._is_early = True
                 action = "asks the others to stop after their next round"
                 if not stops_others:
                     action = "waits for the others to end theirs"
                 log.warning("worker %d has ended its loop at step %d, and %s", self.kvstore.rank, self.steps, action)
-            if self._catch_up.round_deadline is not None:  # following the heartbeats, it could be late for every round
+
+            # Idle up to the next round. A worker that only followed the heartbeats could be late for every round.
+            if self._catch_up.round_deadline is not None:
                 target = schedule.grid.next_start(target - 1)
+
         self._is_early = False
 
     @property
@@ -328,10 +424,12 @@ class LoopEngine(Engine):
         return self._catch_up.entered_at_finish and not self.departure.finishes
 
     def _forget_finish(self) -> None:
+        """Clear all state of an earlier or unfinished `finish`, in this engine and in `departure`."""
         self._is_early = self._has_asked = False
         self.departure.forget_finish()
 
     def _start_rounds(self, fragments: list[Fragment], weights: Mapping[Key, Any], is_final: bool = False) -> None:
+        """Start the rounds as `Engine` does, and register their handles with `departure`, even after an error."""
         try:
             super()._start_rounds(fragments, weights, is_final)
         finally:
@@ -339,12 +437,19 @@ class LoopEngine(Engine):
             self.departure.exchanges.update(one.handle for one in rounds if one.handle is not None)
 
     def finish(self, arrays: Arrays) -> Arrays:
+        """Run the final round, count the finish, and run the final checks of the loss and the trained samples.
+
+        Returns:
+            The merged arrays.
+        """
         self._before_round(writes=True)
         arrays = super().finish(arrays)
+
         self.departure.finishes = self.departure.finishes + 1
         self._has_asked = False
         self.kvstore.participation.raised_at = None
         self._facts.clear(Fact.STOP)
+
         ledger = self._ledger
         if ledger is not None:
             ledger.time_finish(self.clock())
@@ -353,6 +458,11 @@ class LoopEngine(Engine):
         return arrays
 
     def _before_round(self, writes: bool) -> None:
+        """Update the planned last step, and the facts and checks that the next round's piggybacks carry.
+
+        This also gives the hint about `divide_accumulation` when it is due. `writes` says that a round will end, which
+        invalidates the cached byte counts.
+        """
         if writes:
             self._byte_counts = None
         if self._ledger is not None and (plan := self._ledger.plan) is not None:
@@ -365,6 +475,7 @@ class LoopEngine(Engine):
         norm = math.hypot(*(fragment.sent_norm for fragment in fragments))
         steps = min((fragment.sent_steps for fragment in fragments), default=0)
         self._checks.note_update(norm, steps, self.settings.outlier_factor)
+
         self._facts.compare_idle_times(self.schedule.time)
         self._facts.set(Fact.STOP, self._is_early and self._stops_others)
 
@@ -372,12 +483,20 @@ class LoopEngine(Engine):
 
     @contextmanager
     def equalizing(self, arrays: Arrays) -> Iterator[dict[Any, NDArray]]:
-        """Enclose a broadcast of the arrays. Yield those of other dtypes in the job's, or rounding would differ."""
+        """Enclose the binding's own broadcast of `arrays`, and afterwards renew their unsent external updates.
+
+        The context manager yields copies, in the job's dtypes, of the arrays that have another dtype. Broadcast those
+        copies instead, or the workers would round differently.
+        """
         yield self._partition.in_job_dtypes(arrays)
         self._partition.renew_external_updates(arrays)
 
     def rebind(self, arrays: Arrays, ends_run: bool = False) -> Arrays:
-        """`ends_run`: `finish` or `restart` follows. If all progress is merged, casts then need no other worker."""
+        """Train this set of arrays from now on, as `Engine.rebind` does, and record their keys in `departure`.
+
+        `ends_run` says that `finish` or `restart` follows. If all progress is merged, arrays that have only changed
+        their dtype are then accepted without a broadcast.
+        """
         # PEFT loads the best adapters as float32 on some machines only, which would wait in a broadcast for the others.
         if ends_run and self._synced and not any(fragment.pending for fragment in self._partition):
             self._partition.accept_casts(arrays)
@@ -386,17 +505,24 @@ class LoopEngine(Engine):
         return arrays
 
     def load_state_dict(self, state: Arrays) -> None:
+        """Load the state as `Engine` does, after clearing the finish state. The cached byte counts are dropped."""
         self._forget_finish()
         super().load_state_dict(state)
         self._byte_counts = None
 
     def restart(self, arrays: Arrays, steps: int) -> Arrays:
+        """Release keys that are no longer trained, and restart as `Engine` does. Return the arrays to continue from.
+
+        `departure` and the shared data's piggyback are then connected to the new schedule.
+        """
         self._forget_finish()
         self.release_keys()
         arrays = super().restart(arrays, steps)
+
         self.departure.schedule = self.schedule
         self.departure.catch_up = self._catch_up
-        self._byte_counts, self._may_be_overlooked = None, self._catch_up.is_behind
+        self._byte_counts = None
+        self._may_be_overlooked = self._catch_up.is_behind
         self._follow_loop()
         if self._ledger is not None:
             self._ledger.schedule = self.schedule
@@ -404,13 +530,19 @@ class LoopEngine(Engine):
         return arrays
 
     def release_keys(self) -> dict[Key, NDArray]:
-        """Empty the keys of arrays that are no longer trained, and return their new values. All ranks call it."""
+        """Empty the store's keys that are no longer trained, and return their empty values.
+
+        All ranks must call this.
+        """
         self._partition.join()
         return self.departure.release_keys(keep=self._partition.templates)
 
 
 def _count_bytes(store: KVStore) -> dict[str, int]:
-    """`LocalSteps.stats` reports the traffic of the model, so the small tables are left out."""
+    """Return the store's raw, sent and pulled byte counts without the piggybacks' keys.
+
+    `LocalSteps.stats` reports only the traffic of the model.
+    """
     stats = store.stats()
     tables = [counts for key, counts in stats["keys"].items() if is_piggyback_key(key)]
     return {name: stats["total"][name] - sum(table.get(name, 0) for table in tables) for name in _BYTE_COUNTERS}

@@ -1,4 +1,7 @@
-"""A store has one optimizer and one compression, so it supports one `LocalSteps` at a time: the one created last."""
+"""Configures a store for `LocalSteps`, and tracks which instance owns it.
+
+A store has one optimizer and one compression setting, so it supports one `LocalSteps` at a time: the one created last.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from kvstore.store import KVStore
 from kvstore.wording import setting
 
 _OWNERS: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
-"""For each store, the token of its owner. The owner itself would keep the store alive."""
+"""The token of each store's owner. A reference to the owner itself would keep the store alive."""
 
 
 def check_store(kv: object) -> None:
-    """Raise ConfigError unless it is a synchronous store that can run the outer optimizer."""
+    """Raise `ConfigError` unless `kv` is a synchronous store that can run the outer optimizer."""
     if not isinstance(kv, KVStore):
         name = type(kv).__name__
     elif not kv.is_capable("optimizer") or kv.type.endswith("_async"):
@@ -30,10 +33,14 @@ def check_store(kv: object) -> None:
 def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str, Any] | str | None) -> object:
     """Set the store's optimizer and compression, and return the token of its new owner."""
     kv.set_optimizer(outer)
-    if is_default(outer):  # a resumed job keeps the settings it began with, whatever the default was then
+
+    # A resumed job keeps the optimizer settings that it began with, whatever the default was then.
+    if is_default(outer):
         kv.restore_optimizer_settings()
+
     token = object()
     _OWNERS[kv] = token
+
     if compression_params is not None:
         kv.set_gradient_compression(compression_params)
     elif kv.is_capable("compression"):
@@ -42,7 +49,10 @@ def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str
 
 
 def outer_obstacle(kv: KVStore, outer: OptimizerSpec) -> str | None:
-    """Return why the servers do not follow `auto_scale`, or None. Call it once they have any checkpoint's optimizer."""
+    """Return the reason why the servers' outer optimizer does not apply `auto_scale`, or None if it does.
+
+    Call this after the servers have loaded the optimizer of any checkpoint.
+    """
     if not is_auto_scaled(outer):
         return "it needs the default outer optimizer, and a codec without error feedback"
     if is_default(outer) and not is_auto_scaled(kv.server_optimizer()):
@@ -51,15 +61,20 @@ def outer_obstacle(kv: KVStore, outer: OptimizerSpec) -> str | None:
 
 
 def keep_auto_scale(kv: KVStore, outer: OptimizerSpec) -> None:
-    """Let `auto_scale=True` override the optimizer that the store's `load` has installed. All ranks call it."""
+    """Reinstall `outer` if the user has asked for `auto_scale` and the optimizer that the store loaded lacks it.
+
+    All ranks must call this.
+    """
     if is_default(outer) or not is_auto_scaled(outer):
         return
-    # All ranks have to look before the first one changes it.
+
+    # The collective makes all ranks read the servers' optimizer before the first rank changes it.
     if not all(kv.group.all_gather(is_auto_scaled(kv.server_optimizer()), "auto_scale", bool).values()):
         kv.set_optimizer(outer)
 
 
 def is_owner(kv: KVStore, token: object) -> bool:
+    """Return whether `token` is the one that the latest `take_over` of this store returned."""
     return _OWNERS[kv] is token
 
 

@@ -1,8 +1,8 @@
-"""`Settings`: the one declaration of the settings of local steps.
+"""`Settings`: the single declaration of the settings of local steps.
 
 Parsing, the launcher's check, the comparison among workers, the guard against assignment and the table in the reference
-follow from it. To add a setting, declare it here, add it to the signatures that spell out theirs, and run
-`scripts/tools/settings_table.py`. A test holds the signatures against the declaration.
+are all derived from it. To add a setting, declare it here, add it to the signatures that list their settings
+explicitly, and run `scripts/tools/settings_table.py`. A test compares the signatures with the declaration.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ from kvstore.validation import convert_value, wrong_parameter
 log = logging.getLogger("kvstore")
 
 OUTLIER_FACTOR = 30.0
-"""Healthy workers' norms differ far less; `scripts/tools/pseudo_gradient_norms.py` measures them."""
+"""The default `outlier_factor`: the multiple of the median norm at which a pseudo-gradient counts as faulty.
+
+Healthy workers' norms differ far less. `scripts/tools/pseudo_gradient_norms.py` measures them.
+"""
 
 Delay: TypeAlias = int | Literal["auto"]
 Interval: TypeAlias = int | Literal["auto"]
@@ -48,7 +51,7 @@ _Positive: TypeAlias = Annotated[int, Meta(ge=1)]
 
 
 class Interface(Flag):
-    """The places where a user gives settings."""
+    """Flags for the APIs through which a user can give a setting."""
 
     ARRAYS = auto()
     """`kvstore.LocalSteps`."""
@@ -66,15 +69,19 @@ class Interface(Flag):
 
 @dataclass(frozen=True)
 class Declaration:
-    """Describes one setting.
+    """The metadata of one setting.
 
     Attributes:
-        meaning: its row in docs/how_to/local_steps.md.
-        must_match: whether all workers need the same value.
-        alias: another name. Under either name, None then stands for the default.
-        allowed: words its values in errors, where its type would do so poorly.
-        is_converted: whether its annotation validates it. Otherwise the code that uses it does.
-        takes_any_truth: releases took any value for its truth, so one that is no switch only gets a warning.
+        default: The value if the user gives none.
+        meaning: The setting's description in the table of docs/how_to/local_steps.md.
+        interfaces: The APIs that accept the setting.
+        must_match: Whether all workers need the same value.
+        alias: A second name. If there is one, None under either name means the default.
+        allowed: The description of the valid values in errors, where the type would describe them poorly.
+        is_converted: Whether the field's annotation validates and converts the value. Otherwise the code that uses the
+            value validates it.
+        takes_any_truth: Whether a value that is not a valid boolean is converted with `bool` and a warning, instead of
+            being refused. Earlier releases accepted any value.
     """
 
     default: Any
@@ -88,6 +95,7 @@ class Declaration:
 
 
 def _setting(default: Any, meaning: str, interfaces: Interface = Interface.ALL, **options: Any) -> Any:
+    """Return a dataclass field with this default, whose metadata holds the setting's `Declaration`."""
     declaration = Declaration(default, meaning, interfaces, **options)
     return field(default_factory=lambda: default, metadata={"declaration": declaration})
 
@@ -213,16 +221,27 @@ class Settings:
     )
 
     def __post_init__(self) -> None:
+        """Validate and resolve `delay`, and set `auto_scale="diversity"` if fixed rounds divide their accumulation."""
         object.__setattr__(self, "delay", check_delay(self.delay, self.sync_every))
+
+        # The division follows the gradient diversity, and needs the scaling factors.
         may_scale = self.auto_scale is not False and not self._outer_settings
         if self.divide_accumulation and self.sync_every != "auto" and may_scale:
-            object.__setattr__(self, "auto_scale", "diversity")  # the parts follow the diversity, and need the factors
+            object.__setattr__(self, "auto_scale", "diversity")
 
     @classmethod
     def parse(cls, given: Mapping[str, Any], interface: Interface, owner: str = "LocalSteps") -> Settings:
-        """Return the settings that a user has `given`, as values or as text. Raises ParameterError.
+        """Validate and convert the settings that a user has `given`, as values or as text, and return them.
 
-        A codec may be registered later than a callback is created, so `check_codec` is separate.
+        Call `check_codec` separately, because a codec may be registered after a callback has been created.
+
+        Args:
+            given: The values by name or alias.
+            interface: The API that received them, which determines the valid names.
+            owner: The name of that API in error messages.
+
+        Raises:
+            ParameterError: A name is unknown, both a name and its alias are given, or a value is invalid.
         """
         takes = names_of(interface)
         for name in given:
@@ -230,6 +249,7 @@ class Settings:
                 listed = ", ".join(nearest_first(name, takes))
                 text = f"{owner} has no setting {name!r}; available, closest first: {listed}"
                 raise ParameterError(text, parameter=name)
+
         values = {}
         for name, declaration in DECLARATIONS.items():
             used = [one for one in (name, declaration.alias) if one is not None and one in given]
@@ -240,6 +260,7 @@ class Settings:
                 raise wrong_parameter(owner, used[1], given[used[1]], allowed)
             if used:
                 values[name] = _converted(name, used[0], given[used[0]], owner, interface)
+
         settings = cls(**values)
         settings.check_fragments()
         if settings.divide_accumulation and not settings.share_data:
@@ -247,30 +268,39 @@ class Settings:
         return settings
 
     def changed(self, name: str, value: object) -> Settings:
-        """Return a copy with another value of one setting. Raises ParameterError."""
+        """Return a validated copy in which the setting `name` has `value`. Raises `ParameterError` if it is invalid."""
         settings = replace(self, **{name: _converted(name, name, value, "LocalSteps", Interface.ARRAYS)})
         settings.check_codec()
         return settings
 
     def values_of(self, names: Iterable[str]) -> dict[str, Any]:
-        """Return the settings with these names or aliases, under their standard names."""
+        """Return the values of the settings with these names or aliases, keyed by their standard names."""
         return {STANDARD_NAMES[name]: getattr(self, STANDARD_NAMES[name]) for name in names}
 
     def check_fragments(self, arrays: int | None = None) -> None:
-        """Raise ParameterError unless each fragment has a step of its own, and one of so many `arrays`."""
+        """Raise `ParameterError` if `fragments` exceeds a fixed `sync_every` or the number of `arrays`.
+
+        Each fragment needs a step of its own, and at least one array.
+        """
         limits = [limit for limit in (self.sync_every, arrays) if isinstance(limit, int)]
         if limits:
             convert_value(self.fragments or 1, Annotated[int, Meta(ge=1, le=min(limits))], "fragments", "LocalSteps")
 
     def check_codec(self) -> None:
-        """Raise ParameterError if the codec is invalid, or does not suit the outer optimizer or the deadline."""
+        """Raise `ParameterError` if the codec is invalid, or conflicts with the outer optimizer or `round_deadline`.
+
+        It also refuses `divide_accumulation` and `auto_scale="diversity"` without the default scaled outer optimizer.
+        """
+        # Building the outer optimizer validates the codec.
         _ = self.outer
+
         if (self.divide_accumulation or self.auto_scale == "diversity") and not self.follows_diversity:
             name = "divide_accumulation" if self.divide_accumulation else "auto_scale"
             cause = next((f"{one} and any other outer_* setting" for one in self._outer_settings), None)
             cause = "auto_scale=False" if self.auto_scale is False else cause or "a codec with error feedback"
             allowed = f"False with {cause}, since it needs the default scaling of the outer optimizer"
             raise wrong_parameter("LocalSteps", name, getattr(self, name), allowed)
+
         if self.round_deadline is None or self.compression_params is None:
             return
         for params in CompressionPolicy.parse(self.compression_params).all_params():
@@ -280,24 +310,28 @@ class Settings:
 
     @cached_property
     def outer(self) -> OptimizerSpec:
-        """The outer optimizer. Raises ParameterError."""
+        """The specification of the outer optimizer. Reading it raises `ParameterError` if the settings conflict."""
         outer = outer_optimizer(
             self.outer_lr, self.outer_momentum, self.sync_every, self.compression_params, self.outer_merge
         )
-        is_asked_for = outer == DEFAULT if self.auto_scale == "diversity" else self.auto_scale  # see `check_codec`
+
+        # `check_codec` refuses "diversity" with another outer optimizer than the default.
+        is_asked_for = outer == DEFAULT if self.auto_scale == "diversity" else self.auto_scale
         return with_auto_scale(outer, is_asked_for, self._scales_by_default)
 
     @property
     def _outer_settings(self) -> list[str]:
+        """The names of the `outer_*` settings that the user has given."""
         return [name for name in ("outer_lr", "outer_momentum", "outer_merge") if getattr(self, name) is not None]
 
     @property
     def _scales_by_default(self) -> bool:
+        """Whether `auto_scale` is unset and `sync_every` is "auto", which turns the scaling on by default."""
         return self.auto_scale is None and self.sync_every == "auto"
 
     @property
     def wants_auto_scale(self) -> bool:
-        """Whether it was asked for or is the default, even if the outer optimizer rules it out."""
+        """Whether `auto_scale` was requested or is on by default, even if the outer optimizer rules it out."""
         return self._scales_by_default or is_auto_scaled(self.outer)
 
     @property
@@ -307,12 +341,16 @@ class Settings:
 
     @property
     def may_split(self) -> bool:
-        """Whether the schedule chooses the number of fragments."""
+        """Whether the schedule chooses the number of fragments: `fragments` is unset, and `delay` is "auto"."""
         return self.fragments is None and self.delay == "auto"
 
     def compared(self, keys: Sequence[Key] = ()) -> dict[str, object]:
-        """Return what must be equal on all workers of a model with these `keys`. A default counts by its effect."""
+        """Return the values that must be equal on all workers, by name, with defaults resolved to their effect.
+
+        With several fragments, the result includes a checksum of `keys`, the names of the model's arrays in order.
+        """
         values = {name: getattr(self, name) for name, declaration in DECLARATIONS.items() if declaration.must_match}
+
         outer = self.outer.params
         codec = RAW if self.compression_params is None else parse_params(self.compression_params)
         is_pinned_to_diversity = self.follows_diversity and self.sync_every != "auto"
@@ -326,7 +364,9 @@ class Settings:
             "auto_scale": "diversity" if is_pinned_to_diversity else self.wants_auto_scale,
             "compression_params": params_to_strings(codec) | {"type": type_name(codec)},
         }
-        if keys and (self.fragments or 1) > 1:  # arrays are assigned to fragments by position
+
+        # Arrays are assigned to fragments by position, so their order must match too.
+        if keys and (self.fragments or 1) > 1:
             values["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
         return values
 
@@ -335,27 +375,39 @@ DECLARATIONS: dict[str, Declaration] = {one.name: one.metadata["declaration"] fo
 STANDARD_NAMES = {
     given: name for name, declaration in DECLARATIONS.items() for given in (name, declaration.alias) if given
 }
-"""For each name and each alias."""
+"""Maps each setting's name, and each alias, to the setting's standard name."""
 _TYPES = get_type_hints(Settings, include_extras=True)
 
 
 def names_of(interface: Interface) -> list[str]:
-    """Return the names and aliases of the settings that it takes."""
+    """Return the names and aliases of the settings that `interface` accepts. `LAUNCH` accepts no aliases."""
     names = [name for name, declaration in DECLARATIONS.items() if interface in declaration.interfaces]
-    if interface is Interface.LAUNCH:  # on a command line, `learning_rate` would be taken for the Trainer's
+
+    # On a command line, the alias `learning_rate` would be mistaken for the Trainer's option.
+    if interface is Interface.LAUNCH:
         return names
     return [given for given, name in STANDARD_NAMES.items() if name in names]
 
 
 def settings_among(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings among the `locals()` of a constructor, so that it need not list them a second time."""
+    """Return the entries of `arguments` whose names are settings or aliases.
+
+    A constructor passes its `locals()`, so that it need not list its settings a second time.
+    """
     return {name: value for name, value in arguments.items() if name in STANDARD_NAMES}
 
 
 def _converted(name: str, given_as: str, value: object, owner: str, interface: Interface) -> Any:
+    """Return `value` converted to the type of the setting `name`, or raise `ParameterError`.
+
+    The value is returned unchanged if the declaration leaves its validation to other code. A setting that
+    `takes_any_truth` falls back to `bool(value)` with a warning, except on the command line. Messages call the setting
+    `given_as`.
+    """
     declaration = DECLARATIONS[name]
     if not declaration.is_converted:
         return value
+
     try:
         return convert_value(value, _TYPES[name], given_as, owner)
     except ParameterError:
@@ -368,15 +420,21 @@ def _converted(name: str, given_as: str, value: object, owner: str, interface: I
 
 
 def check_delay(delay: object, sync_every: Interval) -> Delay:
-    """Return the setting of this name, whose values depend on `sync_every`. Raises ParameterError."""
+    """Validate the `delay` setting for this `sync_every`, and return it as a number of steps or "auto".
+
+    None means "auto" with `sync_every="auto"`, and otherwise 0. With `sync_every="auto"` the only valid number is 0,
+    and with a fixed one it must be less than `sync_every`. Other values raise `ParameterError`.
+    """
     if delay is None:
         return "auto" if sync_every == "auto" else 0
     if isinstance(delay, str) and delay.strip().lower() == "auto":
         return "auto"
+
     if sync_every == "auto":
         if delay not in (0, "0"):
             raise wrong_parameter("LocalSteps", "delay", delay, "'auto' or 0 with sync_every='auto'")
         return 0
+
     try:
         steps: int = convert_value(delay, Annotated[int, Meta(ge=0, lt=sync_every)], "delay", "LocalSteps")
     except ParameterError:
@@ -386,15 +444,19 @@ def check_delay(delay: object, sync_every: Interval) -> Delay:
 
 
 class FixedSettings:
-    """Refuses the assignment of a setting that has no setter, which would only create an unused attribute."""
+    """A mixin that refuses the assignment of a setting without a setter, which would only create an unused attribute."""
 
-    if not TYPE_CHECKING:  # a type checker would accept the assignment of any name
+    if not TYPE_CHECKING:  # A type checker that saw `__setattr__` would accept any name.
 
         def __setattr__(self, name: str, value: object) -> None:
+            """Set the attribute, but raise `AttributeError` if it is a setting that has no property setter.
+
+            Subclasses outside `kvstore` are exempt, and a method may be replaced by another callable.
+            """
             # A script's subclass may keep attributes of its own under these names.
             if name in STANDARD_NAMES and type(self).__module__.partition(".")[0] == "kvstore":
                 member = getattr(type(self), name, None)
-                wraps_method = callable(member) and callable(value)  # as a test or a profiler may do
+                wraps_method = callable(member) and callable(value)  # A test or a profiler may do this.
                 if not wraps_method and getattr(member, "fset", None) is None:
                     remedy = f"pass {name}={value!r} when you create it"
                     if name in ("share_data", "divide_accumulation") and hasattr(type(self), "share_data"):

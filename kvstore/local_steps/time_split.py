@@ -1,4 +1,4 @@
-"""How a worker's time divides into training and rounds. Pure."""
+"""Accounts for how a worker's time divides into training and rounds. The caller supplies all clock readings."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Lap(NamedTuple):
-    """The growth of each counter of a `TimeSplit` over some time."""
+    """The increase of each counter of a `TimeSplit` over an interval."""
 
     training_seconds: float
     blocked_seconds: float
@@ -22,7 +22,10 @@ class Lap(NamedTuple):
 
     @property
     def background_seconds(self) -> float:
-        """How much longer the steps took that overlapped with a round, compared with the others."""
+        """The extra seconds that the steps overlapping a round took, compared with the mean of the other steps.
+
+        It is never negative, and is 0 if all steps overlapped.
+        """
         other_steps = self.own_steps - self.overlapped_steps
         if not other_steps:
             return 0.0
@@ -31,18 +34,22 @@ class Lap(NamedTuple):
 
 
 class TimeSplit:
-    """Calls of `block` and `unblock` may nest, so that a binding can add its own part of a round.
+    """Counters that divide one worker's time into training and being blocked by rounds.
+
+    The time between `block` and `unblock` is blocked, and all other time is training. These calls may nest, so that a
+    binding can add its own part of a round.
 
     Attributes:
-        waited_seconds: the part of `blocked_seconds` that was spent waiting for results. The rest is CPU overhead.
-        straggler_seconds: the part of `waited_seconds` in which the servers waited for another worker.
-        last_idle: the `idle_seconds` of the last round.
-        least_idle: the least `last_idle` of all workers, which the caller sets. The slowest worker waits for no other,
-            so this is the time of the network and the servers. The scheduler divides the time in the same way.
-        steps, own_steps: the job's and this worker's, which differ under `balance`. The caller counts them.
-        undivided_steps: `own_steps` in steps of the script's whole accumulation, whose duration does not change.
-        is_overlapped: whether a round is pending. The caller sets it within a block.
-        shortest_step: in seconds. The mean of the first steps would include compilation and allocations.
+        waited_seconds: The part of `blocked_seconds` that was spent waiting for results. The rest is CPU overhead.
+        straggler_seconds: The part of `waited_seconds` in which the servers waited for another worker.
+        last_idle: The `Flight.idle_seconds` of the last round.
+        least_idle: The smallest `last_idle` of all workers, which the caller sets. The slowest worker waits for no
+            other, so this is the time of the network and the servers. The scheduler divides the time in the same way.
+        steps, own_steps: The job's steps and this worker's, which differ under `balance`. The caller counts them.
+        undivided_steps: `own_steps` in units of the script's undivided accumulation, whose duration does not change.
+        is_overlapped: Whether a round is pending. The caller sets it within a block.
+        shortest_step: The duration of the shortest step, in seconds. The mean of the first steps would include
+            compilation and allocations.
     """
 
     def __init__(self, now: float) -> None:
@@ -53,12 +60,14 @@ class TimeSplit:
         self.last_idle: float | None = None
         self.least_idle = math.inf
         self._last_wait = 0.0
+
         self.steps = 0
         self.own_steps = 0
         self.undivided_steps = 0.0
         self.is_overlapped = False
         self._overlapped_seconds = 0.0
         self._overlapped_steps = 0
+
         self.shortest_step = math.inf
         self._trained_at_step_end = 0.0
         self._since = now
@@ -66,16 +75,18 @@ class TimeSplit:
         self._waited_in_block = 0.0
 
     def count_own_step(self, parts: float = 1.0) -> None:
+        """Count a step that this worker has trained with its accumulation divided into `parts`."""
         self.own_steps += 1
         self.undivided_steps += 1 / parts
         if self.is_overlapped:
             self._overlapped_steps += 1
 
     def seconds_in_step(self, now: float) -> float:
-        """Return the training time since the last `note_step_end`."""
+        """Return the seconds of training since the last `note_step_end`, without the blocked time."""
         return self.training_seconds + (0.0 if self._depth else now - self._since) - self._trained_at_step_end
 
     def note_step_end(self, now: float) -> None:
+        """Mark the end of a training step at time `now`, and update `shortest_step`."""
         seconds = self.seconds_in_step(now)
         if seconds > 0:
             self.shortest_step = min(self.shortest_step, seconds)
@@ -83,6 +94,7 @@ class TimeSplit:
 
     @contextmanager
     def blocking(self, clock: Callable[[], float]) -> Iterator[None]:
+        """Count the time of the enclosed code as blocked by a round instead of as training."""
         self.block(clock())
         try:
             yield
@@ -91,6 +103,7 @@ class TimeSplit:
 
     @contextmanager
     def waiting(self, clock: Callable[[], float]) -> Iterator[None]:
+        """Record the time of the enclosed code as a wait for results. Use it within a block."""
         began = clock()
         try:
             yield
@@ -98,6 +111,7 @@ class TimeSplit:
             self.note_wait(clock() - began)
 
     def block(self, now: float) -> None:
+        """Begin a blocked interval. The outermost call adds the time since the last block to the training time."""
         self._depth += 1
         if self._depth == 1:
             self.training_seconds += now - self._since
@@ -106,18 +120,25 @@ class TimeSplit:
             self._since = now
 
     def note_wait(self, seconds: float) -> None:
-        """It counts when the block ends, so that both fall into the same lap."""
+        """Record a wait for results within the current block.
+
+        It is added to `waited_seconds` only when the block ends, so that both fall into the same lap.
+        """
         self._waited_in_block += seconds
         self._last_wait = seconds
 
     def note_round(self, flight: Flight) -> None:
-        """Call it for each round that the last wait was for."""
+        """Record a round's idle time, and attribute the part above `least_idle` to stragglers, up to the last wait.
+
+        Call this for each round that the last wait was for.
+        """
         self.last_idle = flight.idle_seconds
         for_stragglers = min(max(flight.idle_seconds - self.least_idle, 0.0), self._last_wait)
         self.straggler_seconds += for_stragglers
         self._last_wait -= for_stragglers
 
     def unblock(self, now: float) -> None:
+        """End a blocked interval. The outermost call adds its duration and its waits to the counters."""
         self._depth -= 1
         if self._depth == 0:
             self.blocked_seconds += now - self._since
@@ -126,6 +147,7 @@ class TimeSplit:
             self._waited_in_block = 0.0
 
     def totals(self) -> Lap:
+        """Return the current values of all counters as a `Lap`."""
         return Lap(
             self.training_seconds,
             self.blocked_seconds,
@@ -139,22 +161,33 @@ class TimeSplit:
 
 
 class LapTimer:
+    """Measures how much the counters of a `TimeSplit` increase between calls of `take`."""
+
     def __init__(self, time: TimeSplit) -> None:
         self._time = time
         self._last = time.totals()
 
     def take(self) -> Lap:
-        """Return the lap since the last call."""
+        """Return the increase of the counters since the last call, or since construction, and start a new lap."""
         before = self._last
         self._last = self._time.totals()
         return Lap._make(new - old for new, old in zip(self._last, before, strict=True))
 
 
 class Flight(NamedTuple):
-    """How long a round was in flight. For `idle_seconds` of that, the push was done and no result had come yet."""
+    """The durations of one round's exchange with the servers.
+
+    Attributes:
+        seconds: How long the round was in flight.
+        idle_seconds: The part of that time in which the push was done and no result had arrived yet.
+        push_seconds: How long the push took.
+    """
 
     seconds: float = 0.0
     idle_seconds: float = 0.0
     push_seconds: float = 0.0
     link_seconds: float = 0.0
-    """What its bytes take at the link's best recent rate. Unlike the other times, a busy CPU hardly lengthens it."""
+    """The time that the round's bytes take at the link's best recent rate.
+
+    Unlike the other times, it hardly grows when the CPU is busy.
+    """

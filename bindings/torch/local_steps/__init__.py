@@ -8,19 +8,19 @@ its shard.
 | file | job |
 |---|---|
 | `binding` | the public class, which every process has |
-| `framework_handle` | what the bindings of frameworks need besides the public class |
+| `framework_handle` | the additional interface that the bindings of frameworks use |
 | `steps` | the part of `step` and `finish` that every process runs |
-| `loads` | the one path in which every way to load a state ends |
+| `loads` | the code that all ways of loading a state share |
 | `link` | gives all processes of a replica the outcome of each call of their worker |
-| `closing` | closes a `LocalSteps`, also one that was freed |
+| `closing` | closes a `LocalSteps`, even after it was freed |
 | `store_view` | `local.kvstore` in a replica of several processes |
 | `collectives` | warns of a script's frequent collectives between replicas |
 | `replica/` | which processes form a replica under DDP or FSDP2, and their collectives |
 | `worker/` | the rounds, in a process that is a worker |
 | `optim/` | the inner optimizers and their learning-rate schedulers |
 | `data/` | `share_data` and `ElasticSampler` |
-| `checkpoint/` | saves and restores all of them |
-| `edits/` | follows weights that the script loads or edits |
+| `checkpoint/` | saves and restores the state of all of these |
+| `edits/` | detects weights that the script loads or edits |
 """
 
 from kvstore.bindings.torch.local_steps.binding import LocalSteps

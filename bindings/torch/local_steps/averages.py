@@ -17,10 +17,16 @@ _OTHER_ENTRIES = "entries that are no tensors"
 
 
 class Average:
-    """Loads in place, because classes such as diffusers' `EMAModel` would adopt the loaded tensors' device."""
+    """Wraps a script's moving average of the weights, to save it, load it and make it equal on all processes.
+
+    Tensors are loaded in place, because classes such as diffusers' `EMAModel` would adopt the loaded tensors' device.
+    """
 
     def __init__(self, given: Any) -> None:
-        """Raises ParameterError."""
+        """Wrap `given`, an object with `state_dict` and `load_state_dict`, or a list or dict that holds tensors.
+
+        Raises `ParameterError` if it has no tensors, or has sharded ones.
+        """
         self._given = given
         self._is_stateful = hasattr(given, "state_dict") and hasattr(given, "load_state_dict")
         tensors = _tensors_in(self.state_dict())
@@ -31,34 +37,51 @@ class Average:
             raise refused("average", "sharded tensors", "whole ones: under FSDP2, make it a frozen part of the model")
 
     def state_dict(self) -> Any:
+        """Return the wrapped object's `state_dict()`, or the wrapped list or dict itself."""
         return self._given.state_dict() if self._is_stateful else self._given
 
     def load_state_dict(self, state: Any) -> None:
+        """Copy the tensors of `state` into the average in place, and load its other entries.
+
+        Raises `ValueError` if the paths or shapes of the tensors differ.
+        """
         own = _tensors_in(self.state_dict())
         loaded = _tensors_in(state)
         if _shapes(own) != _shapes(loaded):
             raise ValueError("the saved average has other tensors")
+
         for path, tensor in own.items():
             tensor.copy_(loaded[path])
         self._load_other_entries(state, own)
 
     def equalize(self, layout: Layout, link: WorkerLink) -> None:
-        """Give all processes the average of the first worker that has followed the whole run. All of them call it."""
+        """Overwrite the average on all processes with that of the first worker that has followed the whole run.
+
+        Every process must call this. A worker does not qualify if it has skipped steps, was left out of a round, or is
+        a straggler.
+        """
         state = self.state_dict()
         own = _tensors_in(state)
-        # Such as the count of updates, on which the decay of the next one depends.
+
+        # Serialize the entries that are not tensors, such as the count of updates, on which the next decay depends.
         others = torch.tensor(serialize([_replace_tensors(state, lambda *_: torch.zeros(1))]))
         tensors = {**own, _OTHER_ENTRIES: others}
+
         with link.call() as worker:
             if worker is not None:
                 lags = link.status.step_jumps or link.status.times_left_out or worker.engine.is_straggler
                 stale = tensors if lags else ()
                 equalize_workers(worker.kvstore, tensors, "the average", stale=stale, any_precision=True)
+
         if layout.has_followers:
             layout.replica.broadcast(tensors.values())
         self._load_other_entries(deserialize(others.numpy(), "another worker's average")[0], own)
 
     def _load_other_entries(self, state: Any, own: Mapping[str, Tensor]) -> None:
+        """Load the non-tensor entries of `state` into the wrapped object, with its `own` tensors in place of the rest.
+
+        This does nothing for a plain list or dict.
+        """
         if self._is_stateful:
             self._given.load_state_dict(_replace_tensors(state, lambda path, _: own[path]))
 
@@ -68,12 +91,14 @@ def _shapes(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
 
 
 def _tensors_in(state: Any) -> dict[str, Tensor]:
+    """Return the detached tensors in the nested `state`, keyed by their paths, such as "/shadow/0"."""
     found: dict[str, Tensor] = {}
     _replace_tensors(state, lambda path, tensor: found.setdefault(path, tensor.detach()))
     return found
 
 
 def _replace_tensors(state: Any, replace: Callable[[str, Tensor], Tensor], path: str = "") -> Any:
+    """Return a copy of nested mappings, lists and tuples in which each tensor is `replace(path, tensor)`."""
     if isinstance(state, Tensor):
         return replace(path, state)
     if isinstance(state, Mapping):

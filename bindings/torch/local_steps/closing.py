@@ -1,4 +1,4 @@
-"""`Closing`: closes a `LocalSteps`, also one that the garbage collector has freed."""
+"""`Closing`: closes a `LocalSteps`, even after the garbage collector has freed it."""
 
 from __future__ import annotations
 
@@ -11,26 +11,32 @@ from kvstore.bindings.torch.local_steps.worker.worker import Worker
 
 
 class _Part(Protocol):
+    """A component of a `LocalSteps` that has to be closed with it."""
+
     def close(self) -> object: ...
 
 
 class Closing:
-    """Has what `LocalSteps.close` needs, but keeps neither the model nor the optimizer alive.
+    """Closes a `LocalSteps`, without keeping its model or its optimizer alive until then.
 
     A framework closes a run only when its next run begins, since the script may save or finish in between. By then the
-    script may have dropped the model. Closing is a collective, so no finalizer can do it: each process would run that
-    at another time, or never. Instead the framework keeps this object, whose collectives are the same in both cases.
+    script may have dropped the model. Closing is a collective, so a finalizer cannot do it: each process would run the
+    finalizer at a different time, or never. Instead the framework keeps this object, whose collectives are the same
+    whether or not the `LocalSteps` still exists.
     """
 
     def __init__(self, layout: Layout, worker: Worker | None, parts: Iterable[_Part]) -> None:
-        """`parts` are closed in this order if they still exist. They must not communicate for that."""
+        """Keep weak references to `parts`, which `close` closes in this order. They must not communicate for that."""
         self._layout = layout
         self._leave_store = (lambda: None) if worker is None else worker.leave_store
         self._parts = [weakref.ref(part) for part in parts]
         self._is_closed = False
 
     def close(self) -> None:
-        """Leave the store to the next binding, and remove the hooks. Every process calls it."""
+        """Release the store for the next binding, and close the remaining parts and the layout.
+
+        Every process must call this. Further calls do nothing.
+        """
         if self._is_closed:
             return
         self._layout.replica.run_on_all_ranks(self._leave_store, "closing LocalSteps")

@@ -1,4 +1,4 @@
-"""Notices a script's own collectives between replicas, which make every step wait although no round is due.
+"""Detects a script's own collectives between replicas, which make every step wait although no round is due.
 
 Nothing is patched: a process group's sequence number shows that collectives ran.
 """
@@ -16,27 +16,36 @@ log = logging.getLogger("kvstore")
 
 WINDOW = 10
 WARN_FROM = 5
-"""Of the last WINDOW steps between rounds, this many must have a collective for the warning."""
+"""The number of steps with a collective, among the last `WINDOW` steps between rounds, that causes the warning."""
 
 
 class CollectiveWatch:
     """Warns once, on rank 0, if collectives between replicas are frequent."""
 
     def __init__(self, near_ranks: Collection[int]) -> None:
-        """`near_ranks`: those of this replica. If it is empty, no process group reaches another replica."""
+        """Watch for collectives that reach beyond `near_ranks`, the ranks of this replica.
+
+        An empty collection means that no process group reaches another replica, and turns the watch off.
+        """
         self._near = set(near_ranks)
         self._count: int | None = None
         self._recent: deque[bool] = deque(maxlen=WINDOW)
         self._warned = False
 
     def step(self, is_round: bool) -> None:
-        """Call it in each step. Collectives just before or after a round do not count: replicas meet there anyway."""
+        """Record whether a collective between replicas has run since the last step, and warn if that is frequent.
+
+        Call this in each step. Collectives just before or after a round do not count, since the replicas synchronize
+        there anyway.
+        """
         if not self._near or self._warned:
             return
+
         count = count_collectives_beyond(self._near)
         if self._count is not None and not is_round:
             self._recent.append(count > self._count)
         self._count = None if is_round else count
+
         steps = sum(self._recent)
         self._warned = steps >= WARN_FROM
         if self._warned and dist.get_rank() == 0:

@@ -1,12 +1,12 @@
-"""A job's checks of its own claims, for all bindings. All are pure, and only warn.
+"""Health checks of a running job, for all bindings. They do no I/O, and only produce warnings.
 
 | file | job |
 |---|---|
-| `piggyback` | sends the facts with the rounds, and collects the warnings |
+| `piggyback` | sends each worker's measurements with the rounds, and collects the warnings |
 | `optimizer_settings` | whether the workers train with the same learning rate, betas and weight decay |
 | `pauses` | whether one worker's evaluations hold up the others |
 | `update_sizes` | whether one worker's updates are far larger than the others' |
 | `loss_curve` | whether the loss ends well above its best |
 
-`kvstore/values/tally.py` compares the samples that were trained with those asked for.
+`kvstore/values/tally.py` compares the number of trained samples with the number that was requested.
 """

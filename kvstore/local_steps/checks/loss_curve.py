@@ -1,4 +1,4 @@
-"""Notices a training loss that ends well above its own best. Pure."""
+"""Detects a training loss that ends well above its best value."""
 
 from __future__ import annotations
 
@@ -9,18 +9,28 @@ from statistics import fmean, median
 from typing import NamedTuple
 
 PARTS = 10
-"""The run is divided into so many parts, whose mean losses are compared."""
+"""The number of parts into which the run is divided, to compare their mean losses."""
 STANDARD_ERRORS = 5
+"""The number of standard errors by which a rise must exceed the noise of the loss."""
 LEAST_RATIO = 0.05
-"""Of the best loss."""
+"""The smallest rise that is reported, as a fraction of the best loss."""
 LEAST_SHARE = 0.1
-"""Of the progress up to the best loss. Near 0, a large ratio means little."""
+"""The smallest rise that is reported, as a fraction of the drop from the first loss to the best.
+
+For a loss near 0, a large ratio alone means little.
+"""
 _MEDIAN_DIFFERENCE = 0.954
-"""Of two independent normal variables, in their standard deviations."""
+"""The median absolute difference of two independent normal variables, in their standard deviations."""
 
 
 class Rise(NamedTuple):
-    """`share`: how much of the run precedes the end of its best part."""
+    """A rise of the training loss from its best part of the run to the last part.
+
+    Attributes:
+        best: The mean loss of the best part.
+        share: The fraction of the run up to the end of the best part.
+        last: The mean loss of the last part.
+    """
 
     best: float
     share: float
@@ -28,14 +38,21 @@ class Rise(NamedTuple):
 
 
 def find_rise(losses: Sequence[float]) -> Rise | None:
-    """`losses` has the mean of each round."""
+    """Return a `Rise` if the last tenth of `losses` is clearly above the best tenth, and otherwise None.
+
+    `losses` has the mean loss of each round, and needs at least `PARTS` entries. The rise must exceed the noise, and
+    minimum fractions of both the best loss and the progress up to it.
+    """
     size = len(losses) // PARTS
     if not size:
         return None
+
     means = {end: fmean(losses[end - size : end]) for end in range(len(losses), size - 1, -size)}
     end = min(means, key=means.__getitem__)
     best = means[end]
     last = means[len(losses)]
+
+    # Estimate the noise from the differences between consecutive rounds.
     deviation = median(abs(after - before) for before, after in pairwise(losses)) / _MEDIAN_DIFFERENCE
     noise = STANDARD_ERRORS * deviation * math.sqrt(2 / size)
     if last - best <= max(noise, LEAST_RATIO * abs(best), LEAST_SHARE * (losses[0] - best)):

@@ -1,7 +1,7 @@
-"""Compares the workers' learning rates, betas and weight decay while they train. Pure.
+"""Compares the workers' learning rates, betas and weight decay while they train.
 
-A rate depends on the step, and a straggler skips steps. So each worker sends the settings of its last step, and the
-others compare them with what they had at that step, if they have taken it.
+A learning rate depends on the step, and a straggler skips steps. So each worker sends the settings of its last step,
+and the others compare them with their own settings at that step, if they have taken it.
 """
 
 from __future__ import annotations
@@ -13,39 +13,53 @@ from typing import NamedTuple
 
 NAMES = ("learning rate", "beta1", "beta2", "weight decay")
 GROUPS = 4
-"""So many parameter groups are compared, each by `NAMES`. NaN stands for a setting that an optimizer lacks."""
+"""The number of parameter groups that are compared, each by `NAMES`. A setting that an optimizer lacks is NaN."""
 WIDTH = GROUPS * len(NAMES)
 STEADY_ROUNDS = 2
-"""A joiner's scheduler may follow the job only after a round."""
+"""The number of consecutive comparisons in which a setting must differ before it is reported.
+
+A joiner's learning-rate scheduler may follow the job only after a round.
+"""
 _TOLERANCE = 1e-4
 
 
 class Difference(NamedTuple):
+    """An optimizer setting that differs between two workers: its name, this worker's value and the other's."""
+
     setting: str
     own: float
     other: float
 
 
 class SettingsComparison:
+    """Keeps this worker's optimizer settings by step, and compares other workers' settings with them."""
+
     def __init__(self) -> None:
         self._history: dict[int, Sequence[float]] = {}
         self._rounds: Counter[tuple[int, int]] = Counter()
-        """By rank and setting, the comparisons in a row in which it differed."""
+        """The number of consecutive comparisons that found a difference, by rank and index of the setting."""
         self._named: set[tuple[int, str]] = set()
 
     def note_step(self, step: int, values: Sequence[float]) -> None:
+        """Record this worker's optimizer settings at `step`."""
         self._history[step] = values
 
     def forget_before(self, step: int) -> None:
+        """Drop the recorded settings of the steps before `step`."""
         self._history = {one: values for one, values in self._history.items() if one >= step}
 
     def compare(self, rank: int, step: int, values: Sequence[float]) -> list[Difference]:
-        """Return the differences from another worker's settings at a step, once for each name."""
+        """Compare the settings of worker `rank` at `step` with this worker's, and return the differences to report.
+
+        A difference is reported after `STEADY_ROUNDS` consecutive comparisons, and only once for each rank and setting
+        name. NaN values are ignored, and so is a step that this worker has not recorded.
+        """
         found = []
         for place, (own, other) in enumerate(zip(self._history.get(step, ()), values, strict=False)):
             group, index = divmod(place, len(NAMES))
             differs = not (math.isnan(own - other) or math.isclose(own, other, rel_tol=_TOLERANCE, abs_tol=1e-30))
             self._rounds[rank, place] = self._rounds[rank, place] + 1 if differs else 0
+
             if self._rounds[rank, place] >= STEADY_ROUNDS and (rank, NAMES[index]) not in self._named:
                 self._named.add((rank, NAMES[index]))
                 name = f"{NAMES[index]} of parameter group {group}" if group else NAMES[index]

@@ -1,7 +1,7 @@
-"""Notices a worker whose evaluations or checkpoints hold up the others. Pure.
+"""Detects a worker whose evaluations or checkpoints hold up the others.
 
-`balance` gives a slow worker fewer steps, but it evaluates as much as the others. Scripts do that at the common steps.
-So a *pause* is the time by which the step after a common step is longer than the worker's usual one.
+`balance` gives a slow worker fewer steps, but it evaluates as much as the others. Scripts evaluate at the common steps,
+which no worker skips. So a *pause* is the time by which the step after a common step exceeds the worker's usual step.
 """
 
 from __future__ import annotations
@@ -12,17 +12,23 @@ from statistics import median
 from typing import NamedTuple
 
 LEAST_SHARE = 0.1
-"""Of the job's time."""
+"""The smallest excess of pauses that is reported, as a fraction of the job's time."""
 LEAST_SECONDS = 5.0
+"""The smallest excess of pauses that is reported, in seconds."""
 _RECENT_STEPS = 9
+"""The number of recent steps whose median is the usual duration of a step."""
 
 
 class Holdup(NamedTuple):
+    """A worker that holds up the job, and the total seconds by which its pauses exceeded each round's shortest."""
+
     rank: int
     seconds: float
 
 
 class Pauses:
+    """Measures this worker's pauses, and adds up how much longer each worker pauses than the others."""
+
     def __init__(self) -> None:
         self._recent: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._own = 0.0
@@ -30,19 +36,27 @@ class Pauses:
         self._named: set[int] = set()
 
     def note_step(self, seconds: float, follows_common_step: bool) -> None:
+        """Record a step's duration.
+
+        After a common step, its excess over the median of recent steps counts as a pause.
+        """
         if not follows_common_step:
             self._recent.append(seconds)
         elif self._recent:
             self._own += max(seconds - median(self._recent), 0.0)
 
     def take_own(self) -> float:
-        """Return this worker's pauses since the last call."""
+        """Return the seconds of this worker's pauses since the last call, and reset them."""
         own = self._own
         self._own = 0.0
         return own
 
     def after_round(self, pauses: Mapping[int, float], job_seconds: float) -> Holdup | None:
-        """Take those of the workers that have trained in a round. Return a worker to name, once for each."""
+        """Add up each worker's excess over the round's shortest pause, and return a worker to warn about, or None.
+
+        A worker is returned only once, when its total reaches both `LEAST_SECONDS` and `LEAST_SHARE` of `job_seconds`.
+        `pauses` has the seconds by rank, for the workers that have trained in the round.
+        """
         shortest = min(pauses.values(), default=0.0)
         for rank, seconds in pauses.items():
             self._excess[rank] += seconds - shortest

@@ -1,4 +1,4 @@
-"""`JobChecks`: sends each worker's facts with the rounds, and words what the checks find. Pure."""
+"""`JobChecks`: sends each worker's measurements with the rounds, and turns the checks' findings into warnings."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from kvstore.values.magnitude import Magnitude
 from kvstore.values.tally import Tally
 
 MARKED_EXCESS = 0.1
-"""As a share of the job, beyond `EXCESS_STEPS`."""
+"""The fraction of the requested samples that a job may train in excess, beyond `EXCESS_STEPS`, without a warning."""
 EXCESS_STEPS = 2
-"""All batches are full, and all workers stop at the same step."""
+"""The steps that a job may always train in excess, because all batches are full and all workers stop together."""
 _COUNTS = 5
 _NUMBERS = 3
-"""A row has `_COUNTS` integers, and then the bits of so many float32 numbers and of the settings."""
+"""A row has `_COUNTS` integers, and then the bits of `_NUMBERS` float32 numbers and of the optimizer settings."""
 
 
 class _Loss(SupportsFloat, Protocol):
@@ -33,7 +33,15 @@ class _Loss(SupportsFloat, Protocol):
 
 
 class _Facts(NamedTuple):
-    """One worker's, for one round. `step` is the count before its last step, at which it had the `settings`."""
+    """One worker's measurements for one round, which form its row in the table of `JobChecks`.
+
+    Attributes:
+        is_present: 1 in every row that was sent.
+        step: The step count before the worker's last step, in which it had the optimizer `settings`.
+        own_steps: The steps that the worker has trained since its previous round.
+        steps_with_loss: How many of those steps have contributed to `loss_sum`.
+        update_steps, update_norm: The steps and the norm of the worker's previous pseudo-gradient.
+    """
 
     is_present: int
     step: int
@@ -46,6 +54,7 @@ class _Facts(NamedTuple):
     settings: Sequence[float]
 
     def row(self) -> list[int]:
+        """Encode the measurements as integers: the counts, then the float32 bits of the rest, padded with NaN."""
         numbers = np.full(_NUMBERS + WIDTH, math.nan, np.float32)
         values = self.update_norm, self.loss_sum, self.pause_seconds, *self.settings
         with np.errstate(over="ignore"):
@@ -55,20 +64,27 @@ class _Facts(NamedTuple):
 
     @classmethod
     def of(cls, row: NDArray) -> _Facts:
+        """Decode a row of the table. This is the inverse of `row`."""
         numbers = row[_COUNTS:].astype(np.int32).view(np.float32).tolist()
         return cls._make([*row[:_COUNTS].tolist(), *numbers[:_NUMBERS], numbers[_NUMBERS:]])
 
 
 class JobChecks(Piggyback):
-    """The lowest rank of a round speaks for the job. A worker that is the cause of a warning gives it too."""
+    """A piggyback that shares the workers' losses, settings, pauses and update norms, and collects warnings about them.
+
+    The lowest rank of a round, the speaker, gives the warnings for the job. A worker that causes a warning gives it
+    too.
+    """
 
     def __init__(self, rank: int, workers: int) -> None:
         super().__init__("checks", (workers, _COUNTS + _NUMBERS + WIDTH))
         self._rank = rank
         self._speaker = 0
+
         self._settings = SettingsComparison()
         self._pauses = Pauses()
         self._sizes = UpdateSizes()
+
         self._update = Magnitude(0.0, 0, FACTOR)
         self._last_step: tuple[int, Sequence[float]] = 0, ()
         self._own_steps = self._steps_with_loss = 0
@@ -76,16 +92,23 @@ class JobChecks(Piggyback):
         self._has_new_loss = False
         self._losses: list[float] = []
         self._seconds = 0.0
+
         self._warnings: list[str] = []
         self._has_named_rise = self._has_judged_tally = False
 
     def add_loss(self, loss: _Loss) -> None:
-        """Add to the loss of the current step. It may be an array on a device, which only the round reads."""
+        """Add `loss` to the loss of the current step.
+
+        It may be a tensor on a device, which only the next round reads.
+        """
         self._loss_sum = self._loss_sum + loss
         self._has_new_loss = True
 
     def note_step(self, step: int, settings: Sequence[float]) -> None:
-        """This worker has taken a step from this count. `settings`: see `optimizer_settings`."""
+        """Record that this worker has trained a step from step count `step`, with these optimizer `settings`.
+
+        The module `optimizer_settings` describes their layout.
+        """
         self._last_step = step, settings[:WIDTH]
         self._settings.note_step(*self._last_step)
         self._own_steps += 1
@@ -93,6 +116,7 @@ class JobChecks(Piggyback):
         self._has_new_loss = False
 
     def note_duration(self, seconds: float, follows_common_step: bool, job_seconds: float) -> None:
+        """Record a step's duration for the detection of pauses, and the job's total time so far, both in seconds."""
         self._pauses.note_step(seconds, follows_common_step)
         self._seconds = job_seconds
 
@@ -101,6 +125,7 @@ class JobChecks(Piggyback):
         self._update = Magnitude(norm, steps, warning_factor(outlier_factor))
 
     def before_round(self) -> NDArray:
+        """Write the measurements since the last round into this worker's row, reset them, and return the table."""
         step, settings = self._last_step
         loss_sum = float(self._loss_sum)
         pause_seconds = self._pauses.take_own()
@@ -111,26 +136,36 @@ class JobChecks(Piggyback):
         return self.own
 
     def after_round(self) -> None:
+        """Run the checks on the table of a completed round, and record its mean loss. A repeated table is ignored."""
         if np.array_equal(self.table, self.result):
             return
+
         super().after_round()
         present = {rank: facts for rank, facts in enumerate(map(_Facts.of, self.result)) if facts.is_present}
         self._speaker = min(present, default=self._speaker)
+
         trained = {rank: facts for rank, facts in present.items() if facts.own_steps}
         self._compare_settings(trained)
         self._compare_pauses(trained)
         self._compare_updates(present)
+
         with_loss = [facts for facts in trained.values() if facts.steps_with_loss and math.isfinite(facts.loss_sum)]
         if with_loss:
             self._losses.append(sum(one.loss_sum for one in with_loss) / sum(one.steps_with_loss for one in with_loss))
 
     def after_reset(self) -> None:
+        """Discard the steps, losses and pauses that were measured since the last round."""
         self._pauses.take_own()
         self._start_counting()
 
     def after_finish(self, tally: Tally | None, samples_per_step: float) -> None:
+        """Queue warnings if the loss has ended well above its best, or the job has trained too little or too much.
+
+        Only the speaker warns, and it gives each warning once. `tally` is None without shared data.
+        """
         if self._rank != self._speaker:
             return
+
         if not self._has_named_rise and (rise := find_rise(self._losses)):
             self._has_named_rise = True
             cause = (
@@ -143,6 +178,7 @@ class JobChecks(Piggyback):
                 f"the training loss ends at {rise.last:.4g}, well above its best, {rise.best:.4g} after "
                 f"{100 * rise.share:.0f} % of this run. {cause}, in an empty checkpoint directory"
             )
+
         if tally is None or (tally.is_stopped and not tally.falls_short) or self._has_judged_tally:
             return
         self._has_judged_tally = True
@@ -158,15 +194,22 @@ class JobChecks(Piggyback):
             )
 
     def take_warnings(self) -> list[str]:
+        """Return the queued warnings, and clear the queue."""
         warnings = self._warnings
         self._warnings = []
         return warnings
 
     def _start_counting(self) -> None:
+        """Reset the step counts and the loss sum for the next round."""
         self._own_steps = self._steps_with_loss = 0
         self._loss_sum = 0.0
 
     def _compare_settings(self, trained: dict[int, _Facts]) -> None:
+        """Queue a warning for each optimizer setting that keeps differing between this worker and another.
+
+        The speaker compares itself with all other workers, and they compare themselves with the speaker. Settings of
+        earlier steps are then dropped.
+        """
         for rank, facts in trained.items():
             if rank == self._rank or self._speaker not in (rank, self._rank):
                 continue
@@ -176,10 +219,12 @@ class JobChecks(Piggyback):
                     f"and worker {self._rank} has {own:.4g}. Unless that is intended, give them the same settings, and "
                     "a schedule that depends only on the step"
                 )
+
         if trained:
             self._settings.forget_before(min(facts.step for facts in trained.values()))
 
     def _compare_updates(self, present: dict[int, _Facts]) -> None:
+        """Queue a warning for each worker whose updates keep being far larger, on that worker and on the speaker."""
         factor = self._update.factor
         updates = {rank: Magnitude(facts.update_norm, facts.update_steps, factor) for rank, facts in present.items()}
         for rank in self._sizes.compare(updates):
@@ -192,6 +237,7 @@ class JobChecks(Piggyback):
                 )
 
     def _compare_pauses(self, trained: dict[int, _Facts]) -> None:
+        """Queue a warning if one worker's pauses hold up the job, on that worker and on the speaker."""
         pauses = {rank: facts.pause_seconds for rank, facts in trained.items()}
         holdup = self._pauses.after_round(pauses, self._seconds)
         if holdup is not None and self._rank in (self._speaker, holdup.rank):

@@ -1,4 +1,4 @@
-"""Finds a worker whose pseudo-gradients are far larger than the others', although the servers merge them. Pure."""
+"""Detects a worker whose pseudo-gradients are far larger than the others', although the servers merge them."""
 
 from __future__ import annotations
 
@@ -8,29 +8,47 @@ from collections.abc import Mapping
 from kvstore.values.magnitude import Magnitude
 
 FACTOR = 10.0
-"""The norms of healthy workers differ by about half of this at most."""
+"""The smallest ratio of two workers' norms that causes a warning. Healthy workers reach about half of it at most."""
 STEADY_ROUNDS = 3
-"""A joiner's new optimizer or one unusual batch may cause a large update for a round or two."""
+"""The number of consecutive rounds with a large update that cause a warning.
+
+A joiner's new optimizer or one unusual batch may cause a large update for a round or two.
+"""
 
 
 def warning_factor(outlier_factor: float | None) -> float:
-    """Return the ratio that causes a warning. A script that expects unequal norms has raised `outlier_factor`."""
+    """Return the ratio of norms that causes a warning: a third of `outlier_factor`, but at least `FACTOR`.
+
+    A script that expects unequal norms has raised `outlier_factor`. None gives infinity, and so no warnings.
+    """
     return float("inf") if outlier_factor is None else max(FACTOR, outlier_factor / 3)
 
 
 class UpdateSizes:
+    """Counts the consecutive rounds in which each worker's pseudo-gradient was far larger than most others'.
+
+    Attributes:
+        named: The ranks that `compare` has reported.
+    """
+
     def __init__(self) -> None:
         self.named: list[int] = []
         self._rounds: Counter[int] = Counter()
 
     def compare(self, updates: Mapping[int, Magnitude]) -> list[int]:
-        """Return the ranks whose updates keep exceeding those of most other workers, each only once."""
+        """Record one round's update sizes, and return the ranks whose updates keep dwarfing most others.
+
+        A rank is returned after `STEADY_ROUNDS` consecutive rounds, and only once. Updates of no steps or norm 0 are
+        ignored.
+        """
         trained = {rank: update for rank, update in updates.items() if update.steps and update.norm}
         if len(trained) < 2:
             return []
+
         for rank, update in trained.items():
             is_larger = 2 * sum(map(update.dwarfs, trained.values())) > len(trained) - 1
             self._rounds[rank] = self._rounds[rank] + 1 if is_larger else 0
+
         found = [rank for rank in trained if self._rounds[rank] >= STEADY_ROUNDS and rank not in self.named]
         self.named += found
         return found

@@ -24,18 +24,39 @@ from kvstore.local_steps.outer.matrices import whole_rows
 from kvstore.optimizer.spec import Array
 
 BLOCK = 128
-"""A matrix whose shorter side is longer is cut into blocks, since the work per element grows with that side."""
+"""The maximum number of rows in a block.
+
+Larger matrices are cut, since the work per element grows with the shorter side.
+"""
 NOISE_FLOOR = 1e-5
 """Directions with a smaller share of the squared norm all get the same gain, so that rounding errors stay small."""
 MOST_FOR_TWO = 1.2
-"""In place of sqrt(2). The mean of two is still so noisy that a longer step loses at high learning rates."""
+"""The maximum gain for two workers, in place of sqrt(2).
+
+The mean of two is still so noisy that a longer step gives worse results at high learning rates.
+"""
 _RATIO_STEPS = 64
-"""A GPU and a CPU sum a norm in different orders. Rounding the ratio keeps that from changing the step's bits."""
+"""The ratio of norms is rounded to multiples of 1 / `_RATIO_STEPS`.
+
+A GPU and a CPU sum a norm in different orders, and the rounding keeps that from changing the bits of the step.
+"""
 
 
 @np.errstate(all="ignore")
 def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: float, norms: Collection[float]) -> None:
-    """Turn one chunk of the mean into the outer step, in place. `norms`: those of the workers' pushes, if known."""
+    """Turn one chunk of the mean pseudo-gradient into the outer step in place, by flattening and lengthening it.
+
+    The whole rows of a matrix get the `workers`-th root of their singular values. The chunk is then scaled up to the
+    workers' average norm, by at most about sqrt(`workers`). Nothing changes for one worker, or if the norm is zero or
+    not finite.
+
+    Args:
+        mean: The flat chunk.
+        shape: The shape of the whole key.
+        offset: The index of the chunk's first element in the key.
+        workers: The number of workers, in which stragglers count as fractions.
+        norms: The norms of the workers' pushes to this chunk. Empty if they are unknown.
+    """
     if workers <= 1:
         return
     # BLAS threads would compete with training, and their number could change the bits.
@@ -43,6 +64,7 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: floa
         norm = math.sqrt(mean @ mean)
         if not 0 < norm < math.inf:
             return
+
         direction = mean / norm
         matrix = whole_rows(direction, shape, offset)
         if matrix is not None:
@@ -59,16 +81,26 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: floa
 
 
 def _largest_gain(workers: float) -> float:
+    """Return the most by which the step may be longer than the mean: sqrt(`workers`) from three workers on.
+
+    Below three, the gain is interpolated linearly through 1 for one worker and `MOST_FOR_TWO` for two.
+    """
     if workers >= 3:
         return math.sqrt(workers)
     return float(np.interp(workers, (1, 2, 3), (1, MOST_FOR_TWO, math.sqrt(3))))
 
 
 def take_roots(matrix: Array, degree: float) -> None:
-    """Take that root of the singular values of a matrix of norm 1 at most, and keep its norm; in place."""
+    """Replace the singular values of `matrix` with their `degree`-th roots in place, and keep its Frobenius norm.
+
+    The norm must be at most 1. The shorter side is cut into blocks of up to `BLOCK`, which are transformed separately
+    and rescaled together.
+    """
     if matrix.shape[0] > matrix.shape[1]:
         matrix = matrix.T
     blocks = np.array_split(matrix, math.ceil(len(matrix) / BLOCK))
+
+    # Find each block's transform from the eigenvalues of its Gram matrix, and sum the squared norms before and after.
     transforms = []
     before = 0.0
     after = 0.0
@@ -78,10 +110,11 @@ def take_roots(matrix: Array, degree: float) -> None:
         squares = np.maximum(squares, 0)
         gains = (squares + NOISE_FLOOR) ** ((1 / degree - 1) / 2)
         transform = (vectors * gains) @ vectors.T
-        transform[gram.diagonal() == 0] = 0  # a row that no worker has changed must stay exactly as it is
+        transform[gram.diagonal() == 0] = 0  # A row that no worker has changed must stay exactly as it is.
         transforms.append(transform)
         before += float(squares.sum())
         after += float(squares @ gains**2)
+
     if not after:
         return
     for block, transform in zip(blocks, transforms, strict=True):
@@ -90,4 +123,5 @@ def take_roots(matrix: Array, degree: float) -> None:
 
 @cache
 def _thread_pools() -> ThreadpoolController:
+    """Return the process's cached controller of the BLAS thread pools."""
     return ThreadpoolController()

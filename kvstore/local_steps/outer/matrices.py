@@ -7,9 +7,14 @@ from kvstore.optimizer.spec import Array
 
 
 def whole_rows(chunk: Array, shape: tuple[int, ...], offset: int) -> Array | None:
-    """Return a view of the rows that lie wholly within a chunk, or None unless they are a matrix."""
+    """Return a 2-D view of the rows of a key that lie wholly within the flat `chunk`.
+
+    The key has this `shape`, and the chunk begins at its element `offset`. The result is None if the key is a vector,
+    or if the view would have fewer than two rows or columns.
+    """
     if sum(size > 1 for size in shape) < 2:
         return None
+
     columns = columns_of(shape)
     chunk = chunk[-offset % columns :]
     rows = chunk.size // columns

@@ -29,12 +29,15 @@ Merge: TypeAlias = Literal["scaled", "spectral", "mean"]
 
 
 class DilocoParams(MomentumParams, frozen=True, kw_only=True):
-    """The rate and momentum that the paper found best; `momentum` 0 keeps no state.
+    """The hyperparameters of the outer optimizer. The default rate and momentum are the DiLoCo paper's best.
 
-    With `momentum_warmup`, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
-    With `merge="spectral"`, the mean of a dense key goes through `flatten_spectra` first, and with "scaled" through
-    `scaled_merge`. None is "mean".
-    With `auto_scale`, the momentum of a round is that of `scaling_for`, if all of its workers have scaled their steps.
+    Attributes:
+        momentum: The Nesterov momentum. With 0 and no `auto_scale`, the optimizer keeps no state.
+        momentum_warmup: If set, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
+        merge: With "spectral", the mean of a dense key goes through `flatten_spectra` first, and with "scaled" through
+            `scaled_merge`. None is "mean".
+        auto_scale: Whether a round takes its momentum from `scaling_for`, if all of its workers have scaled their
+            steps.
     """
 
     learning_rate: Annotated[float, Meta(ge=0)] = 0.7
@@ -56,18 +59,21 @@ class Diloco(MomentumRule[DilocoParams]):
     mean = True
     pull_feedback = False
     _pushes: tuple[ChunkPushes, ...] = ()
-    """Empty in a store of one process."""
+    """The pushes of the round that `for_round` has bound. Empty in a single-process store."""
 
     @property
     def resumes_without_state(self) -> bool:
+        """Whether the rule may resume from a checkpoint that lacks its state, which is the case under `auto_scale`."""
         return bool(self.params.auto_scale)
 
     def for_round(self, pushes: Iterable[ChunkPushes]) -> Diloco:
+        """Return a shallow copy of this rule that knows the `pushes` of one round."""
         rule = copy.copy(self)
         rule._pushes = tuple(pushes)
         return rule
 
     def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
+        """Return the initial state for `n` elements. Under `auto_scale`, it always has a zero momentum buffer."""
         if self.params.auto_scale:
             return {"momentum": np.zeros(n, dtype)}
         return super().create_state(n, dtype)
@@ -75,29 +81,44 @@ class Diloco(MomentumRule[DilocoParams]):
     def update(
         self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State, step: int
     ) -> Array:
+        """Apply the configured merge to the mean `grad` in place, then take the outer step and return the new value."""
         if self.params.merge == "spectral":
             flatten_spectra(grad, shape, offset)
         elif self.params.merge == "scaled":
             for pushes in self._pushes:
                 mean = grad[pushes.span.start - offset : pushes.span.stop - offset]
                 machines = _machines_of(pushes)
-                if machines != pushes.workers:  # a straggler's few steps must not dilute those of the others
+
+                # A straggler's few steps must not dilute the steps of the other workers.
+                if machines != pushes.workers:
                     mean *= pushes.workers / machines
                 scaled_merge(mean, shape, pushes.span.start, machines, pushes.norms)
+
         return super().update(key, shape, offset, value, grad, state, step)
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Return `value` after one Nesterov step with weight decay, or a plain SGD step if there is no momentum.
+
+        `grad` is overwritten.
+        """
         number = value.dtype.type
         self.rescale(grad)
         if rates.wd:
             grad += value * number(rates.wd)
+
         if not (self.params.momentum or self.params.auto_scale):
             grad *= number(rates.lr)
             return value - grad
+
         kernels = kernels_for("outer", value) if isinstance(value, np.ndarray) else reference
         return kernels.nesterov(value, grad, state["momentum"], number(self._momentum(rates.step)), number(rates.lr))
 
     def _momentum(self, step: int) -> float:
+        """Return the momentum of update number `step`.
+
+        Under `auto_scale` it comes from `scaling_for`, if all workers of the round have scaled their steps. Otherwise
+        it is the configured momentum, with its quadratic warm-up.
+        """
         if self.params.auto_scale and self._pushes:
             pushes = self._pushes[0]
             if pushes.work and all(work.is_scaled for work in pushes.work):
@@ -107,21 +128,26 @@ class Diloco(MomentumRule[DilocoParams]):
                 version = min(work.rule_version for work in pushes.work)
                 gain = min(work.gain for work in pushes.work)
                 return scaling_for(_machines_of(pushes), length, diversity, parts, version, gain).outer_momentum
+
         warmup = self.params.momentum_warmup
         share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)
         return self.params.momentum * share * share
 
 
 def _machines_of(pushes: ChunkPushes) -> float:
+    """Return the effective number of machines behind `pushes`, in which stragglers count by their share of steps.
+
+    If the pushes do not report their steps, this is the number of workers.
+    """
     if not pushes.work:
         return pushes.workers
     return count_machines([work.steps for work in pushes.work])
 
 
 MOMENTUM_MIN_STEPS = 30
-"""With fewer steps between rounds, the other merges have no momentum unless it is asked for."""
+"""The fewest steps per round at which the spectral merge and the mean get momentum by default."""
 DILOCO_MOMENTUM_MIN_STEPS = 50
-"""The same for DiLoCo's 0.9, which a given `outer_lr` implies."""
+"""The fewest steps per round at which a given `outer_lr` implies DiLoCo's momentum of 0.9."""
 DEFAULT = make_spec("diloco", learning_rate=1.0, momentum=0.0, merge="scaled")
 AUTO_SCALED_DEFAULT = make_spec(DEFAULT, auto_scale=True)
 
@@ -133,13 +159,15 @@ def outer_optimizer(
     compression_params: Mapping[str, Any] | str | None,
     merge: Merge | None = None,
 ) -> OptimizerSpec:
-    """Return the outer optimizer. If only one of `lr` and `momentum` is given, the other is DiLoCo's: 0.7 or 0.9.
+    """Return the specification of the outer optimizer for the user's settings, with defaults for those that are None.
 
-    Those rates are meant for the plain mean, so giving either makes it the default merge.
+    Without any setting, the result is `DEFAULT`, the scaled merge. If only one of `lr` and `momentum` is given, the
+    other is DiLoCo's: 0.7 or 0.9. Those values are meant for the plain mean, so giving either makes the mean the
+    default merge. Short rounds and codecs with error feedback get no momentum by default.
 
     Raises:
-        ParameterError: momentum or a merge other than the mean is combined with a codec that carries
-            part of a push over to later rounds.
+        ParameterError: Momentum or a merge other than the mean is combined with a codec that carries part of a push
+            over to later rounds.
     """
     if (codec := _codec_with_error_feedback(compression_params)) and momentum:
         allowed = (
@@ -153,14 +181,18 @@ def outer_optimizer(
             f"of each update, and the parts no longer add up to the update after the {merge} merge"
         )
         raise wrong_parameter("LocalSteps", "compression_params", codec, allowed)
+
     if merge == "scaled":
         return make_spec(DEFAULT, learning_rate=1.0 if lr is None else lr, momentum=momentum or 0.0)
-    steps = 1 if sync_every == "auto" else sync_every  # automatic rounds may be very short
+
+    # Automatic rounds may be very short.
+    steps = 1 if sync_every == "auto" else sync_every
     if lr is None and momentum is None and not codec:
         if merge is None:
             return DEFAULT
         if steps >= MOMENTUM_MIN_STEPS:
             return make_spec(DEFAULT, momentum=0.5, momentum_warmup=16, merge=merge)
+
     if momentum is None:
         momentum = 0.0 if codec or steps < DILOCO_MOMENTUM_MIN_STEPS else 0.9
     if lr is None:
@@ -169,11 +201,18 @@ def outer_optimizer(
 
 
 def with_auto_scale(outer: OptimizerSpec, auto_scale: bool | None, is_on_by_default: bool) -> OptimizerSpec:
-    """Return a result of `outer_optimizer` under the argument `auto_scale`. Raises ParameterError."""
+    """Return `outer`, a result of `outer_optimizer`, with `auto_scale` enabled if it is requested or on by default.
+
+    The default applies only if `auto_scale` is None and `outer` is `DEFAULT`.
+
+    Raises:
+        ParameterError: `auto_scale` is requested, but `outer` has momentum or another merge than the scaled one.
+    """
     if auto_scale is None and is_on_by_default and outer is DEFAULT:
         return AUTO_SCALED_DEFAULT
     if not auto_scale:
         return outer
+
     if outer.params["momentum"]:
         allowed = "False with an outer momentum, which it sets itself. To use it, remove the outer_* settings"
         raise wrong_parameter("LocalSteps", "auto_scale", auto_scale, allowed)
@@ -184,15 +223,23 @@ def with_auto_scale(outer: OptimizerSpec, auto_scale: bool | None, is_on_by_defa
 
 
 def is_auto_scaled(spec: OptimizerSpec | None) -> bool:
+    """Return whether `spec` is an optimizer whose parameter `auto_scale` is set."""
     return spec is not None and bool(spec.params.get("auto_scale"))
 
 
 def is_default(spec: OptimizerSpec) -> bool:
-    """Return whether `outer_optimizer` chose this one without any outer setting, so a checkpoint's takes precedence."""
+    """Return whether `spec` is, by identity, a default that was chosen because the user gave no outer setting.
+
+    A checkpoint's optimizer takes precedence over such a default.
+    """
     return spec is DEFAULT or spec is AUTO_SCALED_DEFAULT
 
 
 def _codec_with_error_feedback(compression_params: Mapping[str, Any] | str | None) -> str | None:
+    """Return the name of the first configured codec that carries part of a push over to later rounds, or None.
+
+    Error feedback, accumulation and the codec's own momentum all do so.
+    """
     for params in () if compression_params is None else CompressionPolicy.parse(compression_params).all_params():
         codec = make_codec(params)
         if feedback_enabled(codec) or codec.accumulates or params.momentum > 0:

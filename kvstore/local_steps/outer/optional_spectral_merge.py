@@ -20,19 +20,22 @@ from kvstore.local_steps.outer.matrices import whole_rows
 from kvstore.optimizer.spec import Array
 
 SHORT_ROW = 512
-"""Blocks of rows up to this length hold little of their matrix, so its blocks of columns are flattened too. With longer
-rows, a chunk's columns are short, and that pass would cost several times the first."""
+"""The maximum row length at which a matrix's blocks of columns are flattened too.
+
+Blocks of such short rows hold little of their matrix. With longer rows, a chunk's columns are short, and the second
+pass would cost several times as much as the first.
+"""
 _LARGEST_FACTOR = 1.5
-"""The most by which a step is longer than the mean."""
+"""The maximum ratio of the step's norm to the mean's."""
 _SAFE = (1e-12, 1e12)
-"""Squared norms for which no float32 product overflows, and none that matters underflows."""
+"""The range of squared norms in which no float32 product overflows, and none that matters underflows."""
 
 
 def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
-    """Apply the merge in place to the flat elements of a key from `offset` on: one chunk, or the whole key.
+    """Apply the spectral merge in place to `grad`, the flat elements of a key of this `shape` from `offset` on.
 
-    A whole key is cut as the servers' chunks are by default, so that all stores compute the same bits. Vectors, and
-    rows that a chunk holds only in part, are unchanged.
+    `grad` is one chunk, or the whole key. A whole key is cut as the servers' chunks are by default, so that all stores
+    compute the same bits. Vectors, and rows that a chunk holds only in part, are unchanged.
     """
     length = chunk_length(math.prod(shape))
     for start in range(0, grad.size, length):
@@ -48,46 +51,52 @@ def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
 
 @np.errstate(all="ignore")
 def flatten_rows_and_columns(matrix: Array) -> None:
-    """Flatten the blocks of rows, and then those of columns; in place.
+    """Flatten the singular values of the blocks of rows of `matrix`, and then of its blocks of columns, in place.
 
-    The second pass turns the step further away from the mean. It is scaled to go as far along the mean as the first
-    pass does, since a shorter step slows fine-tuning down.
+    The second pass turns the step further away from the mean. So the result is scaled up, by at most `_LARGEST_FACTOR`,
+    to go as far along the mean as the first pass does, since a shorter step slows fine-tuning down.
     """
     mean = matrix.copy()
     flatten_spectrum(matrix)
     after_rows = _inner_product(mean, matrix)
     flatten_spectrum(matrix.T)
+
     factor = after_rows / _inner_product(mean, matrix)
     if 1 < factor < math.inf:
         matrix *= matrix.dtype.type(min(factor, _LARGEST_FACTOR))
-        np.nan_to_num(matrix, copy=False)  # an overflow becomes the largest float
+        np.nan_to_num(matrix, copy=False)  # An overflow becomes the largest float.
 
 
 def _inner_product(first: Array, second: Array) -> np.float64:
-    """NumPy's pairwise sum has the same order on every CPU."""
+    """Return the sum of the elementwise products in float64. NumPy's pairwise sum has the same order on every CPU."""
     return np.float64(np.multiply(first, second, dtype=np.float64).sum())
 
 
 @np.errstate(all="ignore")
 def flatten_spectrum(matrix: Array) -> None:
-    """Take the square roots of the singular values of each block of non-zero rows, and restore the norm; in place.
+    """Take the square roots of the singular values of each block of non-zero rows in place, and restore the norm.
 
-    A matrix of at most `BLOCK` columns is a single block. One with NaN or infinity is unchanged.
+    A matrix of at most `BLOCK` columns is a single block. A matrix with NaN or infinity is left unchanged.
     """
     if matrix.shape[1] <= BLOCK < len(matrix):
         matrix = matrix.T
+
+    # Scale a very large or very small matrix into the safe range by a power of two, and back afterwards.
     squares = np.einsum("ij,ij->i", matrix, matrix)
     if not _SAFE[0] < squares.sum() < _SAFE[1]:
         if 0 < (largest := np.abs(matrix).max()) < math.inf:
             exponent = math.frexp(largest)[1]
             np.ldexp(matrix, -exponent, out=matrix)
             flatten_spectrum(matrix)
-            np.nan_to_num(np.ldexp(matrix, exponent, out=matrix), copy=False)  # an overflow becomes the largest float
+            np.nan_to_num(np.ldexp(matrix, exponent, out=matrix), copy=False)  # An overflow becomes the largest float.
         return
+
     rows = np.flatnonzero(squares)
     if len(rows) < 2:
         return
-    live = rows if len(rows) < len(matrix) else slice(None)  # a slice needs no copy
+    live = rows if len(rows) < len(matrix) else slice(None)  # A slice needs no copy.
+
+    # Pad the non-zero rows with zeros, to `count` blocks of equal shape.
     count = math.ceil(len(rows) / BLOCK)
     columns = matrix.shape[1]
     height = 8 * math.ceil(len(rows) / count / 8)

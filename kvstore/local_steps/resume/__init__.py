@@ -1,4 +1,4 @@
-"""Where a resumed job, a joiner or a late worker continues.
+"""Finds the step and the weights from which a resumed job, a joiner or a late worker continues.
 
 | file | job |
 |---|---|

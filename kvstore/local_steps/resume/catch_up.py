@@ -21,28 +21,28 @@ log = logging.getLogger("kvstore")
 
 @dataclass(frozen=True)
 class Entry:
-    """Where a worker has entered the rounds."""
+    """The outcome of catching up: the step count at which a worker has entered the job's rounds."""
 
     steps: int
     is_final: bool
-    """Whether the other workers have called `finish` there."""
+    """Whether the other workers have called `finish` at that step."""
     keeps_step: bool
     """Whether the step that the worker has just taken is still valid, because it began at these global weights."""
 
 
 class CatchUp:
-    """One worker's standing with the servers.
+    """Tracks whether one worker is behind the job, announces its steps to the servers, and catches it up.
 
     Attributes:
-        is_behind: the worker has to call `enter` before its next round.
-        has_announced: the servers know the step from which this worker trains.
-        entered_at_finish: the worker has just caught up with others that have called `finish`.
+        is_behind: Whether the worker has to call `enter` before its next round.
+        has_announced: Whether the servers know the step from which this worker trains.
+        entered_at_finish: Whether the worker has just caught up with others that have called `finish`.
     """
 
     def __init__(self, kv: KVStore, fragments: Partition, round_deadline: float | None) -> None:
         self._kv = kv
         self._partition = weakref.ref(fragments)
-        """Weak, because a `Departure` keeps this object for longer than the global weights are needed."""
+        """A weak reference, because a `Departure` keeps this object for longer than the global weights are needed."""
         self.round_deadline = round_deadline
         self.is_behind = kv.participation.is_behind(())
         self.has_announced = False
@@ -55,25 +55,37 @@ class CatchUp:
         return partition
 
     def announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
-        """Announce that this worker is at `step`, and is about to push the fragments in `starting`."""
+        """Tell the servers that this worker is at `step`, and is about to push the fragments in `starting`.
+
+        `final` says that the worker is in `finish`.
+        """
         keys = pull_targets(self._fragments)
         pushed = pull_targets(starting)
         self._kv.participation.announce(keys, pushed, step, final, self.round_deadline)
         self.has_announced = True
 
     def after_round(self, ended: list[Fragment]) -> None:
-        """The servers' replies say whether the round has completed without this worker."""
+        """Set `is_behind` to whether the servers have completed the `ended` rounds without this worker."""
         self.is_behind = self._kv.participation.is_behind(pull_targets(ended))
 
     def notice_missed_finish(self, steps: int) -> None:
-        """Fall behind again if the others have finished, at a step that this joiner has passed."""
+        """Mark this joiner as behind if the servers say that the others have finished at or before `steps`."""
         finished_at = self._kv.participation.missed_finish(next(iter(pull_targets(self._fragments))))
         if finished_at is not None and finished_at <= steps:
             self.is_behind = True
             self.has_announced = False
 
     def enter(self, steps: int, rounds_adapt: bool) -> Entry:
-        """Pull the current global weights, and drop the pending rounds. `steps` is this worker's own count."""
+        """Pull the current global weights, drop the pending rounds, and return the step at which this worker continues.
+
+        The piggybacks receive the job's latest tables, and the worker logs that it has joined or was late. The caller
+        has to write the weights into the model.
+
+        Args:
+            steps: This worker's own step count.
+            rounds_adapt: Whether the round length is automatic. The worker then enters even if its link cannot keep up
+                with the current rounds.
+        """
         kv = self._kv
         fragments = self._fragments
         is_joiner = not self.has_announced
@@ -87,11 +99,13 @@ class CatchUp:
         position = kv.participation.catch_up(pull_targets(fragments), rounds_adapt)
         self.is_behind = False
         self.has_announced = True
+
         new_steps = steps
         if position is not None:
             record_round(kv, position.step)
             if is_joiner or position.step > steps:
                 new_steps = position.step
+
         for fragment in fragments:
             fragment.load_state({}, {})
             for piggyback in fragment.piggybacks:
@@ -103,6 +117,7 @@ class CatchUp:
         elif position is None or not position.final:
             kv.participation.first_step = new_steps
             inform("worker %d begins to train at step %d", kv.rank, new_steps)
+
         keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
         is_final = position is not None and position.final
         return Entry(new_steps, is_final, keeps_step and not is_final)

@@ -1,4 +1,4 @@
-"""The part of `LocalSteps` in periodic checkpoints. `kvstore.checkpoint.pending` says which step they hold.
+"""Connects the rounds of `LocalSteps` to periodic checkpoints. `kvstore.checkpoint.pending` says which step they hold.
 
 At that step, the servers have all progress of the first fragment. The other fragments were pushed earlier, so each
 worker saves its *unsent progress* on them: how far it has moved their weights since.
@@ -25,7 +25,11 @@ from kvstore.values.dtypes import NDArray, accumulator, rounded
 
 
 class PeriodicSteps:
-    """Turns the events of one worker's rounds into the calls of `store.checkpoints.steps`."""
+    """Drives the store's periodic checkpoints, `store.checkpoints.steps`, from one worker's steps and rounds.
+
+    A checkpoint is announced with a round of the first fragment. The worker's state is copied in the step in which a
+    round begins, and that copy is written once the round's result has arrived.
+    """
 
     def __init__(self, kv: KVStore, fragments: Partition, schedule: Schedule) -> None:
         self._kv = kv
@@ -36,10 +40,10 @@ class PeriodicSteps:
         self._checkpoints.take_over(partial(_arrived_weights, weakref.ref(fragments)))
         kv.participation.has_finished = False
         self._memory: dict[Key, ReusedMemory] = {}
-        """For the unsent progress."""
+        """The reusable buffers for the unsent progress, by key."""
 
     def before_step(self) -> None:
-        """Write the last copy as soon as it is complete."""
+        """Withdraw an earlier finish, and start writing the copied checkpoint if its round's result has arrived."""
         if self._kv.participation.has_finished:
             self._kv.participation.has_finished = False
             self._checkpoints.note_finished(False)
@@ -47,36 +51,47 @@ class PeriodicSteps:
             self._checkpoints.write()
 
     def after_step(self) -> None:
+        """Mark the copied checkpoint as having its result, if the first fragment's round has delivered its tables."""
         if self._checkpoints.has_copy and not self._fragments.first.awaits_tables:
             self._checkpoints.has_result()
 
     def after_finish(self) -> None:
+        """Mark the training as finished, for the scheduler and for the checkpoints."""
         self._kv.participation.has_finished = True
         self._checkpoints.note_finished(True)
 
     def complete(self) -> None:
-        """Complete the last copy and write it. Call it before a push, which changes the servers' state.
+        """Wait for the round that the copied checkpoint depends on, and start writing the checkpoint.
 
-        This waits if `delay` is at least the distance between two fragments. All workers do so, also in rounds
+        Call this before a push, which changes the servers' state. The copy is discarded if that round has failed or has
+        completed without this worker. If the worker was left out as faulty, only its own state is discarded.
+
+        The call blocks if `delay` is at least the distance between two fragments. All workers wait, also in rounds
         without a checkpoint, so that their piggybacks act in the same step.
         """
         first = self._fragments.first
         if not self._checkpoints.enabled:
             return
+
         try:
             if first.awaits_tables:
                 first.read_tables_early()
                 if first.awaits_tables or self._kv.participation.is_behind(pull_targets([first])):
-                    self._checkpoints.discard()  # the round has failed, or the job has gone on without this worker
+                    # The round has failed, or the job has continued without this worker.
+                    self._checkpoints.discard()
                 elif first.left_out:
                     self._checkpoints.discard(own_only=True)
         except BaseException:
             self._checkpoints.discard()
             raise
+
         self._checkpoints.write()
 
     def announce(self, steps: int) -> None:
-        """Call it before the first fragment's round of this step begins."""
+        """Announce a checkpoint to all workers if one is due: for this round or, with a delay, for the next round.
+
+        Call this before the first fragment's round begins at step count `steps`.
+        """
         if self._checkpoints.enabled:
             keys = pull_targets([self._fragments.first]) or self._fragments.global_weights()
             # An announcement arrives with a round's result. With a delay, that is too late for the step of that round.
@@ -86,11 +101,17 @@ class PeriodicSteps:
                 self._checkpoints.announce(keys, self._schedule.grid.last_start(steps), rounds_ahead=0)
 
     def copy(self, steps: int, weights: Mapping[Key, Any]) -> None:
-        """Call it at the end of the step in which the first fragment's round began."""
+        """Have the store copy this worker's state for a checkpoint, together with the unsent progress in `weights`.
+
+        Call this at the end of the step in which the first fragment's round began.
+        """
         self._checkpoints.copy(self._fragments.first.last_start(steps), lambda: self._unsent_progress(weights))
 
     def resumed_weights(self, may_differ: bool) -> dict[Key, NDArray]:
-        """Return the initial weights: the global ones, plus a resumed worker's unsent progress if `may_differ`."""
+        """Return the initial weights: the global weights in this worker's dtypes, plus saved progress if `may_differ`.
+
+        The unsent progress is removed from the checkpoint's unclaimed state in either case.
+        """
         own = self._fragments.templates
         weights = {key: rounded(array, own[key].dtype) for key, array in self._fragments.global_weights().items()}
         unclaimed = self._kv.checkpoints.registry.unclaimed
@@ -98,9 +119,14 @@ class PeriodicSteps:
         return with_unsent_progress(weights, saved) if may_differ else weights
 
     def _unsent_progress(self, weights: Mapping[Key, Any]) -> dict[str, NDArray]:
+        """Return `weights` minus the last pushed weights, for all fragments but the first, by checkpoint entry name.
+
+        The differences have the accumulator dtype, and are written into reused buffers.
+        """
         others = [fragment for fragment in self._fragments if fragment is not self._fragments.first]
         pushed = dict(read({key: one.pushed_weights(key) for one in others for key in one.global_weights}))
         self._memory = {key: self._memory.get(key) or ReusedMemory() for key in pushed}
+
         progress = {}
         for key, current in read({key: weights[key] for key in pushed}):
             dtype = accumulator(current.dtype)
@@ -110,7 +136,10 @@ class PeriodicSteps:
 
 
 def with_unsent_progress(weights: Mapping[Key, NDArray], saved: Mapping[str, NDArray]) -> dict[Key, NDArray]:
-    """Return the global weights of a checkpoint plus the unsent progress in a worker's registered state, `saved`."""
+    """Return a checkpoint's global `weights` plus the unsent progress in a worker's registered state, `saved`.
+
+    A key without saved progress of the same shape keeps its global weights.
+    """
     result = dict(weights)
     for key, value in weights.items():
         progress = saved.get(_name(key))
@@ -120,7 +149,10 @@ def with_unsent_progress(weights: Mapping[Key, NDArray], saved: Mapping[str, NDA
 
 
 def _arrived_weights(reference: weakref.ref[Partition]) -> dict[Key, NDArray]:
-    """The other fragments were pushed before the first, whose result has arrived. So this hardly waits."""
+    """Wait for all rounds in flight, and return the global weights, or {} if a round failed or the partition is freed.
+
+    The other fragments were pushed before the first, whose result has arrived. So the wait is short.
+    """
     fragments = reference()
     if fragments is None or any(fragment.join() for fragment in fragments):
         return {}
@@ -128,4 +160,5 @@ def _arrived_weights(reference: weakref.ref[Partition]) -> dict[Key, NDArray]:
 
 
 def _name(key: Key) -> str:
+    """Return the name of the checkpoint entry that holds the unsent progress of `key`."""
     return f"{UNSENT_PROGRESS}{key!r}"

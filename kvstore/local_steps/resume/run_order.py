@@ -1,4 +1,4 @@
-"""Which training run of a script a `LocalSteps` belongs to, as in cross-validation or a sweep.
+"""Determines which of a script's training runs a `LocalSteps` belongs to, as in cross-validation or a sweep.
 
 A process that resumes or joins a job starts its script from the top, while the checkpoint or the job may be at a later
 run. So the runs of a store are numbered, and checkpoints record the number. A process continues a later run only if
@@ -24,7 +24,7 @@ from kvstore.store import KVStore
 log = logging.getLogger("kvstore")
 
 _TOPIC = SETTINGS_TOPIC + "the training run"
-"""The scheduler repeats the last agreed value of such a topic to a joiner."""
+"""The topic under which the run is announced. The scheduler repeats a settings topic's last value to a joiner."""
 _FOR_JOINERS = (
     "Launch each run as a job of its own, or start all machines together, as with `gradkv launch -n 2 "
     "--remote-workers 1`"
@@ -32,7 +32,10 @@ _FOR_JOINERS = (
 
 
 class RunRecord(msgspec.Struct, frozen=True):
-    """Identifies a run. It is also the format in checkpoints, as JSON; one without it belongs to a first run."""
+    """The identity of a training run: its number in the script, its name, and the names of the earlier runs.
+
+    Checkpoints store it as JSON. A checkpoint without it belongs to a first run.
+    """
 
     format: Literal[1] = 1
     number: int = 1
@@ -44,19 +47,29 @@ class RunRecord(msgspec.Struct, frozen=True):
 
     @property
     def has_unique_name(self) -> bool:
+        """Whether the run has a name that no earlier run had."""
         return bool(self.name) and self.name not in self.earlier_names
 
     def followed_by(self, name: str) -> RunRecord:
+        """Return the record of the next run, which has this `name`."""
         return RunRecord(1, self.number + 1, name, tuple(sorted({*self.earlier_names, self.name})))
 
     def is_continued_by(self, name: str) -> bool:
-        """Whether the first run of a new process is this one. Some tools put the time into a single run's name."""
+        """Return whether a new process whose first run is called `name` may continue this run.
+
+        A later run needs the same, unique name. A first run accepts any name, since some tools put the time into it.
+        """
         return self.number == 1 or (self.has_unique_name and name == self.name)
 
 
 @dataclass
 class CurrentRun:
-    """`has_trained`: it has taken a step or has finished. Until then, a new `LocalSteps` belongs to the same run."""
+    """The training run that a store is currently used for.
+
+    Attributes:
+        has_trained: Whether the run has taken a step or has finished. Until then, a new `LocalSteps` belongs to the
+            same run.
+    """
 
     record: RunRecord
     has_trained: bool = False
@@ -66,17 +79,25 @@ _CURRENT: WeakKeyDictionary[KVStore, CurrentRun] = WeakKeyDictionary()
 
 
 def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
-    """Return the run of a new `LocalSteps`. All workers call it, before anything is read from a checkpoint.
+    """Return the training run that a new `LocalSteps` called `name` belongs to, and record it for checkpoints.
+
+    That is the store's current run if no worker has trained in it, and otherwise the next run. The first `LocalSteps`
+    of a joiner or a resumed worker continues the run of the job or the checkpoint. All workers must call this before
+    anything is read from a checkpoint.
 
     Raises:
-        MismatchError: the checkpoint belongs to another run. ConfigError: a joiner cannot take part in this run.
+        MismatchError: The checkpoint belongs to another run.
+        ConfigError: A joiner cannot take part in this run.
     """
     name = name or ""
-    if kv.replaces and has_trained(kv):  # it takes no part in the collectives that begin a run
+
+    # A joiner takes no part in the collectives that begin a run.
+    if kv.replaces and has_trained(kv):
         raise ConfigError(
             f"worker {kv.rank} has joined the running job, so it cannot begin a second training run. The workers "
             f"that began the job continue without it. {_FOR_JOINERS}"
         )
+
     current = _CURRENT.get(kv)
     if current is not None:
         # Workers that run out of memory and start over may have taken different numbers of steps.
@@ -90,12 +111,14 @@ def begin_run(kv: KVStore, name: str | None) -> CurrentRun:
         record = _resumed_run(kv, name)
     else:
         record = RunRecord(name=name)
+
     kv.checkpoints.library_state.training_run = msgspec.json.encode(record).decode()
     _CURRENT[kv] = CurrentRun(record)
     return _CURRENT[kv]
 
 
 def has_trained(kv: KVStore) -> bool:
+    """Return whether the store's current run has taken a step or has finished."""
     return kv in _CURRENT and _CURRENT[kv].has_trained
 
 
@@ -107,6 +130,11 @@ def check_job_is_at(kv: KVStore, run: CurrentRun) -> None:
 
 
 def _resumed_run(kv: KVStore, name: str) -> RunRecord:
+    """Return the record of the run that a resumed job continues. All workers must call this.
+
+    A checkpoint of a first run is continued under any name, with a warning if the name differs. A later run raises
+    `MismatchError`, unless at least one worker has its name or accepts mismatches.
+    """
     saved = _saved_run(kv)
     if saved.number == 1:
         if kv.rank == 0 and saved.name and name != saved.name:
@@ -127,6 +155,7 @@ def _resumed_run(kv: KVStore, name: str) -> RunRecord:
 
 
 def _joined_run(kv: KVStore, name: str) -> RunRecord:
+    """Return the record of the job's run, or raise `ConfigError` if a joiner with this `name` cannot join it."""
     job = _run_of_job(kv)
     if not (job.is_continued_by(name) or accepts_mismatch()):
         raise _joined_too_late(kv, job)
@@ -134,6 +163,7 @@ def _joined_run(kv: KVStore, name: str) -> RunRecord:
 
 
 def _joined_too_late(kv: KVStore, job: RunRecord) -> ConfigError:
+    """Return the error that the job is at a later training run than this joiner."""
     return ConfigError(
         f"the job is at a later training run of the script ({job}) than worker {kv.rank}, which has started the script "
         f"from its beginning. {_FOR_JOINERS}"
@@ -141,7 +171,10 @@ def _joined_too_late(kv: KVStore, job: RunRecord) -> ConfigError:
 
 
 def _announce(kv: KVStore, own: RunRecord) -> RunRecord:
-    """Return the first worker's record, and leave it with the scheduler. A first run saves these round trips."""
+    """Agree on the first worker's record, leave it with the scheduler for joiners, and return it.
+
+    All workers must call this. A first run is not announced, which saves these round trips.
+    """
     records = kv.group.all_gather(own, "the next training run", RunRecord)
     record: RunRecord = records[records.root]
     kv.group.all_gather(record, _TOPIC, RunRecord)
@@ -149,13 +182,20 @@ def _announce(kv: KVStore, own: RunRecord) -> RunRecord:
 
 
 def _run_of_job(kv: KVStore) -> RunRecord:
-    """In a joiner. A scheduler that was replaced has no record, but the servers have their last checkpoint's."""
+    """Return the record of the run that the job is at, by asking the scheduler. Only a joiner calls this.
+
+    A scheduler that was replaced has no record. The record of the servers' last checkpoint is then used.
+    """
     records = kv.group.all_gather(None, _TOPIC, RunRecord)
     record: RunRecord = records[records.root] if records else _saved_run(kv)
     return record
 
 
 def _saved_run(kv: KVStore) -> RunRecord:
+    """Return the run recorded in the store's checkpoint state, or a first run if there is none.
+
+    An unreadable record raises `CheckpointError`.
+    """
     try:
         return msgspec.json.decode(kv.checkpoints.library_state.training_run or "{}", type=RunRecord)
     except msgspec.DecodeError as error:
@@ -163,6 +203,7 @@ def _saved_run(kv: KVStore) -> RunRecord:
 
 
 def _forget_earlier_run(kv: KVStore) -> None:
+    """Clear the previous run's checkpoint state, with its data ledger and schedulers, and record step 0."""
     kv.checkpoints.forget_earlier_run()
     del kv.checkpoints.library_state.ledger, kv.checkpoints.library_state.schedulers
     record_round(kv, 0)

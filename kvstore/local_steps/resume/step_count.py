@@ -11,16 +11,17 @@ def record_round(kv: KVStore, steps: int) -> None:
 
 
 def recorded_step(kv: KVStore) -> int:
-    """Return the step of the last recorded round. In a worker that has just joined, that of the last checkpoint."""
+    """Return the step count of the last recorded round. A worker that has just joined gets the last checkpoint's."""
     return _recorded(kv)[1]
 
 
 def _recorded(kv: KVStore) -> tuple[int, int]:
+    """Return the round number and the step count that `record_round` stored last, or (0, 0)."""
     rounds, steps = (kv.checkpoints.library_state.last_round or "0 0").split()
     return int(rounds), int(steps)
 
 
 def steps_after(kv: KVStore, rounds: int, sync_every: int) -> int:
-    """Return the step count after `rounds` rounds. Those since the last recorded one count `sync_every` steps each."""
+    """Return the step count after `rounds` rounds. Each round since the last recorded one counts `sync_every` steps."""
     recorded, steps = _recorded(kv)
     return steps if rounds == recorded else (steps // sync_every + rounds - recorded) * sync_every

@@ -1,13 +1,13 @@
-"""One worker's rounds: what it sends, and how it applies the result.
+"""One worker's rounds: how it forms and sends pseudo-gradients, and how it applies the results.
 
 | file | job |
 |---|---|
 | `partition`, `assignment` | divide the model into fragments |
-| `bits` | when the default codec takes more bits |
-| `fragment`, `round` | the life cycle of a round, and what is kept while it is in flight |
-| `facts` | the small table in which a binding tells the other workers what it has done |
-| `pseudo_gradient` | the change of the weights that a round sends |
+| `bits` | decides when the default codec uses more bits |
+| `fragment`, `round` | the life cycle of a round, and its state while it is in flight |
+| `facts` | the small table in which a binding reports its saves, edits and requests to the other workers |
+| `pseudo_gradient` | computes the change of the weights that a round sends |
 | `device` | rounds on a GPU; the only file of local steps that imports PyTorch |
-| `precision` | workers whose dtype is not the job's |
+| `precision` | conversions for workers whose dtype is not the job's |
 | `external_updates` | warnings about weights that were loaded, not trained |
 """

@@ -1,7 +1,8 @@
-"""Which fragment an array belongs to, when the job splits the model by itself. Pure.
+"""Assigns arrays to fragments when the job splits the model automatically.
 
-That is a hash of the array's name, so arrays keep their fragments when others are added, and a joiner agrees. The
-largest fragment sets the rounds' length, so the job chooses a seed for which the fragments are even.
+The fragment is a hash of the array's name, so arrays keep their fragments when others are added, and a joiner gets the
+same result. The largest fragment determines the round length, so the job chooses a seed for which the fragments are
+even.
 """
 
 from __future__ import annotations
@@ -13,33 +14,49 @@ from typing import NamedTuple
 from kvstore.shared_types import Key
 
 _TOLERANCE = 1.02
+"""The search for a seed may stop once the largest fragment is within this factor of its lower bound."""
 _MOST_SEEDS = 1000
+"""The maximum number of seeds that `even_split` tries."""
 
 
 class Split(NamedTuple):
-    """`largest_share`: the largest fragment's share of the parameters. One large array can make it nearly 1."""
+    """An assignment of the arrays to fragments.
+
+    Attributes:
+        seed: The seed of `fragment_of`.
+        largest_share: The largest fragment's share of the parameters. One large array can make it nearly 1.
+    """
 
     seed: int = 0
     largest_share: float = 0.0
 
 
 def fragment_of(key: Key, count: int, seed: int) -> int:
+    """Return the index, below `count`, of the fragment of `key`: a CRC-32 of its name with this `seed`."""
     return zlib.crc32(repr(key).encode(), seed) % count
 
 
 def even_split(sizes: Mapping[Key, int], count: int) -> Split:
-    """Return a split whose largest fragment is about as small as it can be."""
+    """Search for a seed that makes the largest of `count` fragments about as small as possible, and return its split.
+
+    `sizes` has the number of elements of each array. Among equally good seeds, the search prefers a first fragment that
+    is small, but has at least half of the average size.
+    """
     total = max(sum(sizes.values()), 1)
     bound = max([total / count, *sizes.values()])
+
     candidates = []
     for seed in range(_MOST_SEEDS):
         totals = [0] * count
         for key, size in sizes.items():
             totals[fragment_of(key, count, seed)] += size
-        # The first fragment also carries the tables, so it should be small. But the diversity is measured on it.
+
+        # The first fragment also carries the piggybacks, so it should be small. But the gradient diversity is measured
+        # on it, so it must not be too small.
         is_representative = 2 * count * totals[0] >= total
         candidates.append((max(totals), totals[0] if is_representative else 2 * total - totals[0], seed))
         if is_representative and totals[0] == min(totals) and max(totals) <= _TOLERANCE * bound:
             break
+
     largest, _, seed = min(candidates)
     return Split(seed, largest / total)

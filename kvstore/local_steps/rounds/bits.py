@@ -1,6 +1,6 @@
-"""The default codec takes more bits in a run with few rounds, where later training cannot correct its noise. Pure.
+"""Gives the default codec more bits in a run with few rounds, where later training cannot correct its noise.
 
-The rule uses no measured time, so a job with fixed rounds still repeats bit for bit.
+The rule uses no measured time, so a job with fixed rounds is still reproducible bit for bit.
 """
 
 from __future__ import annotations
@@ -9,22 +9,28 @@ from kvstore.compression.policy import AUTO
 from kvstore.local_steps.timing.auto_length_rule import assumed_transfer
 
 MORE_BITS = 4
-"""They have a fourteenth of the squared error of two bits."""
+"""The bits per element in a run with few rounds. They have a fourteenth of the squared error of two bits."""
 ENOUGH_ROUNDS = 32
+"""The number of rounds from which a run keeps the codec's own bits."""
 AFFORDABLE_SECONDS_PER_STEP = 0.02
-"""What the additional bytes may take on the assumed link: about a tenth of a short step on a GPU."""
+"""The time per step that the additional bytes may take on the assumed link: about a tenth of a short GPU step."""
 
 
 class DefaultCodec(dict[str, object]):
-    """A copy of the default `compression_params` that can be pickled, and differs from a user's equal choice."""
+    """A picklable copy of the default `compression_params`, whose type distinguishes it from a user's equal choice."""
 
 
 def is_default_codec(params: object) -> bool:
+    """Return whether `params` is the default `AUTO` object or a `DefaultCodec`, and not a value that the user gave."""
     return params is AUTO or isinstance(params, DefaultCodec)
 
 
 def bits_for(length: int, last_step: int | None, parameters: int, workers: int) -> int | None:
-    """Return the bits of a round of this length, in both directions. None keeps the codec's."""
+    """Return `MORE_BITS` for a round of `length` steps if the run has few rounds and can afford them, or else None.
+
+    The bits apply to both pushes and pulls, and None keeps the codec's own. A single worker, or a run whose `last_step`
+    is unknown, gets None.
+    """
     has_few_rounds = last_step is not None and last_step < ENOUGH_ROUNDS * length
     is_affordable = assumed_transfer(parameters, workers) <= AFFORDABLE_SECONDS_PER_STEP * length
     return MORE_BITS if workers > 1 and has_few_rounds and is_affordable else None

@@ -1,11 +1,11 @@
-"""Rounds of weights that are on a GPU: only encoded bytes are copied between the device and the host.
+"""Runs the rounds of weights that are on a GPU, so that only encoded bytes are copied between device and host.
 
 The global weights stay in host memory, where pulls, checkpoints and recovery use them. The device has a copy of them,
-which follows by decoding the same payloads. Whatever else changes the global weights causes an upload.
+which it updates by decoding the same payloads. Any other change of the global weights causes an upload.
 
 Before each use, the copy is compared with the host's by checksums. So a wrong copy reaches neither the model nor a
 pseudo-gradient, and nothing has to be repaired: the host repeats that part of the round, and runs all later ones. The
-same follows if the device runs out of memory. No residual is lost, as only a codec without error feedback runs here.
+same happens if the device runs out of memory. No residual is lost, as only a codec without error feedback runs here.
 """
 
 from __future__ import annotations
@@ -39,25 +39,33 @@ log = logging.getLogger("kvstore")
 T = TypeVar("T")
 
 SHARE_OF_FREE_MEMORY = 0.5
-"""The rest is left for scratch memory, and for batches that are larger than those so far."""
+"""The fraction of a GPU's free memory that rounds may use.
+
+The rest is left for scratch memory, and for batches that are larger than those so far.
+"""
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 _PINNED_BYTES = 1 << 20
-"""Smaller uploads do not block. Larger ones are rare, and PyTorch would keep their pinned memory."""
+"""The size of the largest upload that goes through pinned memory, and so does not block.
+
+Larger uploads are rare, and PyTorch would keep their pinned memory.
+"""
 _COLUMNS = 509
-"""The sums in a checksum. It is a prime, so that elements which land in another block or row change them."""
+"""The number of sums in a checksum. It is prime, so that elements which land in another block or row change them."""
 
 
 class _WrongCopyError(Exception):
-    pass
+    """The device's copy of the global weights differs from the host's."""
 
 
 class DeviceWeights:
-    """The device's copy of the global weights, and the arithmetic of a round on that device."""
+    """Keeps a copy of the global weights on the GPU, and does the arithmetic of a round there."""
 
     def __init__(self, kv: KVStore, has_delay: bool) -> None:
         self._kv = kv
         self._models = 3 if has_delay else 2
-        """The copy, the pseudo-gradient while it is encoded, and the snapshot."""
+        """The number of model-sized arrays that a round needs: the copy, the pseudo-gradient, and with a delay the
+        snapshot.
+        """
         self._copies: dict[Key, Tensor] = {}
         self._weight_bytes: Counter[torch.device] = Counter()
         self._has_room: dict[torch.device, bool] = {}
@@ -65,7 +73,11 @@ class DeviceWeights:
         self._has_failed = False
 
     def attempt(self, work: Callable[[], T]) -> T | None:
-        """Return the result of `work`; None after a fault of the device, from which on `select` selects nothing."""
+        """Return `work()`, or None if the device runs out of memory or its copy of the global weights is wrong.
+
+        Such a fault frees the copies and logs a warning. From then on `select` returns nothing, so rounds run on the
+        host. Other exceptions are raised.
+        """
         try:
             return work()
         except _WrongCopyError as error:
@@ -74,25 +86,41 @@ class DeviceWeights:
         except Exception as error:
             if not is_out_of_memory(error):
                 raise
-            fault, advice = "a round ran out of GPU memory", f"{setting('cpu_offload', True)} avoids this warning"
+            fault = "a round ran out of GPU memory"
+            advice = f"{setting('cpu_offload', True)} avoids this warning"
+
         self._has_failed = True
         self._copies = {}
         forget_plans()
-        torch.cuda.empty_cache()  # NCCL and cuBLAS cannot use what PyTorch's allocator keeps
+        torch.cuda.empty_cache()  # NCCL and cuBLAS cannot use the memory that PyTorch's allocator keeps.
+
         text = "%s, so worker %d continues its rounds on the host. They take longer, and the model is not affected. %s"
-        log.warning(text, fault, self._kv.rank, advice, extra={"device_problem": "fault"})  # for `gradkv doctor`
+
+        # `gradkv doctor` reads `device_problem`.
+        log.warning(text, fault, self._kv.rank, advice, extra={"device_problem": "fault"})
         return None
 
     def note_dtypes(self, global_weights: Mapping[Key, NDArray]) -> None:
-        """The copy and the pseudo-gradients have these arrays' dtypes, whatever the weights have; see `precision`."""
+        """Record the dtypes of `global_weights` as the job's.
+
+        The device's copy and the pseudo-gradients have these dtypes, even if the worker's weights do not; see
+        `precision`.
+        """
         self._job_dtypes = {key: getattr(torch, array.dtype.name) for key, array in global_weights.items()}
 
     def select(self, weights: Mapping[Key, Any]) -> dict[Key, Tensor]:
-        """Return those of all the model's weights whose rounds run on their device."""
+        """Return the detached tensors among `weights` whose rounds can run on their GPU, by key.
+
+        A tensor qualifies if its device and dtypes are supported and the device has enough free memory. After a fault,
+        none does. Pass the whole model, because the copies of all other keys are dropped.
+        """
         if self._has_failed:
             return {}
+
         dtypes = self._job_dtypes
         tensors = {key: one.detach() for key, one in weights.items() if _is_supported(one) and dtypes[key] in _DTYPES}
+
+        # Check the free memory again only if a device has more weights than before. A conversion needs both dtypes.
         weight_bytes: Counter[torch.device] = Counter()
         for key, tensor in tensors.items():
             weight_bytes[tensor.device] += tensor.numel() * sum(dtype.itemsize for dtype in {tensor.dtype, dtypes[key]})
@@ -101,6 +129,8 @@ class DeviceWeights:
                 self._weight_bytes[device] = size
                 self._has_room[device] = _has_room(device, self._models * size)
         selected = {key: tensor for key, tensor in tensors.items() if self._has_room[tensor.device]}
+
+        # Drop the copies that no longer match a selected tensor.
         self._copies = {
             key: copy
             for key, copy in self._copies.items()
@@ -109,12 +139,16 @@ class DeviceWeights:
         return selected
 
     def global_weights(self, on_host: Mapping[Key, NDArray], weights: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
-        """Return the global weights with the devices and dtypes of `weights`. No pull of them may be in flight."""
+        """Bring the device's copy of the global weights up to date, and return it in the dtypes of `weights`.
+
+        Each copy is updated from the pulled payloads if possible, and is otherwise uploaded from `on_host`. It is then
+        compared with `on_host`, and a difference raises `_WrongCopyError`. No pull of these keys may be in flight.
+        """
         updates: list[Update] = []
         current = {}
         for key, weight in weights.items():
             differences = self._kv.take_pulled_differences(key)
-            copy = self._copies.pop(key, None)  # after an error, it is uploaded again
+            copy = self._copies.pop(key, None)  # After an error, the copy is uploaded again.
             found = None if copy is None or differences is None else updates_of(copy, differences)
             if copy is None or found is None:
                 copy = _beside(weight, on_host[key])
@@ -122,6 +156,7 @@ class DeviceWeights:
                 updates += found
             current[key] = copy
         apply_updates(updates)
+
         with record_function("gradkv::check_device"):
             _compare(current, on_host)
         self._copies |= current
@@ -130,13 +165,17 @@ class DeviceWeights:
     def pseudo_gradients(
         self, origins: Mapping[Key, Any], sent: Mapping[Key, Tensor], chunk_elements: int
     ) -> dict[Key, DevicePseudoGradient]:
-        """Return `origins - sent`. This waits once for each device, to read the norms."""
+        """Return the pseudo-gradients `origins - sent`, computed on the devices of `sent`, with the norm of each chunk.
+
+        The results have the job's dtypes. This synchronizes with each device once, to read the norms.
+        """
         gradients = {}
         for device in {tensor.device for tensor in sent.values()}:
             keys = [key for key, tensor in sent.items() if tensor.device == device]
             starts = [_beside(sent[key], origins[key]).to(sent[key].dtype) for key in keys]
             differences = for_each("sub", starts, [sent[key] for key in keys])
             differences = [one.to(self._job_dtypes[key]) for key, one in zip(keys, differences, strict=True)]
+
             chunks = [one.reshape(-1).split(chunk_length(one.numel(), chunk_elements)) for one in differences]
             (norms,) = to_host([torch.stack(for_each("norm", list(chain(*chunks)), dtype=torch.float32))])
             remaining = iter(norms.tolist())
@@ -147,18 +186,22 @@ class DeviceWeights:
     def apply(
         self, weights: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray], sent: Mapping[Key, Any] | None
     ) -> bool:
-        """Set the weights to the global ones, plus their progress since `sent` if that is given.
+        """Set `weights` in place to the global weights, plus their progress since `sent` if that is given.
 
-        After a fault, return False and leave them unchanged. So all memory is allocated before the first is written.
+        Returns:
+            False after a fault of the device. The weights are then unchanged, because all memory is allocated before
+            the first weight is written.
         """
 
         def operands() -> tuple[list[Tensor], list[Tensor]]:
+            """Return the sent weights, if there are any, and the global weights, as two lists of device tensors."""
             starts = [] if sent is None else [_beside(weight, sent[key]) for key, weight in weights.items()]
             return starts, list(self.global_weights(on_host, weights).values())
 
         found = self.attempt(operands)
         if found is None:
             return False
+
         starts, results = found
         targets = list(weights.values())
         if sent is None:
@@ -170,12 +213,16 @@ class DeviceWeights:
 
 
 def _compare(copies: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray]) -> None:
-    """Raise `_WrongCopyError` unless the checksums agree. It takes one wait, and memory for one bucket."""
+    """Raise `_WrongCopyError` unless the checksums of the device's `copies` equal those of the arrays `on_host`.
+
+    This synchronizes with the device once, and needs scratch memory for one bucket.
+    """
     pieces = []
     for key, copy in copies.items():
         sides = (side.reshape(-1).split(BUCKET_BYTES // copy.itemsize) for side in (copy, torch_tensor(on_host[key])))
         pieces += [(pair, (copy.device, copy.dtype), pair[0].nbytes) for pair in zip(*sides, strict=True)]
     groups = list(buckets(pieces))
+
     found = [_checksum(pack([piece for piece, _ in group])) for group in groups]
     for group, sums in zip(groups, to_host(found), strict=True):
         own, right = zip(*group, strict=True)
@@ -185,8 +232,11 @@ def _compare(copies: Mapping[Key, Tensor], on_host: Mapping[Key, NDArray]) -> No
 
 
 def _checksum(flat: Tensor) -> Tensor:
-    """Sum the bits of a scratch tensor in columns. Integers wrap around, so the order of additions does not matter."""
-    flat.add_(0.0)  # turns -0.0 into 0.0, as `apply_updates` may have done
+    """Return `_COLUMNS` integer sums of the bits of `flat`, a scratch tensor that is modified.
+
+    Integers wrap around, so the order of the additions does not matter.
+    """
+    flat.add_(0.0)  # This turns -0.0 into 0.0, as `apply_updates` may have done.
     bits = flat.view(torch.int32 if flat.itemsize == 4 else torch.int16)
     rows, rest = divmod(len(bits), _COLUMNS)
     sums = bits[rest:].view(rows, _COLUMNS).sum(0, dtype=bits.dtype)
@@ -195,19 +245,27 @@ def _checksum(flat: Tensor) -> Tensor:
 
 
 def _is_supported(weight: Any) -> bool:
-    """Not MPS: it flushes subnormal numbers, so its copy would differ from the other workers' weights."""
+    """Return whether `weight` is a non-empty CUDA tensor of a supported dtype that can be encoded on its device.
+
+    MPS is excluded because it flushes subnormal numbers, so its copy would differ from the other workers' weights.
+    """
     return encodes_on_device(weight) and weight.is_cuda and weight.dtype in _DTYPES and weight.numel() > 0
 
 
 def _is_like(copy: Tensor, weight: Tensor | None) -> bool:
+    """Return whether `weight` is a tensor with the same device and shape as `copy`."""
     return weight is not None and (copy.device, copy.shape) == (weight.device, weight.shape)
 
 
 def _has_room(device: torch.device, needed: int) -> bool:
-    """Call it after training steps. PyTorch's allocator then holds their peak, which the driver counts as used."""
+    """Return whether `needed` bytes fit into `SHARE_OF_FREE_MEMORY` of the device's free memory, and warn if not.
+
+    Call this after training steps. PyTorch's allocator then holds their peak memory, which the driver counts as used.
+    """
     free, _ = torch.cuda.mem_get_info(device)
     if needed <= SHARE_OF_FREE_MEMORY * free:
         return True
+
     log.warning(
         "rounds on %s would take %.2f GB, more than half of its free %.2f GB, so they copy the weights to the host "
         "instead. %s does so without this warning",
@@ -221,7 +279,7 @@ def _has_room(device: torch.device, needed: int) -> bool:
 
 
 def _beside(weight: Tensor, value: Tensor | NDArray) -> Tensor:
-    """Return a value on the weight's device. One from the host is copied."""
+    """Return `value` as a tensor on the device of `weight`. Small host values are uploaded without blocking."""
     tensor = value if isinstance(value, Tensor) else torch_tensor(value)
     if tensor.is_cpu and tensor.nbytes <= _PINNED_BYTES:
         return tensor.pin_memory().to(weight.device, non_blocking=True)

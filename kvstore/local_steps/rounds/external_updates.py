@@ -19,7 +19,10 @@ from kvstore.wording import remedy
 log = logging.getLogger("kvstore")
 
 MIN_STEPS = 10
-"""With fewer steps in the first round, one of them may well account for all of its pseudo-gradient."""
+"""The fewest steps in the first round for which its first step is checked.
+
+With fewer steps, one of them may well account for the whole pseudo-gradient.
+"""
 MAX_GROWTH = 20
 """A pseudo-gradient that is this many times larger than all earlier ones is suspect."""
 
@@ -36,12 +39,22 @@ class UpdateDetector:
         self._warned = False
 
     def observe(self, norm: float, steps: int, length: int) -> None:
-        """Check the norm of a pseudo-gradient that is sent at step count `steps`, after a round of this length."""
+        """Record the norm of a pseudo-gradient, and warn once if it suggests that weights were loaded.
+
+        A norm is suspect if it is `MAX_GROWTH` times the largest earlier one, allowing for longer rounds. In the first
+        round, it is suspect if the first step accounts for nearly all of it.
+
+        Args:
+            norm: The norm of the pseudo-gradient.
+            steps: The step count at which it is sent.
+            length: The number of steps in its round.
+        """
         if self._largest_norm:
             suspect = norm > MAX_GROWTH * self._largest_norm * max(length / self._longest_round, 1)
         else:
             long_first_round = not self._rounds and min(steps, length) >= MIN_STEPS
             suspect = long_first_round and self.first_step_norm > 0.9 * norm
+
         if suspect and not self._warned:
             self._warned = True
             advice = remedy(
@@ -55,6 +68,7 @@ class UpdateDetector:
                 steps,
                 advice,
             )
+
         self._rounds += 1
         if steps >= length and np.isfinite(norm):
             self._largest_norm = max(self._largest_norm, norm)
@@ -64,7 +78,11 @@ class UpdateDetector:
 def override_tolerances(
     updates: Mapping[Key, NDArray], norms: Mapping[Key, float], global_weights: Mapping[Key, NDArray]
 ) -> dict[Key, float]:
-    """Return how far a round may move the weights from each external update, given the pseudo-gradients' norms."""
+    """Return, by key, how far a round's result may be from this worker's external update without a warning.
+
+    The tolerance is half the update's distance from the global weights, or four times the pseudo-gradient's norm if
+    that is more. Keys whose norm in `norms` is 0 are left out.
+    """
     tolerances = {}
     for key, value in updates.items():
         if norms[key] != 0:
@@ -76,7 +94,10 @@ def override_tolerances(
 def warn_if_overridden(
     updates: Mapping[Key, NDArray], tolerances: Mapping[Key, float], global_weights: Mapping[Key, NDArray]
 ) -> None:
-    """Warn if the new global weights are farther from this worker's external updates than training explains."""
+    """Warn if the new global weights are farther from this worker's external `updates` than `tolerances` allow.
+
+    That indicates that worker 0 has set different values, which take precedence.
+    """
     if keys := [key for key, limit in tolerances.items() if distance(global_weights[key], updates[key]) > limit]:
         log.warning(
             "this worker replaced the values of %d arrays, such as %r, but worker 0 has different values, which take "
@@ -87,5 +108,5 @@ def warn_if_overridden(
 
 
 def distance(first: NDArray, second: NDArray) -> float:
-    """Measure in the dtype of `second`, which is the worker's."""
+    """Return the Euclidean norm of `first - second`, after rounding `first` to the worker's dtype, that of `second`."""
     return LazyDifference(rounded(first, second.dtype), second).norm

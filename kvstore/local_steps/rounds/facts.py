@@ -1,4 +1,4 @@
-"""What a worker has done since its last round, which all workers should have done too. The rounds carry it."""
+"""`RoundFacts`: a piggyback in which each worker reports its saves, edits and requests to the others."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.values.dtypes import NDArray
 
 
 class Fact(IntEnum):
-    """The columns of the table. Each is 0 until the worker sets it."""
+    """The columns of the table of `RoundFacts`. Each is 0 until the worker sets it."""
 
     PRESENT = 0
     """1 in every row that is sent. The row of a vacant slot, or of a lost or late worker, is all zeros."""
@@ -32,13 +32,14 @@ class Fact(IntEnum):
     """1 if the worker's loop has ended, and it waits for the others to finish; see `LoopEngine`."""
     HAS_IDLE_TIME = 9
     IDLE_MICROSECONDS = 10
-    """Those of `TimeSplit.last_idle`."""
+    """The worker's `TimeSplit.last_idle` in microseconds, if `HAS_IDLE_TIME` is 1."""
     UNDIVIDED_BATCHES = 11
-    """The worker's accumulation, if its script could let the job divide it and has not said whether it wants that."""
+    """The worker's gradient accumulation, if the job could divide it and the script has not set `divide_accumulation`.
+    """
 
 
 class RoundFacts(Piggyback):
-    """A row of facts for each worker. No step waits for it, and it costs no round trip."""
+    """A piggyback with one row of `Fact` values for each worker. No step waits for it, and it costs no round trip."""
 
     def __init__(self, store: KVStore) -> None:
         super().__init__("facts", (store.num_workers, len(Fact)))
@@ -46,11 +47,14 @@ class RoundFacts(Piggyback):
         self.set(Fact.PRESENT, 1)
 
     def before_round(self) -> NDArray:
-        """A faulty worker's row counts too, since it may have a request for help."""
+        """Return the table to push, marked `Exempt` so that the servers count it even if this worker is faulty.
+
+        A faulty worker's row may hold a request for help.
+        """
         return self.own.view(Exempt)
 
     def set(self, fact: Fact, value: int) -> None:
-        """Send this value with every round from now on."""
+        """Send this value of `fact` with every round from now on."""
         self.own[self._rank, fact] = value
 
     def clear(self, fact: Fact) -> None:
@@ -59,16 +63,22 @@ class RoundFacts(Piggyback):
         self.result[:, fact] = 0
 
     def compare_idle_times(self, time: TimeSplit) -> None:
-        """Call it before each round. A worker that is alone has no straggler."""
+        """Put this worker's last idle time into its row, and set `time.least_idle` from the last round's rows.
+
+        Call this before each round. A worker that is alone has no straggler, so its `least_idle` is infinite.
+        """
         if time.last_idle is not None:
             self.set(Fact.HAS_IDLE_TIME, 1)
             self.set(Fact.IDLE_MICROSECONDS, round(1e6 * time.last_idle))
+
         measured = [int(row[Fact.IDLE_MICROSECONDS]) / 1e6 for row in self.result if row[Fact.HAS_IDLE_TIME]]
         if len(self.result) == 1 or len(self.received(Fact.PRESENT)) == 1:
             time.least_idle = math.inf
-        else:  # until it is measured, all counts as waiting, which is longest in the first, unbalanced rounds
+        else:
+            # Until two workers have measured it, all idle time counts as waiting for stragglers. That wait is longest
+            # in the first rounds, which are not balanced yet.
             time.least_idle = min(measured) if len(measured) > 1 else 0.0
 
     def received(self, fact: Fact) -> dict[int, int]:
-        """Return the values of the workers that took part in the last completed round, by rank."""
+        """Return the value of `fact` for each worker that took part in the last completed round, by rank."""
         return {rank: int(row[fact]) for rank, row in enumerate(self.result) if row[Fact.PRESENT]}

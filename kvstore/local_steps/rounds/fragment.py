@@ -52,7 +52,13 @@ T = TypeVar("T")
 
 
 class Fragment:
-    """The fragment with this `index` in the schedule. Its rounds also carry its `piggybacks`."""
+    """A group of arrays that synchronize together, with their global weights and their pending round.
+
+    Attributes:
+        index: The fragment's position in the schedule.
+        piggybacks: The tables that its rounds also carry.
+        pending: The round that was pushed and whose result has not been applied yet, if any.
+    """
 
     def __init__(
         self,
@@ -64,17 +70,18 @@ class Fragment:
         device: DeviceWeights | None,
     ) -> None:
         self.global_weights = global_weights
-        """Only pulls may write these arrays: they may be the store's own copy."""
+        """The global weights on the host. Only pulls may write these arrays, since they may be the store's own copy."""
         self.index = index
         self.piggybacks: list[Piggyback] = []
         self.local_steps = 0
         """The steps of this worker that its next pseudo-gradient contains. The caller counts them."""
         self.sent_norm = 0.0
         self.sent_steps = 0
-        """These two describe the last pseudo-gradient."""
+        """The number of steps in the last pseudo-gradient, whose norm is `sent_norm`."""
         self.pending: Round | None = None
         self.external_updates: dict[Key, NDArray] = {}
         """Values from `set_weights`, which the next round sends."""
+
         self._kv = kv
         self._schedule = schedule
         self._outlier_factor = outlier_factor
@@ -90,6 +97,7 @@ class Fragment:
         return self._schedule.last_start(self.index, steps)
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
+        """Record the norm of this fragment's change in the first step, to detect unreported loads of weights."""
         origins = dict(read({key: self.origin(key) for key in self.global_weights}))
         norms = (distance(origins[key], current) for key, current in read({key: weights[key] for key in origins}))
         self._detector.first_step_norm = math.hypot(*norms)
@@ -104,10 +112,20 @@ class Fragment:
         borrow: bool,
         bits: int | None,
     ) -> None:
-        """Push the pseudo-gradient, and start to pull the new global weights. Errors surface in `wait`.
+        """Push the pseudo-gradient and the piggybacks, and start to pull the new global weights, without waiting.
 
-        With `borrow`, the round refers to the memory of `weights`. If it is still pending when training continues, call
-        its `copy_borrowed` first. Otherwise it takes a snapshot, which the store encodes in the background.
+        The round becomes `pending`, and unsent external updates are sent first. Errors of the store are raised later,
+        by `wait`. After a fault of the GPU, the round falls back to the host.
+
+        Args:
+            weights: The current weights of the whole model.
+            steps: The step count.
+            frozen: The keys that are no longer trained.
+            stopwatch: Times the exchange.
+            borrow: Whether the round refers to the memory of `weights`. If such a round is still pending when training
+                continues, call its `copy_borrowed` first. Otherwise the round takes a snapshot, which the store encodes
+                in the background.
+            bits: The bits per element, or None to keep the codec's own.
         """
         on_device = self._on_device(weights, self.global_weights)
         on_host = dict(read({key: weights[key] for key in self.global_weights if key not in on_device}))
@@ -118,6 +136,10 @@ class Fragment:
         gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
 
         def subtract() -> bool:
+            """Take the snapshot if one is needed, fill `gradients`, and return True, which `attempt` passes on.
+
+            The first fragment's pseudo-gradients are also sampled for the gradient diversity.
+            """
             if round.borrowed and not borrow:
                 round.take_snapshot(self._spare)
             found = pseudo_gradients(round, origins, self.global_weights, self._device, on_device, chunk_elements)
@@ -128,18 +150,25 @@ class Fragment:
             return True
 
         def subtract_on_host() -> None:
+            """Move the round's weights to the host and compute all pseudo-gradients there, after a fault of the device."""
             gradients.clear()
             on_device.clear()
             round.move_to_host()
             subtract()
 
         def attempt(stage: Callable[[], T]) -> T | None:
+            """Run `stage` and return its result.
+
+            If the round uses a device, return None after a fault of that device.
+            """
             return self._device.attempt(stage) if self._device is not None and on_device else stage()
 
         if not attempt(subtract):
             subtract_on_host()
+
         norms = {key: gradient.norm for key, gradient in gradients.items()}
-        self.sent_norm, self.sent_steps = math.hypot(*norms.values()), self.local_steps
+        self.sent_norm = math.hypot(*norms.values())
+        self.sent_steps = self.local_steps
         self._detector.observe(self.sent_norm, steps, self._schedule.grid.length(steps - 1))
 
         round.contribution = self._contribution(round.sent, norms)
@@ -147,10 +176,11 @@ class Fragment:
         round.external_updates = self._take_external_updates(norms, frozen)
         self._make_pending(round)
 
-        tables = {one.key: one.before_round().copy() for one in self.piggybacks}  # their owners may change them
+        tables = {one.key: one.before_round().copy() for one in self.piggybacks}  # Their owners may change them.
         outs = list(pull_targets([self]).values())
 
         def push() -> Handle:
+            """Label the pseudo-gradients, start their `pushpull` with the piggybacks, and return its handle."""
             for gradient in gradients.values():
                 gradient.contribution = round.contribution
                 gradient.work = work
@@ -160,7 +190,10 @@ class Fragment:
         try:
             self._send_external_updates(round, norms)
             round.handle = attempt(push)
-            if round.handle is None:  # the store encodes all keys on the device before it sends or changes anything
+
+            # The device has failed. A retry is safe: the store encodes all keys on the device before it sends or
+            # changes anything.
+            if round.handle is None:
                 subtract_on_host()
                 round.handle = push()
             round.stopwatch.start(round.handle)
@@ -170,18 +203,26 @@ class Fragment:
             round.handle.fail(error)
 
     def wait(self) -> None:
-        """Wait for the global weights that result from the pending round."""
+        """Block until the pending round has delivered the new global weights, and give the piggybacks their tables.
+
+        A failure raises `KVStoreError`, and discards the unwritten periodic checkpoint. An aborted round is undone, so
+        that the next round sends its progress. After any other failure, the round stays pending and the next call pulls
+        again.
+        """
         round = self.pending
         assert round is not None
         handle = round.handle
         round.handle = None
-        if handle is None:  # an earlier wait failed, or the round is from a checkpoint
+
+        # There is no handle if an earlier wait failed, or if the round is from a checkpoint.
+        if handle is None:
             targets = pull_targets([self])
             handle = self._kv.pull_async(list(targets), out=list(targets.values()))
+
         try:
             handle.wait()
         except KVStoreError as error:
-            self._kv.checkpoints.steps.discard()  # a checkpoint that waits for its `write` counts on this round
+            self._kv.checkpoints.steps.discard()  # A checkpoint that waits for its `write` depends on this round.
             if is_aborted(error):
                 self._undo(round)
             if isinstance(error, NonFiniteError):
@@ -189,6 +230,7 @@ class Fragment:
             if is_aborted(error):
                 self._pull_applied_chunks()
             raise
+
         warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
         round.external_updates = {}
         round.tolerances = {}
@@ -201,15 +243,23 @@ class Fragment:
         return self.pending is not None and not self.pending.has_read_tables
 
     def read_tables_early(self) -> None:
-        """Wait for the round in flight, and give its result to the piggybacks only. An error is left to `wait`."""
+        """Wait for the round in flight, and give its result to the piggybacks only.
+
+        Errors are left for `wait` to raise.
+        """
         round = self.pending
         if round is not None and round.handle is not None and round.join() is None:
             self._read_tables(round)
 
     def _read_tables(self, round: Round) -> None:
+        """Call each piggyback's `after_round` once for `round`, and put its user state into the store's checkpoints.
+
+        Entries that have changed are also amended in the checkpoint copy that waits for this round.
+        """
         if round.has_read_tables:
             return
         round.has_read_tables = True
+
         checkpoints = self._kv.checkpoints
         before = dict(checkpoints.user_state)
         for piggyback in self.piggybacks:
@@ -220,41 +270,53 @@ class Fragment:
 
     @property
     def left_out(self) -> str | None:
-        """After `wait`: why the servers left this worker out of the pending round, or None."""
+        """The reason why the servers left this worker out of the pending round, or None. It is valid after `wait`."""
         assert self.pending is not None
         return self.pending.left_out
 
     def result(self, weights: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
-        """Yield the new global weights plus the worker's progress since its push. A newer external update wins.
+        """Yield each key with its new weights: the global weights plus the worker's progress since its push.
 
-        This may already write them to `weights`. Those on a device are only written.
+        Call this after `wait`. Keys with a newer external update are skipped. Host arrays in `weights` may already be
+        updated in place when they are yielded. Tensors whose round runs on a device are updated in place, and are not
+        yielded.
         """
         round = self.pending
         assert round is not None
         keys = [key for key in round.sent if key not in self.external_updates]
+
         on_device = self._on_device(weights, keys)
         sent = None if round.borrowed else round.sent
         if self._device is not None and on_device and not self._device.apply(on_device, self.global_weights, sent):
             on_device = {}
+
         others = {key: weights[key] for key in keys if key not in on_device}
-        if round.borrowed:  # training has not continued, so there is no progress
+        if round.borrowed:  # Training has not continued, so there is no progress.
             yield from ((key, self.global_weights[key]) for key in others)
             return
-        for key, view in read(others):  # their own memory where possible, which saves a copy
+
+        # Update the weights in their own memory where possible, which saves a copy.
+        for key, view in read(others):
             current = view.copy() if is_immutable(weights[key]) else view
             base = rounded(self.global_weights[key], current.dtype)
             kernels_for("outer", current).rebase(current, host_view(round.sent[key], key), base)
             yield key, current
 
     def end_round(self) -> None:
+        """Clear the pending round. If this is the only fragment, keep its snapshot's memory for the next round."""
         self._spare = {}
-        # Fragments take turns, so the allocator passes the memory on. Kept by each, it would add up to a whole model.
+
+        # Fragments take turns, so the allocator passes the memory on. If each kept its own, that would add up to a
+        # whole model.
         if self.pending is not None and self.pending.is_reusable and self._schedule.fragments == 1:
             self._spare = {key: array for key, array in self.pending.sent.items() if isinstance(array, np.ndarray)}
         self.pending = None
 
     def reset(self) -> dict[Key, NDArray]:
-        """Discard the worker's progress, and return the weights to continue from. No round may be in flight."""
+        """Discard the worker's progress, and return the global weights, with unsent external updates in their place.
+
+        No round may be in flight.
+        """
         self.pending = None
         self.local_steps = self.sent_steps = 0
         for piggyback in self.piggybacks:
@@ -262,13 +324,19 @@ class Fragment:
         return self.global_weights | self.external_updates
 
     def join(self) -> KVStoreError | None:
-        """Block until no round is in flight. Return its error, which `wait` still raises later."""
+        """Block until no round is in flight, and return the pending round's error or None.
+
+        `wait` still raises that error.
+        """
         if self.pending is None:
             return None
         return self.pending.join()
 
     def retain(self, keys: Container[Key]) -> None:
-        """Forget all other keys. No round may be in flight."""
+        """Drop everything that this fragment and its pending rounds hold for keys that are not in `keys`.
+
+        No round may be in flight.
+        """
         tables: list[dict[Key, Any]] = [self.global_weights, self.external_updates, self._spare]
         round = self.pending
         while round is not None:
@@ -279,15 +347,20 @@ class Fragment:
                 del table[key]
 
     def state(self, aborted: bool) -> tuple[dict[Key, NDArray], dict[Key, NDArray]]:
-        """Return the sent weights and the external updates as `wait` will leave them."""
+        """Return the pending round's sent weights on the host, and the unsent external updates, for a checkpoint.
+
+        Both are as `wait` will leave them. So if the round was `aborted`, its external updates count as unsent, and the
+        weights are those of its fallback. Without a round, the weights are an empty dict.
+        """
         round = self.pending
         updates = self.external_updates
         if round is not None and aborted:
             updates = round.external_updates | updates
             round = round.fallback
+
         if round is None:
             return {}, updates
-        round.is_reusable = False  # the caller may keep it
+        round.is_reusable = False  # The caller may keep the snapshot.
         return round.sent | dict(read(round.sent)), updates
 
     def piggyback_states(self, aborted: bool) -> dict[str, Any]:
@@ -297,7 +370,10 @@ class Fragment:
         return {name: state for name, state in states.items() if state is not None}
 
     def load_state(self, sent: Mapping[Key, Any], external_updates: Mapping[Key, Any]) -> None:
-        """Take this fragment's part of the results of `state`."""
+        """Replace the pending round and the external updates with this fragment's keys of the results of `state`.
+
+        No round is pending afterwards if `sent` has none of those keys.
+        """
         self.external_updates = self._select(external_updates)
         self.pending = None
         own_sent = self._select(sent)
@@ -305,34 +381,44 @@ class Fragment:
             self.pending = Round(own_sent)
 
     def _select(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
+        """Return host views of the entries of `arrays` whose keys belong to this fragment."""
         return {key: host_view(arrays[key], key) for key in self.global_weights if key in arrays}
 
     def _on_device(self, weights: Mapping[Key, Any], keys: Iterable[Key]) -> dict[Key, Any]:
-        """Return the weights of those keys whose rounds run on a device."""
+        """Return the tensors of `weights` that are among `keys` and whose rounds run on a GPU."""
         selected = {} if self._device is None else self._device.select(weights)
         return {key: selected[key] for key in keys if key in selected}
 
     def origin(self, key: Key) -> Any:
-        """Return the weights from which the next pseudo-gradient counts."""
+        """Return the weights of `key` from which the next pseudo-gradient is measured.
+
+        They are the unsent external update if there is one, and otherwise `pushed_weights`.
+        """
         if key in self.external_updates:
             return self.external_updates[key]
         return self.pushed_weights(key)
 
     def pushed_weights(self, key: Key) -> Any:
-        """Return the weights up to which the servers have this worker's progress."""
+        """Return the weights of `key` up to which the servers have this worker's progress.
+
+        They are the pending round's sent weights if there are any, and otherwise the global weights.
+        """
         if self.pending is not None and key in self.pending.sent:
             return self.pending.sent[key]
         return self.global_weights[key]
 
     def _contribution(self, sent: Mapping[Key, Any], norms: Mapping[Key, float]) -> Contribution | None:
-        """Return what the servers need to tell whether this worker is faulty; None if they do not check.
+        """Return the `Contribution` by which the servers judge whether this worker is faulty, or None.
 
-        Without that check, a contribution that is not finite aborts the round, since no other worker sends one.
+        One is needed only if the job checks for outliers, or if a norm is not finite and there are other workers. In
+        the second case it carries a `NonFiniteError`. Without the outlier check, such a contribution aborts the round,
+        since no other worker sends one.
         """
         non_finite = [key for key, norm in norms.items() if not math.isfinite(norm)]
         is_checked = self._outlier_factor is not None and self._kv.num_workers >= MIN_WORKERS
         if self._kv.num_workers == 1 or not (is_checked or non_finite):
             return None
+
         factor = self._outlier_factor or math.inf
         contribution = Contribution(Magnitude(self.sent_norm, self.sent_steps, factor))
         if non_finite:
@@ -343,10 +429,16 @@ class Fragment:
         return contribution
 
     def _take_external_updates(self, norms: Mapping[Key, float], frozen: Container[Key]) -> dict[Key, NDArray]:
-        """Return the values that replace the global weights in the round that begins."""
+        """Remove and return the unsent external updates, which replace the global weights in the round that begins.
+
+        If no round is pending, the result also has the current global weights of frozen keys whose progress has just
+        stopped. Setting those clears their outer momentum.
+        """
         updates = self.external_updates
         self.external_updates = {}
-        if self.pending is not None:  # the global weights are out of date, so they must not be written back
+
+        # With a pending round, the global weights are out of date, so they must not be written back.
+        if self.pending is not None:
             return updates
         # Setting a frozen key to its global weights clears its outer momentum, which would keep moving it.
         idle = {key for key, norm in norms.items() if norm == 0 and key in frozen}
@@ -355,9 +447,11 @@ class Fragment:
         return {key: self.global_weights[key].copy() for key in newly_idle} | updates
 
     def _make_pending(self, round: Round) -> None:
+        """Make `round` the pending round, keep the previous one as its fallback, and reset `local_steps`."""
         previous = self.pending
         if previous is not None:
-            # The new round's pull includes the result of this one. Only one fallback is kept, to bound the memory.
+            # The new round's pull includes the result of the previous round. Only one fallback is kept, to bound the
+            # memory.
             previous.handle = None
             previous.fallback = None
         round.fallback = previous
@@ -365,7 +459,10 @@ class Fragment:
         self.local_steps = 0
 
     def _send_external_updates(self, round: Round, norms: Mapping[Key, float]) -> None:
-        """The lowest live rank sets them on the servers. The others only check later that it had the same values."""
+        """Set the round's external updates on the servers and clear their momentum, if this is the lowest live rank.
+
+        Other ranks only compute tolerances, with which `wait` checks that the lowest rank had the same values.
+        """
         updates = round.external_updates
         if not updates:
             return
@@ -376,15 +473,16 @@ class Fragment:
             round.tolerances = override_tolerances(updates, norms, self.global_weights)
 
     def _pull_applied_chunks(self) -> None:
-        """Servers abort a round chunk by chunk, so they have applied those that a rank had sent before it failed.
+        """Pull the global weights after an aborted round, ignoring errors.
 
-        The next pseudo-gradient has to count from their weights, or it would contain that progress a second time.
+        Servers abort a round chunk by chunk, so they have applied the chunks that a rank sent before it failed. The
+        next pseudo-gradient must be measured from their weights, or it would contain that progress a second time.
         """
-        with suppress(KVStoreError):  # the caller raises the cause
+        with suppress(KVStoreError):  # The caller raises the original error.
             self._kv.pull(list(self.global_weights), out=list(self.global_weights.values()))
 
     def _undo(self, round: Round) -> None:
-        """Return to the state before an aborted round, so that the next one sends its progress."""
+        """Restore the state from before the aborted `round`, so that the next round sends its progress."""
         self.pending = round.fallback
         self.external_updates = round.external_updates | self.external_updates
         if round.contribution is not None:
@@ -394,7 +492,7 @@ class Fragment:
 
 
 def pull_targets(fragments: Iterable[Fragment]) -> dict[Key, NDArray]:
-    """Return the arrays that these fragments' rounds pull into: the global weights and the piggybacks' tables."""
+    """Return the arrays that these fragments' rounds pull into, by key: global weights and piggybacks' tables."""
     targets: dict[Key, NDArray] = {}
     for fragment in fragments:
         targets |= fragment.global_weights
@@ -404,7 +502,10 @@ def pull_targets(fragments: Iterable[Fragment]) -> dict[Key, NDArray]:
 
 
 def _non_finite_weights(error: NonFiniteError) -> NonFiniteError:
-    """The store's advice on a non-finite gradient, to continue, does not hold for weights."""
+    """Return a new `NonFiniteError` with the facts of `error`, and a message about weights instead of gradients.
+
+    The store's advice for a non-finite gradient is to continue, which does not hold for weights.
+    """
     advice = remedy(
         script="The servers keep the last synchronized model. To continue, restore that worker's weights and its inner "
         "optimizer's state, for example from a checkpoint",

@@ -1,4 +1,4 @@
-"""The model, divided into fragments: which of them are due at a step, and the operations on all of them."""
+"""`Partition`: divides the model into fragments, finds those that are due in a step, and operates on all of them."""
 
 from __future__ import annotations
 
@@ -27,12 +27,15 @@ log = logging.getLogger("kvstore")
 
 
 class Partition:
-    """Assigns the arrays round-robin to the schedule's fragments, whose rounds are evenly staggered.
+    """The model's arrays, divided among the schedule's fragments, whose rounds are evenly staggered.
+
+    Iterating yields the fragments. Arrays are first assigned round-robin, and by a hash of their names once the
+    schedule changes the number of fragments.
 
     Attributes:
-        first: fragment 0, which carries the piggybacks.
-        size: the number of parameters.
-        templates: the shapes and dtypes of this worker's arrays. For other dtypes than the job's, see `precision`.
+        first: Fragment 0, which carries the piggybacks.
+        size: The number of parameters.
+        templates: The shapes and dtypes of this worker's arrays. For other dtypes than the job's, see `precision`.
     """
 
     def __init__(
@@ -43,22 +46,27 @@ class Partition:
         outlier_factor: float | None,
         device: DeviceWeights | None,
     ) -> None:
-        """All ranks call it, and get rank 0's values as their global weights."""
+        """Broadcast rank 0's `arrays` as the global weights, and divide them into fragments.
+
+        All ranks must call this.
+        """
         self._kv = kv
         items = list(broadcast(kv, arrays).items())
         self._schedule = schedule
         self._outlier_factor = outlier_factor
         self._device = device
+
         count = schedule.fragments
         self._fragments = [self._new_fragment(dict(items[index::count]), index) for index in range(count)]
         self._seed: int | None = None
-        """That of `assignment`, once the schedule has changed the fragments."""
+        """The seed of `fragment_of`, or None while the arrays are assigned round-robin."""
         self.first = self._fragments[0]
         self._piggyback_states: Mapping[str, Any] = {}
-        """Those of the last `load_state`, for piggybacks that are attached after it."""
+        """The piggybacks' states from the last `load_state`, for piggybacks that are attached after it."""
         self._describe(arrays)
 
     def _describe(self, arrays: Mapping[Key, Any]) -> None:
+        """Update `templates` and `size` for `arrays`, and pass sizes and dtypes to the schedule and the device."""
         self.templates: dict[Key, Template] = {key: describe(array, key) for key, array in arrays.items()}
         sizes = {key: array.size for key, array in self.global_weights().items()}
         self.size = sum(sizes.values())
@@ -71,26 +79,34 @@ class Partition:
         return iter(self._fragments)
 
     def follow_schedule(self) -> None:
-        """Prepare the fragments that the schedule has chosen for the next step."""
+        """Regroup the arrays if the schedule has another number of fragments, or another seed, for the next step."""
         schedule = self._schedule
-        seed = schedule.auto.agreement.fragment_seed  # a checkpoint may bring another one
+        seed = schedule.auto.agreement.fragment_seed  # A checkpoint may bring another seed.
         if schedule.update_fragments() or (schedule.fragments > 1 and self._seed not in (None, seed)):
             text = "from step %d on, delay='auto' synchronizes %d fragments in turn"
             log.info(text, schedule.steps + 1, schedule.fragments)
             self.regroup(schedule.fragments, seed)
 
     def regroup(self, count: int, seed: int) -> None:
-        """Assign the arrays to so many fragments. Unsent progress and unapplied results are kept."""
+        """Wait for the rounds in flight, and reassign the arrays to `count` fragments by the hash with `seed`.
+
+        Unsent progress and results that have not been applied yet are kept.
+        """
         self.join()
+
+        # Collect the pending rounds and external updates, to hand them to the keys' new fragments.
         sent: dict[Key, NDArray] = {}
         external_updates: dict[Key, NDArray] = {}
         for fragment in self:
             own_sent, own_updates = fragment.state(aborted=False)
             sent |= own_sent
             external_updates |= own_updates
+
         groups: list[dict[Key, NDArray]] = [{} for _ in range(count)]
         for key, array in self.global_weights().items():
             groups[fragment_of(key, count, seed)][key] = array
+
+        # The first fragment remains the same object, since it carries the piggybacks.
         self.first.retain(groups[0])
         self.first.global_weights.update(groups[0])
         self._fragments[1:] = [self._new_fragment(groups[index], index) for index in range(1, count)]
@@ -108,15 +124,17 @@ class Partition:
         ending = []
         for fragment in self:
             if not fragment.global_weights and not fragment.piggybacks:
-                continue  # it has no arrays
+                continue  # It has nothing to send.
             starts, ends = self._schedule.due(fragment.index, fragment.pending is not None)
             if starts:
                 starting.append(fragment)
             if ends:
                 ending.append(fragment)
+
         return starting, ending
 
     def global_weights(self) -> dict[Key, NDArray]:
+        """Return the global weights of all fragments by key, without copying them."""
         return {key: array for fragment in self for key, array in fragment.global_weights.items()}
 
     def checksum(self) -> int:
@@ -133,48 +151,67 @@ class Partition:
             fragment.join()
 
     def pull(self) -> None:
-        """Fetch the global weights outside of a round."""
+        """Wait for the rounds in flight, and overwrite the global weights with the servers' current values."""
         self.join()
         global_weights = self.global_weights()
         self._kv.pull(list(global_weights), out=list(global_weights.values()))
 
     def attach(self, *piggybacks: Piggyback, is_resumed: bool) -> None:
-        """Send these tables with the first fragment's rounds, and give them the job's current state."""
+        """Create these piggybacks' keys, and send them with the first fragment's rounds. All ranks must call this.
+
+        A piggyback other than the balancer also gets the job's current table, if the job has completed rounds.
+        Otherwise, if `is_resumed`, it gets its state from the last `load_state`.
+        """
         define_all(self._kv, piggybacks)
         for piggyback in piggybacks:
             self.first.piggybacks.append(piggyback)
             if piggyback is self._schedule.balancer:
-                continue  # it ignores a checkpoint's speeds, which may be those of other machines
-            if piggyback.table.any():  # the job has completed rounds before this worker joined
+                # The balancer ignores a checkpoint's speeds, which may be those of other machines.
+                continue
+            if piggyback.table.any():  # The job has completed rounds before this worker joined.
                 piggyback.after_round()
             elif is_resumed:
                 piggyback.load_state(self._piggyback_states.get(piggyback.name))
 
     def attach_schedule(self) -> None:
-        """Send the schedule's tables. They come first and in its order, or one would read another's previous result."""
+        """Attach the schedule's piggybacks that are not attached yet, and move all of them to the front in its order.
+
+        The order matters because each reads the results of the earlier ones, and would otherwise see their previous
+        round.
+        """
         tables = self._schedule.piggybacks
         attached = self.first.piggybacks
         self.attach(*(piggyback for piggyback in tables if piggyback not in attached), is_resumed=False)
         attached[:] = [*tables, *(piggyback for piggyback in attached if piggyback not in tables)]
 
     def add_external_updates(self, weights: Mapping[Key, Any]) -> None:
-        """Have the next rounds replace these global weights."""
+        """Store host copies of `weights`, which replace the global weights of their keys in the next rounds."""
         for fragment in self:
             for key in fragment.global_weights:
                 if key in weights:
                     fragment.external_updates[key] = host_view(weights[key], key).copy()
 
     def renew_external_updates(self, weights: Mapping[Any, Any]) -> None:
-        """Another worker's weights may have replaced the external updates that this one has yet to send."""
+        """Replace the values of the unsent external updates with the current `weights`.
+
+        Another worker's weights may have overwritten the arrays since the updates were recorded.
+        """
         self.add_external_updates({key: weights[key] for fragment in self for key in fragment.external_updates})
 
     def reset(self) -> Iterator[tuple[Key, NDArray]]:
-        """Discard this worker's progress, and yield the weights to continue from. No round may be in flight."""
+        """Discard this worker's progress, and yield each key with the weights to continue from.
+
+        No round may be in flight.
+        """
         for fragment in self:
             yield from fragment.reset().items()
 
     def rebind(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
-        """Hold these arrays from now on. Return rank 0's values of those that are new, in name, shape or dtype."""
+        """Replace the set of arrays, and return rank 0's values of those that are new in name, shape or dtype.
+
+        All ranks must call this, since it broadcasts the new arrays. Unchanged arrays keep their fragments and state,
+        and all other keys are dropped.
+        """
         known = self.templates
         unchanged = set()
         new = {}
@@ -184,10 +221,12 @@ class Partition:
                 unchanged.add(key)
             else:
                 new[key] = array
+
         self.join()
         added = broadcast(self._kv, new)
         for fragment in self:
             fragment.retain(unchanged)
+
         for key, array in added.items():
             if self._seed is not None:
                 fragment = self._fragments[fragment_of(key, len(self._fragments), self._seed)]
@@ -198,7 +237,10 @@ class Partition:
         return added
 
     def accept_casts(self, arrays: Mapping[Key, Any]) -> None:
-        """Follow arrays that have only changed their dtype, and keep the job's. No round may be pending."""
+        """Adopt the new dtypes of arrays that have kept their shape, and record their values as external updates.
+
+        The global weights keep the job's dtypes, so no broadcast is needed. No round may be pending.
+        """
         for key in arrays.keys() & self.templates.keys():
             old = self.templates[key]
             new = describe(arrays[key], key)
@@ -207,14 +249,17 @@ class Partition:
                 self.add_external_updates({key: arrays[key]})
 
     def in_job_dtypes(self, arrays: Mapping[Any, Any]) -> dict[Any, NDArray]:
-        """Return converted copies of the arrays whose dtype is not the job's. No round may be in flight."""
+        """Return copies, in the job's dtypes, of the arrays that have another dtype. No round may be in flight."""
         global_weights = self.global_weights()
         own = self.templates
         differing = {key: array for key, array in arrays.items() if own[key].dtype != global_weights[key].dtype}
         return {key: in_job_dtype(array, global_weights[key]) for key, array in read(differing)}
 
     def with_saved_progress(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
-        """Convert the `saved` weights that had another dtype than this worker's, and keep their pseudo-gradients."""
+        """Return the `saved` weights that had another dtype, converted to this worker's with the same pseudo-gradients.
+
+        Keys that have a pending round or an external update are left out.
+        """
         own = self.templates
         converted = {}
         for fragment in self:
@@ -224,9 +269,11 @@ class Partition:
         return converted
 
     def state(self, synced: bool) -> dict[str, Any]:
-        """Wait for the rounds in flight, and return their part of `LocalSteps.state_dict`. Checkpoints store its names.
+        """Wait for the rounds in flight, and return the partition's part of `LocalSteps.state_dict`.
 
-        `synced` says whether all workers will have the same weights, unless one of those rounds is aborted.
+        It has the pending rounds' sent weights, the unsent external updates, the piggybacks' states, and checksums of
+        the global weights and their dtypes. Checkpoints store the names of these entries. `synced` says whether all
+        workers will have the same weights, and is saved as False if a pending round was aborted.
         """
         state: dict[str, Any] = {"sent": {}, "loaded": {}, "synced": synced}
         for fragment in self:
@@ -239,21 +286,28 @@ class Partition:
             piggyback_states = fragment.piggyback_states(aborted)
             if piggyback_states:
                 state["riders"] = piggyback_states
+
         state["checksum"] = self.checksum()
         state["dtypes"] = self.dtypes_checksum()
         return state
 
     def load_state(self, state: Mapping[str, Any], store_matches: bool) -> None:
-        """Continue from a result of `state`. Its rounds are dropped if the store has other global weights."""
+        """Restore the pending rounds, external updates and piggybacks from a result of `state`.
+
+        The rounds and updates are dropped unless `store_matches`, which says that the store has the same global
+        weights.
+        """
         sent, loaded = (
             self._in_own_dtypes(state.get(part, {})) if store_matches else {} for part in ("sent", "loaded")
         )
         for fragment in self:
             fragment.load_state(sent, loaded)
+
         self._piggyback_states = state.get("riders", {})
         for piggyback in self.first.piggybacks:
             piggyback.load_state(self._piggyback_states.get(piggyback.name))
 
     def _in_own_dtypes(self, saved: Mapping[Key, Any]) -> dict[Key, NDArray]:
+        """Return the `saved` arrays of this model's keys on the host, rounded to this worker's dtypes."""
         own = self.templates
         return {key: rounded(host_view(saved[key], key), own[key].dtype) for key in own if key in saved}

@@ -1,4 +1,4 @@
-"""What a worker remembers of a round between its push and the application of its result."""
+"""`Round`: the state that a worker keeps between the push of a round and the application of its result."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Round:
     is_reusable: bool = False
     """Whether `sent` is a snapshot that nothing else refers to."""
     handle: Handle | None = None
-    """The exchange, which writes the global weights; None once it was waited for."""
+    """The handle of the exchange, which writes the global weights. None once it has been waited for."""
     external_updates: dict[Key, NDArray] = field(default_factory=dict)
     """The values that replace the global weights in this round."""
     tolerances: dict[Key, float] = field(default_factory=dict)
@@ -37,20 +37,26 @@ class Round:
     fallback: Round | None = None
     """The preceding round, if its result was never applied. It is pending again if this one is aborted."""
     contribution: Contribution | None = None
-    """What the servers judge it by, if they may leave it out."""
+    """The data by which the servers judge this worker's push, if they may leave it out."""
     has_read_tables: bool = False
     """Whether the piggybacks have had their `after_round`."""
     stopwatch: Stopwatch = field(default_factory=Stopwatch)
 
     @property
     def left_out(self) -> str | None:
-        """Once the round has completed: why the servers left this worker out of it, or None."""
+        """The reason why the servers left this worker out of the round, or None.
+
+        It is valid once the round has completed.
+        """
         if self.contribution is None or not self.contribution.left_out:
             return None
         return reason_for(self.contribution.magnitude.norm)
 
     def join(self) -> KVStoreError | None:
-        """Block until the exchange no longer writes the global weights. Return its error, if any."""
+        """Block until the exchange no longer writes the global weights, and return its error or None.
+
+        After a successful exchange, this also calls `discard_if_left_out`.
+        """
         try:
             if self.handle is not None:
                 self.handle.wait()
@@ -60,11 +66,15 @@ class Round:
         return None
 
     def discard_if_left_out(self) -> None:
+        """Call `discard` on this worker's contribution if the servers have left it out of the round."""
         if self.contribution is not None and self.contribution.left_out:
             self.contribution.discard()
 
     def take_snapshot(self, spare: dict[Key, NDArray]) -> None:
-        """Copy the sent weights. Arrays of the same keys are taken out of `spare`, and overwritten."""
+        """Replace the sent weights with copies, so that the round no longer borrows the worker's memory.
+
+        Host copies reuse the arrays of the same keys in `spare`, which are removed from it. Device tensors are cloned.
+        """
         for key, array in self.sent.items():
             if not isinstance(array, np.ndarray):
                 self.sent[key] = array.clone()
@@ -74,15 +84,17 @@ class Round:
                 snapshot = np.empty_like(array)
             copy_past_caches(array, snapshot)
             self.sent[key] = snapshot
+
         self.borrowed = False
         self.is_reusable = True
 
     def move_to_host(self) -> None:
+        """Replace the device tensors in `sent` with host arrays."""
         self.sent.update(dict(read(self.sent)))
 
     def copy_borrowed(self) -> None:
-        """Copy the sent weights, before training changes them."""
+        """Copy the sent weights to the host if they are borrowed, before training changes them."""
         if self.borrowed:
-            self.move_to_host()  # without a delay, the device may have no room for a snapshot
+            self.move_to_host()  # Without a delay, the device may have no room for a snapshot.
             self.take_snapshot({})
-            self.is_reusable = False  # a job without a delay has no use for the memory
+            self.is_reusable = False  # A job without a delay has no use for the memory.

@@ -1,11 +1,11 @@
-"""Shares a dataset among workers that come and go.
+"""Shares a dataset among workers that may join and leave.
 
 | file | job |
 |---|---|
 | `order` | the seeded permutation of each epoch |
-| `ledger` | what all workers agree on: how far each shard is read, and who reads it next |
+| `ledger` | the state that all workers agree on: how far each shard is read, and which worker reads it next |
 | `reader` | one worker's draws between two rounds |
 | `stream` | the ledger and the reader for shards of unknown length |
-| `plan`, `progress` | decide at which step the job ends; its progress until then |
+| `plan`, `progress` | decide at which step the job ends, and measure its progress until then |
 | `piggyback` | sends the ledger with the rounds, and keeps it in checkpoints |
 """

@@ -1,11 +1,11 @@
-"""Which samples have counted, and who draws which ones next. Pure.
+"""`Ledger`: records which samples the rounds have counted, and which worker draws from which shard next.
 
 Each epoch's permutation is dealt into a fixed number of shards, whatever the number of workers. A shard continues from
 one epoch into the next, so its owner never runs out of samples and never waits. Its cursor passes a sample only when a
-round has counted it. What a lost, late or faulty worker drew is therefore drawn again.
+round has counted it. The samples that a lost, late or faulty worker drew are therefore drawn again.
 
 With each round a worker sends its view of the ledger as one row of a table, and marks the shards that it keeps because
-it has prefetched from them. All workers derive the next ledger from that table alone, and so can one that joins.
+it has prefetched from them. All workers, including joiners, derive the next ledger from that table alone.
 
 In a job's last epoch, shards *taper*: half of each is read, then half of the rest, and so on. So the last samples lie
 in many shards, and the workers can complete them in the same step.
@@ -27,23 +27,26 @@ from kvstore.local_steps.sampling.progress import Plan
 from kvstore.values.dtypes import NDArray
 
 SHARDS = 256
+"""The number of shards of a dataset, unless it has fewer samples."""
 MAX_WORKERS = SHARDS // 2
-"""Shards can change hands only if there are more of them than workers."""
+"""The maximum number of workers. Shards can change owners only if there are more shards than workers."""
 MARGIN = 2
-"""A rank is supplied for this many rounds at its last speed, before others get more."""
+"""The number of rounds for which each rank gets samples, at its last speed, before other ranks get more."""
 _VERSION, _SPEED, _FIRST_SHARD = range(3)
 """The columns of a row. No cell is 0, or a row of which a chunk is missing would pass for a whole one."""
 _IS_SENT, _IS_KEPT, _OWNER, _CURSOR = 0, 1, 2, 16
 """The lowest bit of each field in a shard's cell. A column for each would make the table four times as large."""
 _STAGES = 64
-"""In an epoch: more than the number of times that a shard can be halved."""
+"""The number of stages in an epoch, which exceeds the number of times that a shard can be halved."""
 T = TypeVar("T")
 
 
 class BatchCount(int):
-    """The number of batches in an epoch over `samples` samples. It is the ledger's size if batches are shared whole.
+    """The number of batches in an epoch, used as the ledger's size when whole batches are shared.
 
-    `parts`: a step may use any multiple of 1 / `parts` batches.
+    Attributes:
+        samples: The number of samples in those batches.
+        parts: A step may use any multiple of 1 / `parts` batches.
     """
 
     samples: int
@@ -57,32 +60,46 @@ class BatchCount(int):
 
 
 class Goal(msgspec.Struct, frozen=True):
-    """Every sample has to count in so many `epochs`. `tapering`: how many shards taper, counted from the last."""
+    """The target of a job that ends by epochs.
+
+    Attributes:
+        epochs: The number of whole epochs in which every sample has to be counted.
+        tapering: How many shards, counted from the last, taper in the last of those epochs.
+    """
 
     epochs: int
     tapering: int
 
 
 def _memoized(method: Callable[[Ledger, int, int], T]) -> cached_property[Callable[[int, int], T]]:
-    """Cache a method of a shard and a cursor across rounds. Each round asks about all shards, and few have moved.
+    """Decorate a `Ledger` method of a shard and a cursor with a cache that all ledgers of a job share.
 
-    The method may depend only on the ledger's size, goal and number of shards.
+    Each round queries all shards, and few of them have moved. The method may depend only on the ledger's size, goal and
+    number of shards.
     """
 
     @lru_cache(4)
     def of_job(kind: type[Ledger], size: int, shards: int, goal: Goal | None) -> Callable[[int, int], T]:
+        """Return `method` with an LRU cache, bound to a blank ledger of this type, size, shard count and goal."""
         return lru_cache(4 * SHARDS)(partial(method, kind(size, 0, 0, 0, [0] * shards, [], goal=goal)))
 
     return cached_property(lambda ledger: of_job(ledger.__class__, ledger.size, len(ledger.cursors), ledger.goal))
 
 
 class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
-    """The state of a dataset of `size` samples after `version` rounds, in a job with ranks 0 to `workers` - 1.
+    """An immutable record of how far each shard of a shared dataset has been read, and which rank owns it.
 
-    `cursors`: by shard, how many of its samples have counted, in all epochs. `owners`: the rank that may draw from it.
-    An absent rank owns some too, so that a worker can begin before its first round. With a `goal` it does so only if
-    the others can spare them. `plan`: None unless the script has said when the job ends. `goal`: it ends by epochs.
-    `keeps_order`: the job continues a run of one machine, and so shuffles as that run's framework does.
+    Attributes:
+        size: The number of samples in the dataset.
+        seed: The seed of the epochs' permutations.
+        workers: The number of ranks in the job, including absent ones.
+        version: The number of rounds that the ledger reflects.
+        cursors: For each shard, how many of its samples the rounds have counted, in all epochs.
+        owners: For each shard, the rank that may draw from it. An absent rank owns shards too, so that a worker can
+            begin before its first round. With a `goal`, it does so only if the others can spare them.
+        plan: The job's progress by step, or None unless the script has said when the job ends.
+        goal: The target if the job ends by epochs, and otherwise None.
+        keeps_order: Whether the job continues a run of one machine, and so shuffles as that run's framework does.
     """
 
     size: int
@@ -97,19 +114,26 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     @classmethod
     def new(cls, size: int, seed: int, workers: int) -> Ledger:
+        """Return the ledger of an unread dataset, with up to `SHARDS` shards dealt evenly among the workers."""
         return cls(size, seed, workers, 0, [0] * min(size, SHARDS), []).dealt_evenly(workers)
 
     def dealt_evenly(self, workers: int) -> Ledger:
-        """Return the ledger for a new job, in which no speeds are known."""
+        """Return a copy for `workers` ranks, with the shards dealt round-robin in order of urgency.
+
+        A new job uses this, since it knows no speeds.
+        """
         places = {shard: place for place, shard in enumerate(sorted(self.shards, key=self._urgency))}
         return msgspec.structs.replace(self, workers=workers, owners=[places[shard] % workers for shard in self.shards])
 
     def dealt_by(self, speeds: Mapping[int, int], free: Sequence[int] | None = None) -> Ledger:
-        """Return the ledger after dealing the `free` shards, or all, given the present ranks' samples per round."""
+        """Return a copy in which the `free` shards, or all if that is None, are dealt according to `speeds`.
+
+        `speeds` has the samples per round of each rank that is present.
+        """
         return msgspec.structs.replace(self, owners=self._deal(self.shards if free is None else free, speeds))
 
     def _deal(self, free: Sequence[int], speeds: Mapping[int, int]) -> list[int]:
-        """Return the owners, after assigning the free shards. `speeds` has the ranks that are present."""
+        """Return the owner of each shard after assigning the `free` ones. `speeds` has the ranks that are present."""
         return _Dealer(self, free, speeds).deal()
 
     @property
@@ -118,19 +142,20 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     @property
     def epoch(self) -> int:
-        """The number of epochs of which every sample has counted."""
+        """The number of complete epochs, in which every sample has been counted."""
         return min(cursor // self.length(shard) for shard, cursor in enumerate(self.cursors))
 
     def progress(self, step: int) -> float:
-        """Return the number of samples that the job has trained on, for a new plan from this step."""
+        """Return the number of samples counted so far, from which a new plan starts. Only streams use `step`."""
         return sum(self.cursors)
 
     def epochs_at(self, step: int) -> float:
-        """Return the number of epochs that the job has trained at this step, such as 1.25. It needs the plan."""
+        """Return the epochs that the job has trained at `step`, such as 1.25. The ledger must have a plan."""
         assert self.plan is not None
         return self.plan.samples_at(step) / self.size
 
     def ends_epoch(self, step: int) -> bool:
+        """Return whether the step that reaches the count `step` completes an epoch, according to the plan."""
         return int(self.epochs_at(step)) > int(self.epochs_at(step - 1))
 
     def length(self, shard: int) -> int:
@@ -143,12 +168,16 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return shard * shortest + min(shard, longer_shards)
 
     def resized(self, size: int) -> Ledger:
-        """Return a ledger of another size that has been read, in order, for as many epochs as this one."""
+        """Return a new ledger of `size` samples that has been read, in order, for as many epochs as this one."""
         new = self.new(size, self.seed, self.workers)
         return new.read_up_to(sum(self.cursors) * size // self.size, is_shuffled=False)
 
     def read_up_to(self, count: int, is_shuffled: bool) -> Ledger:
-        """Return the ledger after one process has read so many samples: by `Reader.index`, or else `position`."""
+        """Return a copy with the cursors after one process has read `count` samples, and the shards dealt evenly.
+
+        With `is_shuffled` the shards interleave, as in `Reader.index`. Otherwise they follow each other, as in
+        `Reader.position`.
+        """
         epochs, rest = divmod(count, self.size)
         cursors = []
         for shard in self.shards:
@@ -157,18 +186,19 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
             else:
                 in_last_epoch = min(max(rest - self.start(shard), 0), self.length(shard))
             cursors.append(epochs * self.length(shard) + in_last_epoch)
+
         return msgspec.structs.replace(self, cursors=cursors).dealt_evenly(self.workers)
 
     @_memoized
     def missing(self, shard: int, cursor: int) -> int:
-        """Return how many samples a shard has from `cursor` to the goal; 0 without one."""
+        """Return how many samples a shard has from `cursor` up to the goal, or 0 if there is no goal."""
         if self.goal is None:
             return 0
         return max(self.goal.epochs * self.length(shard) - cursor, 0)
 
     @_memoized
     def remaining(self, shard: int, cursor: int) -> int:
-        """Return how many samples a shard has from `cursor` to the end of that stage."""
+        """Return how many samples a shard has from `cursor` to the end of that stage, as `urgency` defines it."""
         length = self.length(shard)
         epoch, offset = divmod(cursor, length)
         rest = length - offset
@@ -178,9 +208,9 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
 
     @_memoized
     def urgency(self, shard: int, cursor: int) -> tuple[int, int, int]:
-        """Return the key by which shards are read: the earliest stage first, and there those that are begun.
+        """Return the sort key of a shard at `cursor`: earlier stages first, and within a stage those read furthest.
 
-        A *stage* is an epoch. While a shard tapers, one ends whenever its rest falls below a power of two.
+        A *stage* is an epoch. While a shard tapers, a stage ends whenever its rest falls below a power of two.
         """
         length = self.length(shard)
         epoch, offset = divmod(cursor, length)
@@ -189,18 +219,27 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return epoch * _STAGES, -offset, shard
 
     def _tapers(self, shard: int, epoch: int) -> bool:
+        """Return whether `epoch` is the goal's last, and `shard` is one of the shards that taper in it."""
         goal = self.goal
         return goal is not None and epoch == goal.epochs - 1 and shard >= len(self.cursors) - goal.tapering
 
     def _urgency(self, shard: int) -> tuple[int, int, int]:
+        """Return the `urgency` of a shard at its current cursor."""
         return self.urgency(shard, self.cursors[shard])
 
     @property
     def table_shape(self) -> tuple[int, int]:
+        """The shape of the ledger's table: a row for each rank, with version, speed and a column for each shard."""
         return self.workers, _FIRST_SHARD + len(self.cursors)
 
     def row(self, cursors: Sequence[int], kept: Container[int], speed: int) -> list[int]:
-        """Return a worker's row. `cursors` include its latest steps, and `speed` is the samples it needs per round."""
+        """Return a worker's row of the table: the next version, its speed, and a packed cell for each shard.
+
+        Args:
+            cursors: The worker's cursors, which include its latest steps.
+            kept: The shards that the worker keeps.
+            speed: The samples that it needs per round.
+        """
         cells = (
             cursors[shard] << _CURSOR | self.owners[shard] << _OWNER | (shard in kept) << _IS_KEPT | 1 << _IS_SENT
             for shard in self.shards
@@ -208,15 +247,23 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         return [self.version + 1, max(speed, 1), *cells]
 
     def after(self, table: NDArray) -> Ledger:
-        """Return the ledger after the round of this table; this one, if the table is empty or older."""
+        """Return the ledger after the round of `table`, with its free shards dealt.
+
+        The result is this ledger if the table is empty or not newer.
+        """
         merged = self.merged(table)
         return self if merged is None else merged.ledger.dealt_by(merged.speeds, merged.free)
 
     def merged(self, table: NDArray) -> Merged | None:
-        """Return the result of a round, before its free shards are dealt; None if the table is empty or older."""
+        """Merge the complete rows of a round's `table` into a new ledger without a plan, and find its free shards.
+
+        Each cursor is the maximum over the rows, and the owners are those of the newest row. A shard is free if its
+        owner is absent or has not kept it. The result is None if the table is empty or not newer than this ledger.
+        """
         ranks = np.flatnonzero(table.all(axis=1))
         if not ranks.size or table[ranks, _VERSION].max() <= self.version:
             return None
+
         newest = table[ranks[table[ranks, _VERSION].argmax()]]
         cursors = (table[ranks, _FIRST_SHARD:] >> _CURSOR).max(axis=0)
         owners = newest[_FIRST_SHARD:] % (1 << _CURSOR) >> _OWNER
@@ -224,13 +271,20 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         merged = msgspec.structs.replace(
             self, version=int(newest[_VERSION]), cursors=cursors.tolist(), owners=owners.tolist(), plan=None
         )
+
         kept = (table[:, _FIRST_SHARD:] >> _IS_KEPT & 1).tolist()
         free = [shard for shard, owner in enumerate(merged.owners) if owner not in speeds or not kept[owner][shard]]
         return Merged(merged, free, speeds)
 
 
 class Merged(NamedTuple):
-    """`free`: the shards that no rank has kept. `speeds`: the samples per round of the ranks that have counted."""
+    """The result of a round, before its free shards are dealt.
+
+    Attributes:
+        ledger: The ledger with the new cursors and the old owners.
+        free: The shards that no rank has kept.
+        speeds: The samples per round of each rank that the round has counted.
+    """
 
     ledger: Ledger
     free: Sequence[int]
@@ -238,31 +292,43 @@ class Merged(NamedTuple):
 
 
 class _Dealer:
-    """Assigns the free shards. `speeds` has the ranks that took part in the round."""
+    """Assigns a ledger's free shards to the ranks, most urgent first and in proportion to their speeds.
+
+    `speeds` has the ranks that took part in the round. Absent ranks count as fast as the fastest of them.
+    """
 
     def __init__(self, ledger: Ledger, free: Sequence[int], speeds: Mapping[int, int]) -> None:
         self._present = list(speeds)
         self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
         self._typical_supply = ledger.length(0)
         self._remaining = list(map(ledger.remaining, ledger.shards, ledger.cursors))
+
+        # With a goal, supply only as many absent ranks as the present ones can spare samples for.
         if ledger.goal is not None and free:
             supplies = [self._remaining[shard] for shard in free]
             self._typical_supply = median_high(supplies)
+
             # Present ranks that run short begin later epochs, even beyond the goal. Joiners take the lowest slots.
             spare = max(sum(supplies) // 2 - sum(speeds.values()), 0)
             del self._absent[spare // (MARGIN * max(speeds.values())) :]
+
         self._speeds = dict.fromkeys(self._absent, max(speeds.values())) | dict(speeds)
         self._owners = list(ledger.owners)
         self._supply = [0] * ledger.workers
         self._without_shard = set(self._speeds)
+
+        # Count the kept shards towards their owners' supply.
         urgency = list(map(ledger.urgency, ledger.shards, ledger.cursors))
         earliest_stage, *_ = min(urgency)
         for shard in set(ledger.shards).difference(free):
             self._without_shard.discard(ledger.owners[shard])
-            if urgency[shard][0] == earliest_stage:  # a later one must not keep it from this stage
+
+            # A kept shard of a later stage must not prevent its owner from getting shards of this stage.
+            if urgency[shard][0] == earliest_stage:
                 self._give(shard, ledger.owners[shard])
 
         def order(shard: int) -> tuple[int, ...]:
+            """Return a free shard's sort key: its urgency, with the shards of absent owners last in each stage."""
             # An absent rank may be drawing already, so its shards are the last of their stage to be taken.
             stage, place, _ = urgency[shard]
             return stage, ledger.owners[shard] not in speeds, place, shard
@@ -270,23 +336,34 @@ class _Dealer:
         self._free = deque(sorted(free, key=order))
 
     def deal(self) -> list[int]:
-        """Return the owners. Present ranks get the most urgent shards, so none stays unread with an absent rank."""
+        """Assign all free shards, and return the owner of each shard.
+
+        Present ranks get the most urgent shards, so that none of those stays unread with an absent rank. Absent ranks
+        then get up to `MARGIN` rounds of samples, and the present ranks get the rest.
+        """
         self._fill(self._present, MARGIN)
+
+        # Absent ranks keep their previous shards where possible.
         for shard in list(self._free):
             owner = self._owners[shard]
             if owner in self._absent and self._rounds(owner) < MARGIN and self._may_take(owner):
                 self._free.remove(shard)
                 self._give(shard, owner)
+
         self._fill([*self._absent, *self._present], MARGIN)
         self._fill(self._present, float("inf"))
         return self._owners
 
     def _fill(self, ranks: Sequence[int], rounds: float) -> None:
-        """Give each shard to the rank that would complete it first, until all have enough for so many rounds."""
+        """Give free shards to `ranks`, each to the rank that would complete it first, until all have enough.
+
+        A rank has enough once its supply lasts for `rounds` rounds.
+        """
         length = self._typical_supply
         supply = self._supply
         speeds = self._speeds
         heap = sorted(((supply[rank] + length) / speeds[rank], rank) for rank in ranks)
+
         while self._free and heap:
             _, rank = heap[0]
             if self._rounds(rank) < rounds and self._may_take(rank):
@@ -296,14 +373,15 @@ class _Dealer:
                 heapq.heappop(heap)
 
     def _may_take(self, rank: int) -> bool:
-        """Whether a shard is left afterwards for each rank that has none."""
+        """Return whether `rank` may take a free shard: it has none, or one is left for each rank that has none."""
         return rank in self._without_shard or len(self._free) > len(self._without_shard)
 
     def _rounds(self, rank: int) -> float:
-        """Return how long a rank's supply lasts."""
+        """Return the number of rounds for which a rank's supply of samples lasts at its speed."""
         return self._supply[rank] / self._speeds[rank]
 
     def _give(self, shard: int, rank: int) -> None:
+        """Make `rank` the owner of `shard`, and add the rest of the shard's stage to the rank's supply."""
         self._owners[shard] = rank
         self._without_shard.discard(rank)
         self._supply[rank] += self._remaining[shard]

@@ -13,9 +13,11 @@ _MASK = 2**64 - 1
 
 
 def shuffled(position: int, size: int, seed: int, epoch: int) -> int:
-    """Return the index at this position of an epoch's permutation of `range(size)`."""
+    """Return the index at `position` in the permutation of `range(size)` for this seed and epoch."""
     half = ((size - 1).bit_length() + 1) // 2
     low = (1 << half) - 1
+
+    # The network permutes a range of 2 * `half` bits. Repeat it until the result is below `size`.
     while True:
         left = position >> half
         right = position & low
@@ -30,4 +32,5 @@ def shuffled(position: int, size: int, seed: int, epoch: int) -> int:
 
 @lru_cache(maxsize=64)
 def _round_keys(seed: int, epoch: int) -> tuple[int, ...]:
+    """Return the four 64-bit keys of the Feistel rounds, from a SHA-256 hash of the seed and the epoch."""
     return struct.unpack("<4Q", hashlib.sha256(f"{seed} {epoch}".encode()).digest())

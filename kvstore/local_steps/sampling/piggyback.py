@@ -33,10 +33,13 @@ log = logging.getLogger("kvstore")
 
 
 class _Saved(msgspec.Struct, omit_defaults=True):
-    """The format in checkpoints, as JSON. `arrived` is the ledger of a round that is not applied yet.
+    """The shared data's state as checkpoints store it, in JSON.
 
-    In format 2 the ledgers have a plan. Format 3 is that of a stream. In format 4 they have a goal too.
-    In format 5 they have `keeps_order`.
+    Attributes:
+        format: In format 2 the ledgers have a plan. Format 3 is that of a stream. In format 4 the ledgers have a goal
+            too, and in format 5 they have `keeps_order`.
+        reader: One worker's reader. Only that worker's own state has it.
+        arrived: The ledger of a round whose result has arrived but has not been applied yet.
     """
 
     format: Literal[1, 2, 3, 4, 5]
@@ -46,17 +49,24 @@ class _Saved(msgspec.Struct, omit_defaults=True):
 
 
 class _SavedStream(_Saved):
+    """The saved state of a stream (format 3), whose fields are decoded as the stream's types."""
+
     ledger: StreamLedger
     reader: StreamReader | None = None
     arrived: StreamLedger | None = None
 
 
 class _Format(msgspec.Struct):
+    """Only the format number of a saved state, which is decoded first to choose the type of the rest."""
+
     format: int
 
 
 def data_settings(size: int, seed: int) -> dict[str, int]:
-    """Return the values that all processes must agree on, under the names that a mismatch reports."""
+    """Return the size and seed that all processes must agree on, under the names that a mismatch reports.
+
+    The names depend on whether `size` counts a stream's shards, batches or samples.
+    """
     if isinstance(size, ShardCount):
         return {
             STREAM_SHARDS: size,
@@ -68,19 +78,24 @@ def data_settings(size: int, seed: int) -> dict[str, int]:
 
 
 class LedgerPiggyback(Piggyback):
-    """Every checkpoint of the store has the ledger. `LocalSteps.state_dict` also has this worker's reader.
+    """The piggyback that shares a dataset: it sends this worker's progress, and adopts each round's new ledger.
+
+    It also plans the job's last step and counts the trained samples. Every checkpoint of the store has the ledger.
+    `LocalSteps.state_dict` also has this worker's reader.
 
     Attributes:
-        step: the step count at the next round, which the caller sets. Only the plan needs it.
-        accumulation: the batches of this worker's step, if the job may divide them. Otherwise 1.
-        repeats_goal: the job has resumed from a checkpoint that was to end where this run does.
-        limits: the step counts at which the script may leave its loop, in the belief that it has seen all data.
+        reader: Draws this worker's samples, and holds the current ledger.
+        step: The step count at the next round, which the caller sets. Only the plan needs it.
+        accumulation: The batches in this worker's step, if the job may divide them, and otherwise 1.
+        repeats_goal: Whether the job has resumed from a checkpoint that was to end where this run does.
+        limits: The step counts at which the script may leave its loop, in the belief that it has seen all data.
     """
 
     def __init__(self, kv: KVStore, size: int, seed: int, schedule: Schedule) -> None:
-        """All ranks call it with the same `size` and `seed`.
+        """Validate the data's size, and create a reader for it. All ranks must pass the same `size` and `seed`.
 
-        For a stream, `size` is a `ShardCount`.
+        `size` is a number of samples, a `BatchCount`, or a `ShardCount` for a stream. Raises `ParameterError` if the
+        job has more than `MAX_WORKERS` workers, or if `size` is less than two for each worker.
         """
         kv.group.check_settings("the shared data", data_settings(size, seed))
         if kv.num_workers > MAX_WORKERS:
@@ -108,15 +123,18 @@ class LedgerPiggyback(Piggyback):
                 "or lower --max-workers"
             )
             raise wrong_parameter("share_data or ElasticSampler", "len(dataset)", size, allowed)
+
         ledger_type, reader_type = (StreamLedger, StreamReader) if is_stream else (Ledger, Reader)
         self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
+
         self._kv = kv
         self._size = size
         self.schedule = schedule
         self._arrived: Ledger | None = None
         self.step = 0
+
         self._planner: Planner | None = None
         self._throughput = 0
         self._reported: Report | None = None
@@ -125,12 +143,13 @@ class LedgerPiggyback(Piggyback):
         self._initial_accumulations: Mapping[int, int] = {}
         self.repeats_goal = False
         self.limits: set[int] = set()
+
         self._own_steps = self._first_step = 0
         self._trained = 0
-        """The job's samples as of the last round. Repeats from before a resume are not known."""
+        """The samples that the job has trained on, as of the last round. Repeats from before a resume are not known."""
         self._last_round: int | None = None
         self._idle_steps = 0
-        """Those of the rounds that only workers on standby have completed, because the others were lost."""
+        """The steps of the rounds that only workers on standby have completed, because the others were lost."""
         self._unsent = self._in_flight = 0
         """This worker's samples that no round has counted yet."""
         self._meter = ThroughputMeter()
@@ -138,37 +157,57 @@ class LedgerPiggyback(Piggyback):
 
     @property
     def plan(self) -> Plan | None:
+        """The current ledger's plan, or None unless the script has said when the job ends."""
         return self.reader.ledger.plan
 
     def plan_job(
         self, epochs: float | None, steps: int | None, per_step: int | Fraction, accumulation: int, by_data: bool
     ) -> None:
-        """`start_planning` from the current step, for a worker that trains on so many samples in each."""
-        parts = self._size.parts if isinstance(self._size, BatchCount) else 1  # throughputs are whole numbers
+        """Start planning, from the current step, a job that ends after `epochs` or else after `steps`.
+
+        `per_step` is the number of samples that this worker trains on in a step. The other arguments are passed to
+        `start_planning`. All ranks must call this.
+        """
+        # Throughputs are integers, so the period must be long enough for a whole number of batches.
+        parts = self._size.parts if isinstance(self._size, BatchCount) else 1
         planner = Planner(epochs, steps, self.schedule.period * parts)
         self.step = self.schedule.steps
         self.start_planning(planner, int(per_step * planner.period), accumulation, by_data)
 
     def start_planning(self, planner: Planner, throughput: int, accumulation: int = 1, by_data: bool = False) -> None:
-        """Have the ledger carry a plan. All ranks call it, before their first step.
+        """Make the ledger carry a plan from now on, and create the first plan. All ranks call this before training.
 
-        `throughput`: this worker's samples in the planner's `period`, with its whole accumulation. With `balance`, it
-        may take fewer steps. `by_data`: the planner's `steps` stand for the first machine's data in so many.
+        The workers compare their targets, and exchange their throughputs. A joiner takes its plan from the job's last
+        round. A resumed job raises `ConfigError` if its checkpoint is already past the target.
+
+        Args:
+            planner: Defines when the job ends.
+            throughput: This worker's samples in the planner's `period`, with its whole accumulation. With `balance`,
+                the worker may take fewer steps.
+            accumulation: The batches in this worker's step, if the job may divide them.
+            by_data: Whether the planner's `steps` mean the amount of data that the first machine trains on in that many
+                steps.
         """
         kv = self._kv
         ends = {"epochs": planner.epochs, "steps": planner.steps}
         kv.group.check_settings("share_data", ends | {"divide_accumulation": by_data and planner.epochs is None})
-        self._throughput, self._initial_throughputs = throughput, self._of_initial_workers(throughput, "batch sizes")
+
+        self._throughput = throughput
+        self._initial_throughputs = self._of_initial_workers(throughput, "batch sizes")
         if by_data and planner.epochs is None:
             planner = planner.for_data_of_steps(self.reader.ledger.size, self._first_throughput)
         self._planner = planner
+
         if self.schedule.diversity is not None:
             self._initial_accumulations = self._of_initial_workers(accumulation, "accumulations")
             self.offer(accumulation)
-        if self.result.any():  # the job has completed rounds before this worker joined
+
+        # A joiner continues from the table of the job's last round.
+        if self.result.any():
             self._adopt(self._after(msgspec.structs.replace(self.reader.ledger, version=0), self.result))
             self._keep_parts_near_the_end()
             return
+
         if kv.checkpoints.resuming:
             saved = self.reader.ledger
             planner.check_not_passed(saved, self.step)
@@ -176,43 +215,60 @@ class LedgerPiggyback(Piggyback):
         self.plan_start()
 
     def _of_initial_workers(self, own: int, topic: str) -> dict[int, int]:
+        """Gather `own` from the workers that begin the job, and return their values by rank, also in a joiner.
+
+        All ranks must call this. `topic` names the value.
+        """
         gathered = self._kv.group.all_gather(own, f"the workers' {topic}", int)
         # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
         agreed = self._kv.group.all_gather(sorted(gathered.items()), SETTINGS_TOPIC + topic, list[tuple[int, int]])
-        return dict(agreed[agreed.root]) if agreed else {self._kv.rank: own}  # a replaced scheduler has no record
+
+        # A scheduler that was replaced has no record.
+        return dict(agreed[agreed.root]) if agreed else {self._kv.rank: own}
 
     @property
     def _first_throughput(self) -> int:
+        """The initial throughput of the lowest rank among the workers that began the job."""
         return self._initial_throughputs[min(self._initial_throughputs)]
 
     def offer(self, accumulation: int) -> None:
-        """Let the job divide so many batches of this worker's step. With 1, it keeps the script's accumulation."""
+        """Allow the job to divide this worker's step of `accumulation` batches. With 1, there is nothing to divide."""
         self.accumulation = self.schedule.auto.accumulation = accumulation
         self.schedule.auto.keeps_steps = self._planner is not None and self._planner.epochs is None
 
     @property
     def divides(self) -> bool:
-        """Whether the job has begun to divide its accumulation. Its schedule and intervals are then one machine's."""
+        """Whether the job divides its gradient accumulation. Its schedule and intervals are then one machine's."""
         return self.schedule.adaptive is not None and min(self._initial_accumulations.values(), default=1) > 1
 
     def share_of_accumulation(self, accumulation: int | None = None) -> Fraction:
-        """Return the share of a worker's accumulation, by default this one's, that the next step has."""
+        """Return the fraction of a worker's `accumulation`, by default this worker's, that the next step uses."""
         accumulation = accumulation or self.accumulation
         return Fraction(batches_per_step(accumulation, self.schedule.parts_at(self.schedule.steps)), accumulation)
 
     def start_division(self) -> None:
-        """Fit the parts to the workers that begin the job, for a schedule that is new or was loaded."""
+        """Initialize the division of the accumulation for the workers that begin the job.
+
+        Call this for a schedule that is new or was loaded.
+        """
         self.offer(self.accumulation)
         accumulation = min(self._initial_accumulations.values()) if self.divides else 1
         self.schedule.auto.start_division(max(len(self._initial_throughputs), 1), accumulation)
 
     def plan_start(self) -> None:
-        """Plan the steps until the first round, from `step`. Call it again after a checkpoint was loaded."""
+        """Make the initial plan from `step` and the initial workers' throughputs, and deal the shards for it.
+
+        Call this again after a checkpoint was loaded. It does nothing before `start_planning`.
+        """
         if self._planner is None:
             return
-        self._own_steps, self._first_step = 0, self.step
-        self._meter, self._is_alone = ThroughputMeter(), len(self._initial_throughputs) == 1
+
+        self._own_steps = 0
+        self._first_step = self.step
+        self._meter = ThroughputMeter()
+        self._is_alone = len(self._initial_throughputs) == 1
         self.start_division()
+
         planner = self._planner
         reports = {}
         if self.divides:
@@ -220,6 +276,7 @@ class LedgerPiggyback(Piggyback):
         for rank, throughput in self._initial_throughputs.items():
             share = self.share_of_accumulation(self._initial_accumulations.get(rank, 1))
             reports[rank] = self._report_at(self.step, int(throughput * share))
+
         ledger = planner.at_start(self._with_goal(self.reader.ledger), reports)
         if ledger.owners != self.reader.ledger.owners:
             self.reader.adopt(ledger)
@@ -228,71 +285,100 @@ class LedgerPiggyback(Piggyback):
             self._arrived = planner.at_start(self._with_goal(self._arrived), reports)
 
     def continue_run(self, step: int, epoch: float, keeps_order: bool) -> None:
-        """Count the samples that one machine has trained on before this job. `plan_start` has to follow."""
+        """Advance the ledger to the `step` and `epoch` that a single machine has reached before this job.
+
+        `plan_start` has to follow. `keeps_order` keeps that run's shuffling. A stream only gets a warning, and starts
+        from its beginning. Before `start_planning`, this does nothing.
+        """
         if self._planner is None:
             return
         if isinstance(self._size, ShardCount):
             log.warning("the stream starts from its beginning: the checkpoint has no position in it")
             return
+
         ledger = msgspec.structs.replace(self.reader.ledger, keeps_order=keeps_order)
         ledger = self._planner.continuing(ledger, step, epoch, is_shuffled=not isinstance(self._size, BatchCount))
         self.reader = self.reader.new(ledger, self._kv.rank)
 
     def count_samples(self, count: int) -> None:
-        """Add a step's samples to this worker's reports. Call it before the step is counted."""
+        """Add a step of `count` samples to this worker's counters, and update the tally that it reports.
+
+        Call this before the schedule counts the step.
+        """
         participation = self._kv.participation
         step = self.schedule.next_step(self.schedule.steps)
         participation.samples += count
         self._unsent += count
         self._own_steps += 1
+
         if self.plan is not None and step >= self.plan.end:
             participation.tally = None
-        elif participation.tally is not None:  # the script may exit before the next round
+        elif participation.tally is not None:  # The script may exit before the next round.
             participation.tally = msgspec.structs.replace(participation.tally, is_at_limit=self._is_at_limit(step))
 
     def time_step(self, now: float) -> None:
-        """Call it once the script has trained a step, before the step is counted."""
+        """Record a step's samples and duration in the throughput meter, if the job has a planner.
+
+        Call this once the script has trained the step, and before the schedule counts it.
+        """
         if self._planner is not None:
             samples = self._divided_throughput / self._planner.period
             seconds = self.schedule.time.seconds_in_step(now)
             self._meter.note_step(self.schedule.steps, samples, seconds, self._is_alone, now)
 
     def time_finish(self, now: float) -> None:
+        """Record the end of training in the throughput meter, and report the meter's reading through the store."""
         self._meter.note_finish(self._trained, now)
         self._kv.participation.throughput = self._meter.read()
 
     def _is_at_limit(self, step: int) -> bool:
-        """Whether one of the `limits` would explain it if the script ended its loop at this step."""
+        """Return whether one of the `limits` would explain it if the script ended its loop at `step`.
+
+        It is always False for a job that does not end by epochs.
+        """
         if self._planner is None or self._planner.epochs is None:
             return False
         if self._own_steps <= self._planner.epochs and any(limit <= self._first_step for limit in self.limits):
-            return True  # it has resumed beyond its limit, and leaves each pass at once
+            return True  # The script has resumed beyond its limit, and leaves each pass at once.
         return not self.limits.isdisjoint((self._own_steps, self._first_step + self._own_steps, step))
 
     def tally(self) -> Tally | None:
-        """None unless the script has said when the job ends. At the last step, it is complete only after `finish`."""
+        """Return how much the job has trained, compared with its target, or None if it has no plan.
+
+        The unit is steps, or samples or batches in a job that ends by epochs. At the last step, the tally is complete
+        only after `finish`.
+        """
         ledger = self.reader.ledger
         if self._planner is None or ledger.plan is None:
             return None
+
         step = self.schedule.steps
         end = ledger.plan.end
         if self._planner.epochs is None:
             trained = step - self._idle_steps
             return Tally("steps", end, trained, max(end - trained, 0), is_stopped=step < end)
+
         unit: Literal["samples", "batches"] = "batches" if isinstance(self._size, BatchCount) else "samples"
         asked = ledger.plan.end_samples
         trained = self._trained_so_far()
-        # A partial epoch asks for an amount, not for certain samples. The last plan cannot foresee a joiner's repeats.
+
+        # A partial epoch asks for an amount, not for particular samples. The last plan cannot foresee a joiner's
+        # repeats.
         missed = max(sum(map(ledger.missing, ledger.shards, ledger.cursors)), asked - trained)
         repeated = max(plan.remaining(ledger, self._planner.epochs) - missed, 0)
         is_stopped = step < end
         return Tally(unit, asked, trained, missed, is_stopped, repeated, is_stopped and self._is_at_limit(step))
 
     def samples_per_step(self) -> float:
-        """Return the job's, as of the last round."""
+        """Return the samples per step of all workers together, as of the last round, or 0 without a plan."""
         return 0.0 if self.plan is None or self._planner is None else self.plan.throughput / self._planner.period
 
     def before_round(self) -> NDArray:
+        """Fill this worker's row with its cursors and the shards that it keeps, and return the table to push.
+
+        With a plan, the row also has that plan and this worker's `Report`. A worker gives up all its shards if it is on
+        standby, or if keeping them would delay the end of the job.
+        """
         self._arrived = None
         reader = self.reader
         ledger = self.reader.ledger
@@ -300,6 +386,8 @@ class LedgerPiggyback(Piggyback):
         if self._planner is None or ledger.plan is None:
             row[: self._ledger_columns] = reader.row(self.schedule.max_delay / self._last_length())
             return self.own
+
+        # Choose the shards to keep, for the samples that this worker trains on until the result arrives.
         report = self._report()
         in_flight = math.ceil(len(self._steps_in_flight(report)) * self._divided_throughput / self._planner.period)
         report = report._replace(until_new_shards=report.prefetched + in_flight)
@@ -314,6 +402,7 @@ class LedgerPiggyback(Piggyback):
             if self._planner.delays_the_end(ledger, report):
                 cells = reader.releasing_row()
                 report = report._replace(until_complete=0)
+
         self._in_flight = self._in_flight + self._unsent
         self._unsent = 0
         self._reported = report = report._replace(
@@ -323,6 +412,10 @@ class LedgerPiggyback(Piggyback):
         return self.own
 
     def after_round(self) -> None:
+        """Update the job's sample and idle-step counts from the round's reports, and adopt the resulting ledger.
+
+        Close to the job's end, this also keeps the balancer's steps and the division of the accumulation as they are.
+        """
         super().after_round()
         if reports := self._reports_in(self.table):
             trained_before = max(one.trained_before for one in reports)
@@ -335,9 +428,12 @@ class LedgerPiggyback(Piggyback):
             if self._last_round is not None and not any(one.trained or one.throughput for one in reports):
                 self._idle_steps += step - self._last_round
             self._last_round = step
+
         self._in_flight = 0
         self._adopt(self._next_ledger())
         self._arrived = None
+
+        # If the job ends before the next plan could arrive, the workers' steps per round must not change.
         balancer = self.schedule.balancer
         new_plan = self.plan
         reported = self._reported
@@ -347,7 +443,10 @@ class LedgerPiggyback(Piggyback):
         self._keep_parts_near_the_end()
 
     def _keep_parts_near_the_end(self) -> None:
-        """Only the round after a change of the parts gives a plan that knows of it. The job must not end before."""
+        """Keep the division of the accumulation unchanged if the job would end within a round of a change.
+
+        Only the round after a change gives a plan that accounts for it, and the job must not end before that.
+        """
         auto = self.schedule.adaptive
         plan = self.plan
         if auto is not None and plan is not None:
@@ -357,24 +456,35 @@ class LedgerPiggyback(Piggyback):
                 auto.keep_parts()
 
     def after_abort(self) -> None:
+        """Resume drawing from all shards that this worker owns, including those that its aborted row gave up."""
         self.reader.adopt(self.reader.ledger)
 
     def after_reset(self) -> None:
+        """Forget the samples that no round has counted, so that they are drawn again."""
         self._unsent = self._in_flight = 0
         self._meter.note_discard()
         self.reader.discard_progress()
 
     def state(self, round_arrived: bool) -> str:
+        """Return the ledger and this worker's reader as JSON, with the next ledger too if `round_arrived`."""
         saved = _saved(self.reader.ledger, self.reader)
         if round_arrived:
             saved.arrived = self._next_ledger()
         return _encode(saved)
 
     def load_state(self, state: str | None) -> None:
+        """Restore the reader and the ledger from `state`, or else from the ledger in the store's checkpoint.
+
+        The data starts from the beginning, with a warning, if no state matches its type, size and seed. The shards are
+        dealt again if the number of workers has changed. A saved reader is used only by its own rank.
+        """
         kv = self._kv
         own = self.reader.ledger
         self._trained = self._unsent = self._in_flight = self._idle_steps = 0
-        self._last_round, self._meter = None, ThroughputMeter()
+        self._last_round = None
+        self._meter = ThroughputMeter()
+
+        # Fit the saved ledger to this job's data and workers.
         saved = _decode(state or kv.checkpoints.library_state.ledger)
         if saved is not None and self._counted_samples(saved.ledger):
             log.warning(
@@ -389,6 +499,7 @@ class LedgerPiggyback(Piggyback):
             saved = _saved(own.new(own.size, own.seed, kv.num_workers))
         if saved.ledger.workers != kv.num_workers:
             saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
+
         if saved.reader is not None and saved.reader.rank == kv.rank:
             self.reader = saved.reader
             self._arrived = saved.arrived
@@ -398,29 +509,44 @@ class LedgerPiggyback(Piggyback):
         self._set_ledger(self.reader.ledger)
 
     def _counted_samples(self, saved: Ledger) -> bool:
-        """Whether the ledger is that of the samples in this job's batches. gradkv 0.4 shuffled a Trainer's order."""
+        """Return whether `saved` counts this dataset by samples, although this job counts it by batches.
+
+        gradkv 0.4 wrote such ledgers, since it shuffled a Trainer's order.
+        """
         size = self._size
         if not isinstance(size, BatchCount) or size == size.samples:
             return False
         return _data_of(saved) == (Ledger, size.samples, self.reader.ledger.seed)
 
     def _trained_so_far(self) -> int:
+        """Return the samples that the job has trained on: the reported count, or the cursors' sum if that is more.
+
+        A stream's cursors are not counts, so it uses only the reported count.
+        """
         ledger = self.reader.ledger
         return self._trained if isinstance(ledger, StreamLedger) else max(self._trained, sum(ledger.cursors))
 
     def _reports_in(self, table: NDArray) -> list[Report]:
+        """Return the `Report` of each row of `table` that has arrived completely."""
         return [plan.report_in(row) for row in table[table[:, : self._ledger_columns].all(axis=1)].tolist()]
 
     @property
     def _divided_throughput(self) -> int:
+        """This worker's samples in the planner's period, with the share of its accumulation that the next step uses."""
         return int(self._throughput * self.share_of_accumulation())
 
     def _report(self) -> Report:
+        """Return this worker's `Report` for the round that begins.
+
+        With `balance`, the throughput is scaled by the worker's share of the round's steps, and the report includes its
+        rounding and the straggler's delay.
+        """
         schedule = self.schedule
         prefetched = len(self.reader.drawn)
         throughput = self._divided_throughput
         if schedule.balancer is None:
             return self._report_at(self.step, throughput, prefetched)
+
         own = schedule.own_steps
         length = schedule.length
         report = self._report_at(schedule.steps, math.ceil(throughput * own / length), prefetched)
@@ -432,7 +558,7 @@ class LedgerPiggyback(Piggyback):
         )
 
     def _steps_in_flight(self, report: Report) -> list[int]:
-        """Return the step counts that this worker may reach before it has the result of this report's round."""
+        """Return the step counts that this worker may reach before it has the result of the round of `report`."""
         steps = [report.step]
         next_round = self.schedule.grid.next_start(report.step)
         while steps[-1] < report.step + report.delay and (step := self.schedule.next_step(steps[-1])) < next_round:
@@ -440,6 +566,7 @@ class LedgerPiggyback(Piggyback):
         return steps[1:]
 
     def _report_at(self, step: int, throughput: int, prefetched: int = 0) -> Report:
+        """Return a `Report` for a round at `step`, with the delay and the next plan's step taken from the schedule."""
         next_round = self.schedule.grid.next_start(step)
         next_plan_at = next_round + self.schedule.max_delay_at(next_round)
         return Report(step, throughput, self.schedule.max_delay_at(step), next_plan_at, prefetched)
@@ -449,20 +576,30 @@ class LedgerPiggyback(Piggyback):
         return self.schedule.grid.length(self.schedule.steps - 1)
 
     def _with_goal(self, ledger: Ledger) -> Ledger:
+        """Return `ledger` with the `Goal` of the planner's whole epochs, or with none unless the job ends by epochs.
+
+        No shard tapers for a single worker, an eighth of them taper for whole batches, and otherwise all do.
+        """
         if self._planner is None or self._planner.epochs is None:
             return msgspec.structs.replace(ledger, goal=None)
+
         tapering = SHARDS
         if ledger.workers == 1:
             tapering = 0
-        elif isinstance(self._size, BatchCount):  # their order may matter
+        elif isinstance(self._size, BatchCount):  # The order of the batches may matter.
             tapering = SHARDS // 8
         return msgspec.structs.replace(ledger, goal=Goal(math.floor(self._planner.epochs), tapering))
 
     def _adopt(self, ledger: Ledger) -> None:
+        """Have the reader continue with `ledger`, and publish it with `_set_ledger`."""
         self.reader.adopt(ledger)
         self._set_ledger(ledger)
 
     def _set_ledger(self, ledger: Ledger) -> None:
+        """Make `ledger` the current one, and pass it on to the balancer, the checkpoints and the reported tally.
+
+        The reader's shards and cursors do not change.
+        """
         self.reader.ledger = ledger
         balancer = self.schedule.balancer
         if balancer is not None and self._planner is not None and ledger.plan is not None:
@@ -470,19 +607,25 @@ class LedgerPiggyback(Piggyback):
             if self._planner.epochs is not None:
                 balancer.ends_epoch = ledger.ends_epoch
                 balancer.intervals_at = ledger.plan.intervals_at
+
         self._kv.checkpoints.library_state.ledger = _encode(_saved(ledger))
         tally = self.tally()
         self._kv.participation.tally = tally if tally is not None and tally.is_stopped else None
 
     def _next_ledger(self) -> Ledger:
+        """Return the ledger that follows the last round: the one restored from a checkpoint, or else from `table`."""
         if self._arrived is not None:
             return self._arrived
         return self._after(self.reader.ledger, self.table)
 
     def _after(self, ledger: Ledger, table: NDArray) -> Ledger:
-        """Return the ledger that results from this table, with its plan."""
+        """Return the ledger that follows `ledger` after the round of `table`, with new owners and a new plan.
+
+        An empty or old table moves no cursors.
+        """
         if any(report.keeps_order for report in self._reports_in(table)):
             ledger = msgspec.structs.replace(ledger, keeps_order=True)
+
         merged = self._with_goal(ledger).merged(table[:, : self._ledger_columns])
         if merged is None:
             return ledger
@@ -492,10 +635,12 @@ class LedgerPiggyback(Piggyback):
 
 
 def _data_of(ledger: Ledger) -> tuple[type, int, int]:
+    """Return the values that identify a ledger's data: its type, size and seed."""
     return type(ledger), ledger.size, ledger.seed
 
 
 def _saved(ledger: Ledger, reader: Reader | None = None) -> _Saved:
+    """Wrap `ledger` and `reader` for a checkpoint, in the lowest format that has the ledger's features."""
     if isinstance(ledger, StreamLedger):
         return _Saved(3, ledger, reader)
     if ledger.keeps_order:
@@ -512,6 +657,7 @@ def _encode(saved: _Saved) -> str:
 
 
 def _decode(text: str) -> _Saved | None:
+    """Parse a saved state from JSON, or return None for empty text. Invalid text raises `CheckpointError`."""
     if not text:
         return None
     try:

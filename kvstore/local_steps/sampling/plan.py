@@ -1,8 +1,8 @@
-"""The step at which a job ends, and its progress at each step until then. Pure.
+"""`Planner`: computes the step at which a job ends, and its progress at each step until then.
 
-The throughput of a job changes with its membership, so a number of epochs is no fixed number of steps. Every round
-therefore makes a new plan from the ledger and the workers' throughput. All workers derive it from that round's table
-alone, and so can one that joins. They have the same learning rate at each step, and stop at the same step.
+The throughput of a job changes with its membership, so a number of epochs is not a fixed number of steps. Every round
+therefore makes a new plan from the ledger and the workers' throughput. All workers, including joiners, derive it from
+that round's table alone. So they have the same learning rate at each step, and stop at the same step.
 """
 
 from __future__ import annotations
@@ -22,38 +22,45 @@ from kvstore.local_steps.sampling.progress import Plan
 from kvstore.values.tally import TOLERATED_SHORTFALL
 
 LAST_ROUNDS = 4
-"""So many rounds before the job ends, workers stop keeping shards that the others would have to wait for."""
+"""The number of rounds before the job's end in which workers give up shards that the others would wait for."""
 
 
 class Report(NamedTuple):
-    """What a worker sends with a round, besides its plan."""
+    """A worker's step, throughput and sample counts, which it sends with each round for the next plan."""
 
     step: int
     throughput: int
-    """The samples that it trains on in the planner's `period`, from this step on. 0 on standby."""
+    """The samples that the worker trains on in the planner's `period`, from this step on. 0 on standby."""
     delay: int
-    """The most steps until this round's result is applied."""
+    """The maximum number of steps until this round's result is applied."""
     next_plan_at: int
-    """The latest step at which the next round's is."""
+    """The latest step at which the next round's result is applied."""
     prefetched: int = 0
     straggler_delay: int = 0
-    """In place of `delay` if it is more: a straggler gets the result only between two of its steps."""
+    """Replaces `delay` if it is larger: a straggler gets the result only between two of its steps."""
     until_complete: int = 0
-    """The samples that it trains on until the shards that it keeps have reached the goal."""
+    """The samples that the worker trains on until the shards that it keeps have reached the goal."""
     until_new_shards: int = 0
-    """The most samples that it trains on before the first of a shard that this round gives it."""
+    """The most samples that the worker trains on before the first of a shard that this round gives it."""
     rounded_up_by: int = 0
+    """`throughput` exceeds the exact value by `rounded_up_by / denominator`."""
     denominator: int = 1
     trained_before: int = 0
-    """The samples of all earlier rounds. Unlike the cursors, it counts those that two workers have trained on."""
+    """The job's samples in all earlier rounds.
+
+    Unlike the cursors, this counts a sample that two workers trained twice.
+    """
     trained: int = 0
-    """Its own samples in this round."""
+    """This worker's samples in this round."""
     keeps_order: int = 0
-    """That of its ledger, from which a joiner learns it."""
+    """The `keeps_order` of this worker's ledger, from which a joiner learns it."""
 
     @property
     def exact_throughput(self) -> Fraction:
-        """A straggler's is no whole number, and it must not get more of the last samples than it can train on."""
+        """The throughput as a fraction, before it was rounded up.
+
+        A straggler's is not an integer, and it must not get more of the last samples than it can train on.
+        """
         return self.throughput - Fraction(self.rounded_up_by, self.denominator)
 
 
@@ -62,21 +69,22 @@ COLUMNS = len(_PLAN_COLUMNS) + len(Report._fields)
 
 
 def row(plan: Plan, report: Report) -> list[int]:
-    """Return a worker's cells of the round's table."""
+    """Return a worker's planning cells in the round's table: the plan's fields except `earlier`, then the report."""
     return [*(getattr(plan, name) for name in _PLAN_COLUMNS), *report]
 
 
 def report_in(cells: Sequence[int]) -> Report:
-    """Return the report with which a row ends."""
+    """Return the `Report` in the last cells of a row."""
     return Report(*cells[-len(Report._fields) :])
 
 
 @dataclass(frozen=True)
 class Planner:
-    """Makes the plans of one job, which ends after `epochs` or else at the step `steps`.
+    """Makes the plans of one job, which ends after `epochs` or else at the step count `steps`.
 
-    `period`: the steps over which throughput is counted. It stays the same if the rounds' length changes.
-    `steps_alone`: one machine's, if they take the place of `Plan.initial_steps`.
+    Attributes:
+        period: The number of steps over which throughput is counted. It stays the same if the round length changes.
+        steps_alone: The steps that one machine would need. If set, they become `Plan.initial_steps`.
     """
 
     epochs: float | None
@@ -85,22 +93,27 @@ class Planner:
     steps_alone: int | None = None
 
     def for_data_of_steps(self, size: int, throughput: int) -> Planner:
-        """Return the planner of the epochs that one machine of this throughput trains in `steps`."""
+        """Return a planner that ends by epochs, after the data that one machine would train on in `steps`.
+
+        The dataset has `size` samples, and the machine has this `throughput`.
+        """
         assert self.steps is not None
         epochs, rest = divmod(self.steps, self._steps_for(size, throughput))
-        # Half a sample less, so that no rounding error adds a step.
+
+        # Subtract half a sample, so that no rounding error adds a step.
         return Planner(epochs + (rest and (rest * throughput / self.period - 0.5) / size), None, self.period)
 
     def counting_as(self, size: int, throughput: int) -> Planner:
-        """Return a planner whose schedule has the steps of one machine of this throughput."""
+        """Return a copy whose `steps_alone` is the steps that one machine of this throughput needs for `epochs`."""
         assert self.epochs is not None
         return Planner(self.epochs, None, self.period, math.ceil(self.epochs * self._steps_for(size, throughput)))
 
     def check_not_passed(self, ledger: Ledger, step: int) -> None:
-        """Raise ConfigError if a checkpoint at this step has trained for longer than this job should."""
+        """Raise `ConfigError` if a checkpoint at `step` has trained more steps or epochs than this job asks for."""
         saved = ledger.plan
         if saved is None:
             return
+
         if self.steps is not None and self.steps < min(step, saved.end):
             unit = "steps"
             trained = str(step)
@@ -111,15 +124,20 @@ class Planner:
             asked = f"{self.epochs:g}"
         else:
             return
+
         raise ConfigError(
             f"the job's checkpoint has trained for {trained} {unit}, but this run asks for only {asked}: raise the "
             f"number of {unit} to continue it, or choose an empty --checkpoint-dir for a new training"
         )
 
     def continuing(self, ledger: Ledger, step: int, epoch: float, is_shuffled: bool) -> Ledger:
-        """Return the ledger of a run that one machine has trained up to this step and epoch, for `at_start`."""
+        """Return `ledger` advanced to the `step` and `epoch` that one machine has reached, as input for `at_start`.
+
+        In a job that ends by epochs, the result has a plan with that machine's total number of steps.
+        """
         samples = math.floor(epoch * ledger.size + 1e-6)
         ledger = ledger.read_up_to(samples, is_shuffled)
+
         plan = None
         if self.epochs is not None and samples:
             # With that machine's number of steps, a warm-up and intervals in steps keep their place in the schedule.
@@ -130,14 +148,20 @@ class Planner:
         return msgspec.structs.replace(ledger, plan=plan)
 
     def at_start(self, ledger: Ledger, reports: Mapping[int, Report]) -> Ledger:
-        """Return the ledger of a job that begins or resumes. That of a checkpoint stays unless the job has changed."""
+        """Return the ledger, with its shards dealt and its plan, for a job that begins or resumes.
+
+        A checkpoint's plan is kept if the target and the throughput are unchanged. `reports` has the initial workers'
+        reports by rank.
+        """
         saved = ledger.plan
         step = max(report.step for report in reports.values())
         throughput = _throughput(reports)
+
+        # A new job deals all shards. A resumed job with a goal deals those of absent ranks.
         free: Sequence[int] = []
         if ledger.version == 0 and saved is None:
             free = ledger.shards
-        elif ledger.goal is not None:  # a present rank may have read further than the ledger says
+        elif ledger.goal is not None:  # A present rank may have read further than the ledger says.
             free = [shard for shard, owner in enumerate(ledger.owners) if owner not in reports]
         dealt, loads = self._deal(Merged(ledger, free, {rank: reports[rank].throughput for rank in reports}), reports)
 
@@ -147,20 +171,29 @@ class Planner:
                 return dealt if has_new_slots else ledger
             plan = self._plan(dealt, reports, loads, step, saved.samples_at(step), saved.initial_steps)
             return msgspec.structs.replace(dealt, plan=plan)
+
+        # The job is new, or has a new target.
         plan = self._plan(dealt, reports, loads, step, ledger.progress(step), initial_steps=0)
         initial_steps = plan.end if self.epochs is None else self._steps_for(plan.end_samples, throughput)
         plan = msgspec.structs.replace(plan, initial_steps=self.steps_alone or initial_steps)
         return msgspec.structs.replace(dealt, plan=plan)
 
     def after_round(self, merged: Merged, rows: Sequence[Sequence[int]]) -> Ledger:
-        """Return the next ledger with its plan, given a round's result and each rank's `row`."""
+        """Deal the free shards of a round's `merged` result, and return the next ledger with a new plan.
+
+        `rows` has each rank's cells from `row`. The new plan starts at the step at which the result is applied. The
+        earlier plan is kept if the job may end before then, or if all remaining workers are on standby.
+        """
         reports = {rank: report_in(rows[rank]) for rank in merged.speeds}
         fastest = max(reports, key=lambda rank: reports[rank].step)
         earlier = msgspec.convert(dict(zip(_PLAN_COLUMNS, rows[fastest], strict=False)), Plan)
         applied_at = reports[fastest].step + reports[fastest].delay
+
         reports = {rank: report for rank, report in reports.items() if report.throughput}
         ledger, loads = self._deal(merged, reports)
-        # The workers may stop before they have this result. Or only some on standby are left, whose throughput follows.
+
+        # The workers may stop before they have this result. Or only workers on standby are left, which report their
+        # throughput in a later round.
         if earlier.end <= applied_at or not reports:
             return msgspec.structs.replace(ledger, plan=earlier)
         # Until a straggler has the result, it looks for the ends of epochs in the earlier plan.
@@ -171,26 +204,37 @@ class Planner:
         return msgspec.structs.replace(ledger, plan=msgspec.structs.replace(plan, earlier=earlier))
 
     def delays_the_end(self, ledger: Ledger, report: Report) -> bool:
-        """Whether a worker should give up even the shards that it has begun, although some samples then repeat."""
+        """Return whether the shards that the worker of `report` keeps would delay the end of the job.
+
+        That worker should then give up even the shards that it has begun, although some samples will repeat. It is
+        False before the `LAST_ROUNDS`, and if the job ends before this round's result.
+        """
         assert ledger.plan is not None
         plan = ledger.plan
         steps = min(plan.end - report.step, self._steps_for(plan.end_samples - sum(ledger.cursors), plan.throughput))
         if plan.end <= report.step + report.delay or steps > LAST_ROUNDS * (report.next_plan_at - report.step):
             return False
+
         late_by = self._steps_for(report.until_complete, report.exact_throughput) - steps
         return late_by > self._steps_for(report.until_new_shards, plan.throughput)
 
     def _deal(self, merged: Merged, reports: Mapping[int, Report]) -> tuple[Ledger, dict[int, int]]:
-        """Assign the free shards. Near the goal, also return how many samples each rank trains on until then."""
+        """Deal the free shards, and return the ledger together with each rank's samples until the goal.
+
+        The second result is empty unless the goal is near. The last samples are then dealt so that the ranks finish
+        together.
+        """
         ledger, free, speeds = merged
         if ledger.goal is None or not reports:
             return ledger.dealt_by(speeds, free), {}
-        # The next round may be much longer than the last one.
+
+        # Compute the speeds from the reports, since the next round may be much longer than the last one.
         steps = max(report.next_plan_at for report in reports.values()) - min(one.step for one in reports.values())
         speeds = {
             rank: math.ceil(report.exact_throughput * steps / self.period) + report.prefetched // MARGIN
             for rank, report in reports.items()
         }
+
         missing = list(map(ledger.missing, ledger.shards, ledger.cursors))
         if sum(missing) > MARGIN * sum(speeds.values()):
             return ledger.dealt_by(speeds, free), {}
@@ -198,11 +242,17 @@ class Planner:
         return ledger.dealt_by(speeds, [shard for shard in free if not missing[shard]]), loads
 
     def _still_holds(self, plan: Plan, ledger: Ledger, step: int, throughput: int) -> bool:
+        """Return whether a checkpoint's `plan` is still valid for a job that resumes at `step`.
+
+        Before the plan's end, the throughput must be unchanged. From its end on, a job that ends by epochs may have
+        missed only `TOLERATED_SHORTFALL` of its samples.
+        """
         if step < plan.end:
             return plan.throughput == throughput
         return self.epochs is None or remaining(ledger, self.epochs) <= TOLERATED_SHORTFALL * plan.end_samples
 
     def has_same_goal(self, plan: Plan, ledger: Ledger) -> bool:
+        """Return whether `plan` ends at this planner's target: the same step, or the same number of samples."""
         if self.epochs is None:
             return plan.end == self.steps
         return plan.end_samples == math.ceil(self.epochs * ledger.size)
@@ -216,6 +266,11 @@ class Planner:
         samples: float,
         initial_steps: int,
     ) -> Plan:
+        """Return a plan that starts at step `start` with `samples` trained, and ends at this planner's target.
+
+        A target in steps determines the final number of samples by the reported throughput. A target in epochs
+        determines the last step, through `_last_step`.
+        """
         throughput = _throughput(reports)
         if self.epochs is None:
             assert self.steps is not None
@@ -229,7 +284,11 @@ class Planner:
         return Plan(start, min(round(samples), end_samples), end, end_samples, initial_steps, throughput)
 
     def _last_step(self, ledger: Ledger, reports: Mapping[int, Report], loads: Mapping[int, int], epochs: float) -> int:
-        """Return the step at which each sample has counted in all whole epochs, and enough have in a partial one."""
+        """Return the step by which all samples of the whole epochs, and enough of a partial one, will be counted.
+
+        The estimate uses the total throughput. If no later plan can correct it, the step also allows for stragglers'
+        delays and for each rank's remaining samples in `loads`.
+        """
         step = max(report.step for report in reports.values())
         throughput = sum(report.exact_throughput for report in reports.values())
         last_step = step + self._steps_for(remaining(ledger, epochs), throughput)
@@ -244,11 +303,12 @@ class Planner:
         return last_step
 
     def _steps_for(self, samples: int, throughput: int | Fraction) -> int:
+        """Return the steps, rounded up, that `samples` take at `throughput` samples per period."""
         return math.ceil(samples * self.period / throughput)
 
 
 def remaining(ledger: Ledger, epochs: float) -> int:
-    """Return how many samples have yet to count."""
+    """Return how many more samples the rounds have to count to complete `epochs`."""
     missing = sum(map(ledger.missing, ledger.shards, ledger.cursors))
     return max(missing, math.ceil(epochs * ledger.size) - sum(ledger.cursors))
 
@@ -256,13 +316,20 @@ def remaining(ledger: Ledger, epochs: float) -> int:
 def _deal_last_samples(
     ledger: Ledger, free: Sequence[int], missing: Sequence[int], reports: Mapping[int, Report]
 ) -> tuple[Ledger, dict[int, int]]:
-    """Give each free shard that is `missing` samples to the rank that would complete it first, longest first."""
+    """Give each free shard that still lacks samples to the rank that would complete it first, longest first.
+
+    `missing` has each shard's samples up to the goal.
+
+    Returns:
+        The ledger with the new owners, and the samples that each rank trains on until its shards reach the goal.
+    """
     owners = list(ledger.owners)
     throughputs = {rank: float(report.exact_throughput) for rank, report in reports.items()}
     kept: Counter[int] = Counter()
     for shard in set(ledger.shards).difference(free):
         kept[owners[shard]] += missing[shard]
     loads = {rank: max(kept[rank], report.until_complete) for rank, report in reports.items()}
+
     for shard in sorted(filter(missing.__getitem__, free), key=lambda shard: -missing[shard]):
         with_shard = {rank: max(loads[rank], reports[rank].until_new_shards) + missing[shard] for rank in reports}
         _, owner = min((load / throughputs[rank], rank) for rank, load in with_shard.items())
@@ -272,4 +339,5 @@ def _deal_last_samples(
 
 
 def _throughput(reports: Mapping[int, Report]) -> int:
+    """Return the sum of the reported throughputs."""
     return sum(report.throughput for report in reports.values())

@@ -1,4 +1,4 @@
-"""`Plan`: a job's progress at each step. The ledger carries it, and `plan.py` makes it. Pure."""
+"""`Plan`: a job's progress at each step. The ledger carries it, and `plan.py` computes it."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import msgspec
 
 
 class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Progress, counted in samples, rises linearly from `start_samples` at step `start` to `end_samples` at `end`.
+    """A job's progress in samples, rising linearly from `start_samples` at step `start` to `end_samples` at `end`.
 
     Attributes:
-        initial_steps: the number of steps that the workers who began the job would have needed. In a job that
-            divides its accumulation, that of the first machine alone.
-        throughput: the samples that the job trains on in the planner's `period`.
-        earlier: the plan for the steps before `start`. With a `delay`, a worker that joins needs it.
+        initial_steps: The number of steps that the workers who began the job would have needed. In a job that divides
+            its accumulation, the number that the first machine alone would have needed.
+        throughput: The samples that the job trains on in the planner's `period`.
+        earlier: The plan for the steps before `start`. With a `delay`, a joiner needs it.
     """
 
     start: int
@@ -26,13 +26,21 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     earlier: Plan | None = None
 
     def intervals_at(self, step: int, share: float) -> int:
-        """Return how many intervals of this share of the job have ended. As in the Trainer, they are whole steps."""
+        """Return how many intervals, each the fraction `share` of the job, have ended at `step`.
+
+        As in the Trainer, an interval is a whole number of steps, here out of `initial_steps`.
+        """
         position = self.initial_steps
         if step < self.end:
             position = min(round(self.initial_steps * self.samples_at(step) / self.end_samples), position - 1)
         return position // math.ceil(share * self.initial_steps)
 
     def samples_at(self, step: int) -> float:
+        """Return the samples trained at `step`, by linear interpolation.
+
+        From `end` on, that is `end_samples`. Before `start`, it comes from the earlier plan, or is `start_samples`
+        without one.
+        """
         if step >= self.end:
             return self.end_samples
         if step < self.start:

@@ -1,4 +1,4 @@
-"""One worker's samples: drawn from its shards, then trained on in that order, then counted by a round. Pure."""
+"""`Reader`: tracks one worker's samples, which it draws from its shards, trains on in that order, and reports."""
 
 from __future__ import annotations
 
@@ -18,16 +18,18 @@ Order: TypeAlias = Callable[[int], Sequence[int]]
 
 
 class Reader(msgspec.Struct):
-    """All fields are saved in checkpoints.
+    """One worker's position in a shared dataset: the samples that it has drawn and trained on since the ledger.
+
+    All fields are saved in checkpoints.
 
     Attributes:
-        cursors: the ledger's, plus the samples that this worker has trained on since.
-        drawn: the samples that it has not trained on yet, in their order.
-        ahead: those that it has trained on, but that a gap separates from the cursor.
-        next: for each shard that it may draw from, the cursor of the next draw.
-        skip: the samples that were drawn before `next` was last set, and so must not be drawn again.
-        current: the shard that it is drawing from.
-        speed: how many samples it has trained on since its last row.
+        cursors: The ledger's cursors, advanced by the samples that this worker has trained on since.
+        drawn: The samples that it has drawn but not trained on yet, in order.
+        ahead: The samples that it has trained on, but that a gap separates from their shard's cursor.
+        next: The cursor of the next draw, for each shard that it may draw from.
+        skip: The samples that were drawn before `next` was last set, and so must not be drawn again.
+        current: The shard that it is drawing from.
+        speed: The number of samples that it has trained on since its last row.
     """
 
     ledger: Ledger
@@ -42,14 +44,19 @@ class Reader(msgspec.Struct):
 
     @classmethod
     def new(cls, ledger: Ledger, rank: int) -> Reader:
+        """Return a reader for `rank` that starts at the ledger's cursors."""
         reader = cls(ledger, rank)
         reader.discard_progress()
         return reader
 
     def index(self, place: int, framework_order: Order | None = None) -> int:
-        """Return the dataset's index of the sample at this place of `drawn`, drawing as many as that takes."""
+        """Return the shuffled dataset index of the sample `drawn[place]`, drawing more samples if necessary.
+
+        If the ledger has `keeps_order`, `framework_order` replaces the built-in permutation.
+        """
         self.draw_until(place + 1)
-        ledger, (shard, cursor) = self.ledger, self.drawn[place]
+        ledger = self.ledger
+        (shard, cursor) = self.drawn[place]
         epoch, offset = divmod(cursor, ledger.length(shard))
         position = offset * len(ledger.shards) + shard
         if ledger.keeps_order and framework_order is not None:
@@ -57,13 +64,18 @@ class Reader(msgspec.Struct):
         return shuffled(position, ledger.size, ledger.seed, epoch)
 
     def position(self, place: int) -> tuple[int, int]:
-        """As `index`, but unshuffled: return the epoch, and the position in it."""
+        """Return the epoch of the sample `drawn[place]` and its unshuffled position, drawing more if necessary."""
         self.draw_until(place + 1)
         shard, cursor = self.drawn[place]
         epoch, offset = divmod(cursor, self.ledger.length(shard))
         return epoch, self.ledger.start(shard) + offset
 
     def draw_until(self, count: int) -> None:
+        """Draw samples until `drawn` has `count` of them.
+
+        The most urgent shard is read to the end of its stage before the next is chosen. Samples in `skip` are passed
+        over.
+        """
         while len(self.drawn) < count:
             shard = self.current = min(self.next, key=self._urgency) if self.current is None else self.current
             sample = shard, self.next[shard]
@@ -74,7 +86,7 @@ class Reader(msgspec.Struct):
                 self.drawn.append(sample)
 
     def train(self, count: int) -> None:
-        """Note a step on the first `count` drawn samples."""
+        """Record a step on the first `count` drawn samples: remove them from `drawn`, and advance the cursors."""
         for shard, cursor in self.drawn[:count]:
             if cursor >= self.cursors[shard]:
                 self.ahead.add((shard, cursor))
@@ -83,26 +95,31 @@ class Reader(msgspec.Struct):
         self.speed += count
 
     def row(self, share_in_flight: float) -> list[int]:
-        """Return this worker's row, and stop drawing from the shards that it gives up.
+        """Return this worker's row of the round's table, and stop drawing from the shards that it gives up.
 
-        It keeps enough for the steps that it takes before `adopt`, which are this share of a round.
+        It keeps the shards that it has prefetched from, and enough for the steps before the next `adopt`. Those steps
+        are the fraction `share_in_flight` of a round.
         """
         busy = {shard for shard, _ in (*self.drawn, *self.ahead)} & self.next.keys()
         by_urgency = sorted(self.next, key=self._urgency)
         kept = busy.union(self._needed_in_flight(by_urgency, share_in_flight)) or set(by_urgency[:1])
+
+        # A worker that would keep too many shards gives up half of them.
         if len(kept) == len(self.next) and not self._may_keep_all():
             kept = set(sorted(by_urgency, key=lambda shard: shard not in busy)[: (len(kept) + 1) // 2])
             if len(busy) < len(self.next) or not self._has_exhausted_shards():
-                kept |= busy  # the next owner would repeat what this worker has prefetched
+                kept |= busy  # The next owner would repeat the samples that this worker has prefetched.
         return self._row_keeping(kept)
 
     def row_for_goal(self, in_flight: int, fair_share: int) -> list[int]:
-        """As `row`, for a ledger with a goal. This worker draws up to `in_flight` samples before `adopt`.
+        """Return this worker's row for a ledger with a goal, and stop drawing from the shards that it gives up.
 
-        It keeps more than its `fair_share` of the shards only if it would otherwise draw beyond the goal.
+        It keeps the shards that it has prefetched from, and enough for the `in_flight` samples that it draws before the
+        next `adopt`. It keeps more than `fair_share` shards only if it would otherwise draw beyond the goal.
         """
         ledger = self.ledger
         busy = {shard for shard, _ in (*self.drawn, *self.ahead)}
+
         kept: set[int] = set()
         supply = until_goal = 0
         for shard in sorted(self.next, key=lambda shard: (shard not in busy, self._urgency(shard))):
@@ -117,7 +134,7 @@ class Reader(msgspec.Struct):
         return self._row_keeping(kept)
 
     def until_complete(self) -> int:
-        """Return how many samples this worker will have trained on when the shards that it keeps reach the goal."""
+        """Return how many more samples this worker trains on until the shards that it keeps reach the goal."""
         ledger = self.ledger
         own = {shard for shard in self.next if ledger.owners[shard] == self.rank}
         if undrawn := sum(ledger.missing(shard, self.next[shard]) for shard in own):
@@ -126,30 +143,42 @@ class Reader(msgspec.Struct):
         return max(counts, default=0)
 
     def _row_keeping(self, kept: set[int]) -> list[int]:
+        """Restrict drawing to the `kept` shards, reset `speed`, and return the row with this worker's demand."""
         self.next = {shard: self.next[shard] for shard in sorted(kept)}
         self.current = None
-        # Its supply has to cover the prefetched samples too, or it would run ahead into later epochs.
+
+        # The worker's supply has to cover the prefetched samples too, or it would run ahead into later epochs.
         demand = self.speed + len(self.drawn) // MARGIN
         self.speed = 0
         return self.ledger.row(self.cursors, kept, demand)
 
     def releasing_row(self) -> list[int]:
-        """Return a row that keeps no shard. Their next owners may repeat what this worker trains on until `adopt`."""
+        """Return a row that keeps no shard, and reset `speed`.
+
+        The worker continues to draw from its shards until `adopt`, so their next owners may repeat those samples.
+        """
         speed = self.speed
         self.speed = 0
         return self.ledger.row(self.cursors, (), speed)
 
     def adopt(self, ledger: Ledger) -> None:
-        """Continue with the ledger after a round."""
-        self.ledger, self.cursors = ledger, list(map(max, self.cursors, ledger.cursors))
+        """Continue with `ledger`: merge its cursors with this worker's, and draw from the shards that it now owns.
+
+        Samples that are already drawn are not drawn again. With a goal, a worker that owns no shard borrows from the
+        others.
+        """
+        self.ledger = ledger
+        self.cursors = list(map(max, self.cursors, ledger.cursors))
         self.ahead = {(shard, cursor) for shard, cursor in self.ahead if cursor >= self.cursors[shard]}
         for shard in {shard for shard, _ in self.ahead}:
             self._close_gap(shard)
+
         shards = [shard for shard, owner in enumerate(ledger.owners) if owner == self.rank]
         if not shards and ledger.goal is not None:
-            # No step waits for a round. It borrows the shards that their owners will read last, and its draws count.
+            # No step waits for a round. So borrow the shards that their owners will read last. These draws count too.
             by_urgency = sorted(ledger.shards, key=lambda shard: ledger.urgency(shard, ledger.cursors[shard]))
             shards = by_urgency[len(by_urgency) // 2 :]
+
         self.next = {shard: self.cursors[shard] for shard in shards}
         self.current, self.skip = None, {*self.drawn, *self.ahead}
         for shard in self.next:
@@ -157,12 +186,16 @@ class Reader(msgspec.Struct):
                 self.next[shard] += 1
 
     def discard_progress(self) -> None:
-        """Draw the samples again that no round has counted. Prefetched ones are still trained on."""
+        """Reset the cursors to the ledger's, so that the samples that no round has counted are drawn again.
+
+        Prefetched samples are still trained on.
+        """
         self.cursors = list(self.ledger.cursors)
         self.ahead = set()
         self.adopt(self.ledger)
 
     def _needed_in_flight(self, by_urgency: Sequence[int], share_in_flight: float) -> Sequence[int]:
+        """Return the first shards of `by_urgency` that together last for `share_in_flight` of a round."""
         needed = []
         supply = 0
         for shard in by_urgency:
@@ -173,11 +206,17 @@ class Reader(msgspec.Struct):
         return needed
 
     def _may_keep_all(self) -> bool:
-        """With a tiny dataset all workers would keep all shards, and those of absent ranks would stay unread."""
+        """Return whether this worker may keep all its shards, because it has at most an even share of them.
+
+        With a tiny dataset, all workers would otherwise keep all shards, and those of absent ranks would stay unread.
+        """
         return len(self.next) <= len(self.ledger.shards) // self.ledger.workers
 
     def _has_exhausted_shards(self) -> bool:
-        """Whether it has drawn each of its shards to the end since the last round. Then all may stay busy forever."""
+        """Return whether this worker has drawn each of its shards into a later epoch than the ledger's cursor.
+
+        All of its shards may then stay busy forever.
+        """
         ledger = self.ledger
         return all(
             cursor // ledger.length(shard) > ledger.cursors[shard] // ledger.length(shard)
@@ -185,11 +224,13 @@ class Reader(msgspec.Struct):
         )
 
     def _close_gap(self, shard: int) -> None:
+        """Advance the cursor of `shard` over the consecutive samples in `ahead`, and remove them from that set."""
         while (sample := (shard, self.cursors[shard])) in self.ahead:
             self.ahead.remove(sample)
             self.cursors[shard] += 1
 
     def _urgency(self, shard: int) -> tuple[int, int, int]:
+        """Return the ledger's sort key for `shard` at its next draw. Borrowed shards break ties in a per-rank order."""
         ledger = self.ledger
         if ledger.owners[shard] == self.rank:
             return ledger.urgency(shard, self.next[shard])
@@ -199,5 +240,5 @@ class Reader(msgspec.Struct):
 
 @cache
 def _borrowing_order(shards: int, rank: int) -> Sequence[int]:
-    """Return each shard's place in an order of this rank's own, since several ranks may borrow at once."""
+    """Return each shard's place in a permutation seeded by `rank`, since several ranks may borrow at once."""
     return [shuffled(shard, shards, rank, 0) for shard in range(shards)]

@@ -1,8 +1,8 @@
-"""The ledger and the reader of a stream, whose shards have unknown lengths and can only be read in order. Pure.
+"""The ledger and the reader of a stream, whose shards have unknown lengths and can only be read in order.
 
 Every shard has the virtual length `LENGTH`. A reader that finds the real end moves the cursor to the next multiple of
-it, so the rows, the rounds and the checkpoints are those of any other dataset. Only the decisions that rest on lengths
-differ: they count shards instead of samples.
+it, so the rows, the rounds and the checkpoints are those of any other dataset. Only the decisions that depend on
+lengths differ: they count shards instead of samples.
 """
 
 from __future__ import annotations
@@ -17,49 +17,61 @@ from kvstore.local_steps.sampling.ledger import Ledger
 from kvstore.local_steps.sampling.reader import Reader, Sample
 
 LENGTH = 2**30
+"""The virtual number of samples of every shard in each epoch."""
 EMPTY = 2**47 - LENGTH
 """The cursor of a shard that has no samples: the last epoch that fits a row."""
 
 
 class ShardCount(int):
-    """The size of a stream, given in place of a number of samples."""
+    """The number of a stream's shards, which is passed as `size` in place of a number of samples."""
 
 
 class StreamLedger(Ledger, frozen=True):
-    """`size` is the stream's number of shards, which are grouped if there are more than the ledger has."""
+    """A `Ledger` for a stream, in which every shard has the virtual length `LENGTH`.
+
+    `size` is the stream's number of shards. They are grouped if there are more of them than the ledger has.
+    """
 
     @property
     def epoch(self) -> int:
+        """The number of epochs that all shards have completed."""
         return min(self.cursors) // LENGTH
 
     def length(self, shard: int) -> int:
+        """Return the virtual `LENGTH`, which is the same for all shards."""
         return LENGTH
 
     def progress(self, step: int) -> float:
+        """Return the plan's samples at `step`, or 0 without a plan. A stream's cursors are not sample counts."""
         if self.plan is None:
             return 0
         return self.plan.samples_at(step)
 
     def epochs_at(self, step: int) -> float:
-        """The fraction is that of the shards which are complete in the current epoch."""
+        """Return the complete epochs plus the fraction of shards that have completed the current one.
+
+        The result does not depend on `step`.
+        """
         epoch = self.epoch
         return epoch + sum(cursor // LENGTH > epoch for cursor in self.cursors) / len(self.cursors)
 
     def even_share(self, epoch: int) -> int:
-        """Return how many of the shards that have not completed this epoch fall to each rank that is reading."""
+        """Return the shards that have not completed `epoch`, per rank that is within a shard, rounded up."""
         incomplete = sum(cursor // LENGTH <= epoch for cursor in self.cursors)
         reading = {owner for owner, cursor in zip(self.owners, self.cursors, strict=True) if cursor % LENGTH}
         return math.ceil(incomplete / max(len(reading), 1))
 
     def _deal(self, free: Sequence[int], speeds: Mapping[int, int]) -> list[int]:
+        """Return the owner of each shard after assigning the `free` ones by count, since their lengths are unknown."""
         return _Dealer(self, free, speeds).deal()
 
 
 class _Dealer:
-    """Assigns the free shards. Any may end at once, so the present ranks get all that the absent ones do not need.
+    """Assigns a stream's free shards to the ranks.
 
-    An absent rank needs some for its first round, and gets half of an even share. If that is no whole shard it gets
-    none, since the shard could stay unread. Nobody gets a shard that is known to be empty.
+    Any shard may end at once, so the present ranks get all that the absent ranks do not need. An absent rank needs some
+    for its first round, and gets half of an even share. If that is less than one shard it gets none, since the shard
+    could stay unread. Shards that are known to be empty are not assigned.
     """
 
     def __init__(self, ledger: StreamLedger, free: Sequence[int], speeds: Mapping[int, int]) -> None:
@@ -67,6 +79,7 @@ class _Dealer:
         self._owners = list(ledger.owners)
         self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
         self._epochs = [cursor // LENGTH for cursor in ledger.cursors]
+
         with_samples = {shard for shard in ledger.shards if ledger.cursors[shard] < EMPTY}
         kept = with_samples.difference(free)
         self._quota = len(with_samples) // (2 * ledger.workers)
@@ -82,6 +95,11 @@ class _Dealer:
         self._free.sort(key=lambda shard: (self._epochs[shard], shard in self._reserved))
 
     def deal(self) -> list[int]:
+        """Assign the free shards, and return the owner of each shard.
+
+        An absent rank keeps its reserved shards, and the other shards for absent ranks are spread evenly. Each
+        remaining shard goes to the present rank in most need.
+        """
         for_absent = self._for_absent()
         held = Counter(self._owners[shard] for shard in for_absent & self._reserved)
         for shard in self._free:
@@ -95,7 +113,10 @@ class _Dealer:
         return self._owners
 
     def _for_absent(self) -> set[int]:
-        """Return the last shards of the earliest epoch, or later ones if the present ranks would lack an even share."""
+        """Return the free shards that are set aside for absent ranks.
+
+        They are the last shards of the earliest epoch, or later ones if the present ranks would lack an even share.
+        """
         count = self._quota * len(self._absent)
         in_earliest_epoch = sum(self._epochs[shard] == self._epochs[self._free[0]] for shard in self._free)
         for_present = 2 * self._quota * len(self._speeds)
@@ -104,20 +125,24 @@ class _Dealer:
         return set(self._free[start:end])
 
     def _need(self, rank: int) -> tuple[int, bool, float, int]:
-        """Even the slowest rank needs a shard to read and one to continue with, or it would repeat the first."""
+        """Return the sort key by which a present rank gets the next shard. The smallest key wins.
+
+        Ranks with fewer than two shards come first, and then those with the fewest shards for their speed. Even the
+        slowest rank needs a shard to read and one to continue with, or it would repeat the first.
+        """
         supply = self._supply[rank]
         return min(supply, 2), rank in self._has_shard, supply / self._speeds[rank], rank
 
 
 class StreamReader(Reader):
-    """It draws by `read_until`.
+    """A `Reader` for a stream, which finds the ends of its shards while it draws with `read_until`.
 
     Attributes:
-        ends: the cursors at which it has found a shard to end, until the ledger has passed them.
-        ended: how many shards have ended since its last row.
-        mixed: the shards that it alternates between. It keeps them and completes them first, because opening another
-            in the middle is slow. They are chosen again whenever `current` is None. Saved state may lack them.
-        padding: the next sample to draw while it has only empty shards. Its cursor is negative, so it never counts.
+        ends: The cursors at which it has found a shard to end, until the ledger has passed them.
+        ended: The number of shards that have ended since its last row.
+        mixed: The shards that it alternates between. It keeps them and completes them first, because opening another
+            shard in the middle is slow. They are chosen again whenever `current` is None. Saved state may lack them.
+        padding: The next sample to draw while it has only empty shards. Its cursor is negative, so no round counts it.
     """
 
     ledger: StreamLedger
@@ -127,14 +152,16 @@ class StreamReader(Reader):
     padding: Sample | None = None
 
     def read_until(self, count: int, exists: Callable[[Sample], bool], width: int = 1) -> None:
-        """Draw until `drawn` has so many samples. `exists` is False at a shard's end, and is asked in reading order.
+        """Draw samples until `drawn` has `count` of them, alternating between up to `width` shards.
 
-        It alternates between up to `width` shards. Raises ConfigError if all shards are empty.
+        `exists` is called in reading order, and returns False at the end of a shard. A worker without shards draws
+        padding. Raises `ConfigError` if all shards of the stream are empty.
         """
         while len(self.drawn) < count:
             if not self.next:
                 self.drawn.append(self._pad(exists))
                 continue
+
             if self.current is None or not self.mixed:
                 self.mixed = self._shards_to_mix(width)
             shard = self.current = self._pick()
@@ -148,32 +175,44 @@ class StreamReader(Reader):
                 self._end(shard)
 
     def row(self, share_in_flight: float) -> list[int]:
+        """Return the row as `Reader.row` does, and reset the count of ended shards."""
         row = super().row(share_in_flight)
         self.ended = 0
         return row
 
     def adopt(self, ledger: Ledger) -> None:
+        """Adopt `ledger` as `Reader` does, forget the ends that it has passed, and stop drawing from empty shards."""
         super().adopt(ledger)
         self.ends = {(shard, cursor) for shard, cursor in self.ends if cursor >= ledger.cursors[shard]}
         self.next = {shard: cursor for shard, cursor in self.next.items() if cursor < EMPTY}
 
     def _shards_to_mix(self, width: int) -> list[int]:
-        """Return the most urgent shards of one epoch. No other rank can take them, so their number is limited."""
+        """Return up to `width` of this worker's most urgent shards, all of one epoch, to alternate between.
+
+        No other rank can take these shards, so their number is limited to an even share.
+        """
         by_urgency = sorted(self.next, key=self._urgency)
         epoch = self.next[by_urgency[0]] // LENGTH
         width = min(width, self.ledger.even_share(epoch))
-        if epoch > self.ledger.epoch:  # it has to offer shards in exchange for the unread ones of absent ranks
+
+        # A worker that is an epoch ahead has to offer shards in exchange for the unread ones of absent ranks.
+        if epoch > self.ledger.epoch:
             width = min(width, math.ceil(len(by_urgency) / 2))
         return [shard for shard in by_urgency[:width] if self.next[shard] // LENGTH == epoch]
 
     def _pick(self) -> int:
-        """Not in turns: each process of a replica takes every n-th sample, and could get all from one shard."""
+        """Return one of the `mixed` shards, chosen pseudo-randomly with their cursors as the seed.
+
+        The shards do not take turns: each process of a replica takes every n-th sample, and could get all of them from
+        one shard.
+        """
         if len(self.mixed) == 1:
             return self.mixed[0]
         position = sum(self.next[shard] for shard in self.mixed)
         return random.Random(position).choice(self.mixed)
 
     def _end(self, shard: int) -> None:
+        """Record that `shard` ends at its next draw, and move it to its next epoch, or drop it if it is empty."""
         self.ends.add((shard, self.next[shard]))
         self._close_gap(shard)
         self.next[shard] = _after_end(self.next[shard])
@@ -184,7 +223,11 @@ class StreamReader(Reader):
         self.ended += 1
 
     def _pad(self, exists: Callable[[Sample], bool]) -> Sample:
-        """Return a sample of another rank's shard, since no step may wait for the round that brings new shards."""
+        """Return the next padding sample, read from any shard that is not empty. No round counts it.
+
+        This serves a worker that has no shards left, since no step may wait for the round that brings new ones. Raises
+        `ConfigError` if all shards are empty.
+        """
         shards = len(self.cursors)
         shard, cursor = self.padding or (self.rank, -LENGTH)
         for _ in range(shards + 1):
@@ -196,29 +239,39 @@ class StreamReader(Reader):
         raise ConfigError("share_data: all shards of the stream are empty: check its files and filters")
 
     def _needed_in_flight(self, by_urgency: Sequence[int], share_in_flight: float) -> Sequence[int]:
+        """Return the shards to keep during a round: the mixed ones and, with a delay, some of the most urgent."""
         mixed = [shard for shard in self.mixed if shard in self.next]
         if not share_in_flight:
             return mixed
-        # The next shards may be short or empty, so it keeps at least half of those that are unread in this epoch.
+
+        # The next shards may be short or empty, so keep at least half of those that are unread in this epoch.
         epoch = self.ledger.epoch
         unread = sum(cursor // LENGTH == epoch for cursor in self.next.values())
         needed = max(1 + math.ceil(share_in_flight * (self.ended + 1)), unread // 2)
-        # Its shards may be the long ones, so others must be able to take one.
+
+        # This worker's shards may be the long ones, so other ranks must be able to take one.
         return [*mixed, *by_urgency[: min(needed, len(by_urgency) - 1)]]
 
     def _may_keep_all(self) -> bool:
+        """Return whether this worker may keep all its shards.
+
+        It may if it mixes several shards and has one in the ledger's epoch, or if it has at most an even share of the
+        non-empty shards.
+        """
         epoch = self.ledger.epoch
         if len(self.mixed) > 1 and any(self.cursors[shard] // LENGTH == epoch for shard in self.next):
-            return True  # the shards of absent ranks are no more urgent than its own
+            return True  # The shards of absent ranks are no more urgent than its own.
         return len(self.next) <= sum(cursor < EMPTY for cursor in self.cursors) // self.ledger.workers
 
     def _close_gap(self, shard: int) -> None:
+        """Advance the cursor of `shard` over the samples in `ahead`, and over its known ends into the next epoch."""
         super()._close_gap(shard)
         while (shard, self.cursors[shard]) in self.ends:
             self.cursors[shard] = _after_end(self.cursors[shard])
             super()._close_gap(shard)
 
     def _urgency(self, shard: int) -> tuple[int, int, int]:
+        """Return the sort key of `shard`, in which the mixed shards come first within their stage."""
         stage, order, _ = super()._urgency(shard)
         if shard in self.mixed:
             order -= LENGTH
@@ -226,7 +279,7 @@ class StreamReader(Reader):
 
 
 def _after_end(cursor: int) -> int:
-    """Return the cursor that follows the end of a shard at `cursor`."""
+    """Return the cursor after a shard has ended at `cursor`: the next epoch's start, or `EMPTY` without samples."""
     epoch, samples = divmod(cursor, LENGTH)
     if samples == 0:
         return EMPTY
