@@ -203,11 +203,10 @@ class EventLoop:
     # --- events ------------------------------------------------------------------------------------------------------
 
     def _poll(self) -> None:
-        """Run one iteration of the loop: pass signals, exits and the time to the `Supervision`, and perform its
-        actions.
+        """Pass new signals, exits and the current time to the `Supervision`, and perform its actions.
 
-        It also detects a dead adapter and a closed stdout or stderr, polls the remote workers, and sends a due
-        heartbeat.
+        This is one iteration of the loop. It also detects a dead adapter and a closed stdout or stderr, polls the
+        remote workers, and sends a due heartbeat.
         """
         supervision = self._supervision
         resources = self._resources
@@ -303,7 +302,7 @@ class EventLoop:
             self._perform(self._ssh.poll(supervision, now))
 
     def _on_exit(self, exit: Exit, now: float) -> None:
-        """Pass the exit of a local or remote process to the `Supervision`, after refreshing the roster if it matters."""
+        """Pass a local or remote exit to the `Supervision`, after refreshing the roster if it matters."""
         supervision = self._supervision
         if self._needs_roster(exit):
             supervision.update_roster(self._ask_status())
@@ -354,8 +353,7 @@ class EventLoop:
     # --- the adapter of torchrun, Slurm or Ray -----------------------------------------------------------------------
 
     def _on_adapter(self, adapter: Connection) -> None:
-        """Handle input from the adapter: either the rank of a worker that it is replacing, or the end of its
-        connection.
+        """Handle input from the adapter: the rank of a worker that it replaces, or the end of its connection.
 
         A replacement is reported to the scheduler, and the adapter is told whether the job can take the new worker. A
         closed connection means that the adapter has died, which normally ends the job.
@@ -383,7 +381,7 @@ class EventLoop:
         self._answer_adapter(adapter)
 
     def _answer_adapter(self, adapter: Connection) -> None:
-        """Send the adapter the scheduler's port and the checkpoint settings, with a failure if no worker can join."""
+        """Send the adapter the scheduler's port and the checkpoint settings, and whether workers can join."""
         settings = {
             "root_port": self._scheduler_port,
             "snapshot_dir": self._plan.checkpoint_dir,
@@ -399,7 +397,7 @@ class EventLoop:
     # --- actions -----------------------------------------------------------------------------------------------------
 
     def _perform(self, actions: Iterable[Action]) -> None:
-        """Carry out the `Supervision`'s actions: report exits, print, send signals, restart processes, dismiss joins."""
+        """Carry out each action: report an exit, print, send a signal, restart a process, or dismiss a `join`."""
         supervision = self._supervision
         for action in actions:
             match action:

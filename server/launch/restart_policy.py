@@ -187,9 +187,7 @@ class RestartPolicy:
         return slot is None or not slot.pid  # The slot of a worker that has left early is vacant too, but has a pid.
 
     def stop(self, exit: Exit, reason: str, advice: str = "") -> StopJob:
-        """Return a `StopJob` for this exit, with a longer grace period if the workers may be slow to notice the
-        failure.
-        """
+        """Return a `StopJob` for this exit, with extra grace if the workers may be slow to notice the failure."""
         grace = self._plan.grace
         if exit.process.role is Role.SCHEDULER or self._plan.share is not None:
             grace += self._plan.notice  # The workers may learn of the failure only from missing heartbeats.

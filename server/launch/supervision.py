@@ -312,7 +312,7 @@ class Supervision:
             self._first_failure = text, code
 
     def tick(self, now: float) -> list[Action]:
-        """Advance the phase if it is due, and return the resulting actions, after any delayed dismissals that are due."""
+        """Advance the phase if it is due, and return the due actions, including delayed dismissals."""
         due = [exit for exit, deadline in self._dismiss_at.items() if now >= deadline]
         for exit in due:
             del self._dismiss_at[exit]

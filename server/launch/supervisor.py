@@ -1,8 +1,8 @@
-"""The supervisor: runs the scheduler and servers of a job under every launcher, and restarts the job.
+"""The supervisor, which runs the scheduler and servers of a job under every launcher, and restarts the job.
 
 Under `gradkv launch` it runs the workers too. Under torchrun, Slurm and Ray it is a process of its own (`external`).
-This module holds what lasts across restarts: the dashboard's port, the gateway, and the choice of the checkpoint.
-`event_loop` runs each job, on the decisions of `supervision` and `restart_policy`.
+This module holds the state that lasts across restarts: the dashboard's port, the gateway, and the choice of the
+checkpoint. `event_loop` runs each job, following the decisions of `supervision` and `restart_policy`.
 """
 
 from __future__ import annotations
@@ -52,28 +52,32 @@ def supervise(
     ssh: SshWorkers | None = None,
     on_success: Callable[[str], None] = lambda line: None,
 ) -> int:
-    """Run the plan's job to its end; when this returns or raises, no process of the job is left.
+    """Run the plan's job to its end, and return its exit code. No process of the job is left afterward.
 
-    With restarts and checkpoints, a job that lost a server is restarted, under a new job id.
+    With restarts and checkpoints, a job that has lost a server is restarted under a new job id.
 
     Args:
-        out, err: file descriptors that take the processes' output and the supervisor's own messages.
-        connect: opens a link to the scheduler, given its endpoint and the job id; by default with the job's settings.
-        adapter: the connection to `Supervised`, for a plan with a `share`.
-        ssh: starts the remote workers, which otherwise users do. The caller closes it.
-        on_success: gets the closing line of a job that has trained to its end.
+        plan: The processes to run, and their settings.
+        out: The file descriptor for the processes' stdout.
+        err: The file descriptor for their stderr, and for the supervisor's own messages.
+        connect: Opens a link to the scheduler, given its endpoint and the job id. The default uses the job's settings.
+        adapter: The connection to `Supervised`, for a plan with a `share`.
+        ssh: Starts the remote workers, which users start otherwise. The caller closes it.
+        on_success: Called with the closing line of a job that has trained to its end.
 
     Returns:
-        0, or the exit code of the first process that failed (128 + n for signal n), or 128 + n if signal n stopped
-        the supervisor (130 for Ctrl-C), or 1 if the job could not start. A last line on `err` says which.
+        0, or the exit code of the first process that failed (128 + n for signal n), or 128 + n if signal n stopped the
+        supervisor (130 for Ctrl-C), or 1 if the job could not start. A last line on `err` says which.
 
     Raises:
-        ConfigError, CheckpointError: a port or the checkpoint directory cannot be used.
+        ConfigError, CheckpointError: A port or the checkpoint directory cannot be used.
     """
     config = read_config(plan.environment(SCHEDULER, plan.port, os.environ), required=REQUIRED_FOR_GOSSIP)
     messages = Sink(err)
     remote = RemoteWorkers(silence_limit(config), this_machine(), first_run=1 + secrets.randbits(60))
+
     with ExitStack() as stack:
+        # The machine with the scheduler chooses the checkpoint. Any other connects to that scheduler.
         endpoint = None
         if plan.has_scheduler:
             plan = _with_checkpoint(plan, messages)
@@ -82,6 +86,8 @@ def supervise(
                 plan = replace(plan, env={**plan.env, **environment_of(checkpoint_upload_rate=rate)})
         else:
             endpoint = scheduler_endpoint(config)
+
+        # Open the gateway's and the dashboard's ports once, so that they stay the same across restarts.
         gateway = None
         if plan.remote_workers:
             gateway = stack.enter_context(closing(Gateway(plan.public, config, remote)))
@@ -91,6 +97,7 @@ def supervise(
             page = stack.enter_context(Address.at(plan.dashboard))
             say(messages, f"dashboard at {page.url}")
             plan = replace(plan, page=page)
+
         resources = Resources(
             out=Sink(out),
             err=messages,
@@ -100,6 +107,7 @@ def supervise(
             adapter=adapter,
             ssh=ssh,
         )
+
         supervision = Supervision(plan, plan.restarts, remote)
         has_crashed = True
         outcome = ""
@@ -109,25 +117,29 @@ def supervise(
                 plan = _plan_of_restart(plan, remote, messages)
                 supervision = Supervision(plan, supervision.policy.restarts_left, remote)
                 EventLoop(supervision, resources).run(endpoint)
-            has_crashed, outcome = False, supervision.describe_success()
+
+            has_crashed = False
+            outcome = supervision.describe_success()
             place = _place_of_model(plan)
             if outcome and (place or plan.local_steps):
                 outcome += f". {place or _ONLY_ON_WORKERS}"
-            elif place:  # the job has failed after its last round
+            elif place:  # The job has failed after its last round.
                 say(messages, place)
         finally:
             if gateway is not None:
                 remote.halt(outcome=outcome)
                 _end_remote_workers(gateway, supervision, resources, has_crashed)
+
         if outcome:
             on_success(outcome)
         return supervision.exit_code
 
 
 def _place_of_model(plan: Plan) -> str:
-    """Return a sentence that says where the trained model is; '' if the job is not known to have one."""
+    """Return a sentence that says how to export the trained model, or '' if no final model is stored."""
     if plan.checkpoint_dir and plan.keeps_checkpoints:
-        from kvstore.server.export import describe_final  # needs NumPy
+        # This import is deferred because it loads NumPy.
+        from kvstore.server.export import describe_final
 
         with suppress(OSError, CheckpointError):
             return describe_final(Path(plan.checkpoint_dir), plan.job)
@@ -135,10 +147,16 @@ def _place_of_model(plan: Plan) -> str:
 
 
 def _with_checkpoint(plan: Plan, err: Sink) -> Plan:
-    """Return the plan with the checkpoint that its next start resumes from, if there is one."""
+    """Return the plan with the checkpoint directory and the checkpoint to resume from set in its `env`.
+
+    If there is such a checkpoint, this says so on `err`, and claims this machine's checkpoints for the job
+    (`LocalDisk.claim`).
+    """
     if not (plan.checkpoint_dir or plan.resume):
         return plan
-    from kvstore.checkpoint.local_disk import disk_of  # needs NumPy
+
+    # These imports are deferred because they load NumPy.
+    from kvstore.checkpoint.local_disk import disk_of
     from kvstore.launchers.resume import find_starting_point
 
     start = find_starting_point(plan.checkpoint_dir, plan.resume)
@@ -149,11 +167,16 @@ def _with_checkpoint(plan: Plan, err: Sink) -> Plan:
 
 
 def _plan_of_restart(plan: Plan, remote: RemoteWorkers, err: Sink) -> Plan:
-    plan = replace(plan, job=new_job())  # a new id keeps the checkpoint files of the two jobs apart
+    """Return the plan for restarting the job: with a new job id, and resuming from the latest checkpoint.
+
+    An elastic job restarts with the workers that are present, but waits for at least `min_workers`.
+    """
+    plan = replace(plan, job=new_job())  # A new id keeps the checkpoint files of the two jobs apart.
     plan = _with_checkpoint(plan, err)
     if not plan.env.get(ENVIRONMENT["resume"]):
         say(err, "there is no checkpoint yet; starting from scratch")
-    if plan.is_elastic:  # it restarts with the workers that are present
+
+    if plan.is_elastic:
         present = plan.local_workers + len(remote.placed)
         initial = max(present, plan.min_workers, 1)
         plan = replace(plan, initial=min(initial, plan.workers))
@@ -161,13 +184,18 @@ def _plan_of_restart(plan: Plan, remote: RemoteWorkers, err: Sink) -> Plan:
 
 
 def _end_remote_workers(gateway: Gateway, supervision: Supervision, resources: Resources, has_crashed: bool) -> None:
-    """Send the launch's result to every `join`, and name the workers that the job has lost."""
+    """Send the launch's result to every `join`, and print the workers that the job has lost.
+
+    If this machine may be rebooting, each `join` is told to wait for the next launch instead. `has_crashed` means that
+    the supervisor itself has raised an exception.
+    """
     if supervision.expects_relaunch and not has_crashed:
         supervision.remote.await_relaunch(supervision.exit_code)
         gateway.join_server.linger()
         if any(worker.assignment.code is None for worker in supervision.remote.responding):
             say(resources.err, "every `gradkv join` keeps waiting: run the same command again, and they reconnect")
         return
+
     if has_crashed:
         code = 1
         text = "the job's launcher has failed"
@@ -180,12 +208,14 @@ def _end_remote_workers(gateway: Gateway, supervision: Supervision, resources: R
         roster = supervision.roster
         if supervision.plan.is_elastic and (roster.is_final or roster.has_finished):
             supervision.remote.dismiss_unfinished(roster)
+
     gateway.join_server.end(
         code,
         text,
         hurries=lambda: bool(resources.signals) or supervision.is_interrupted,
         say=partial(say, resources.err),
     )
+
     losses = supervision.describe_losses()
     if losses:
         say(resources.err, losses)

@@ -1,1 +1,1 @@
-"""`kvstore-server bench-codec`, `plan` and `simulate-gossip`: measurements and predictions for choosing settings."""
+"""`gradkv bench-codec`, `plan` and `simulate-gossip`: measurements and predictions for choosing settings."""

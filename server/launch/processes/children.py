@@ -1,7 +1,7 @@
-"""The supervisor's child processes: starts them, copies their output, sees them exit, and ends what they leave behind.
+"""Starts the supervisor's child processes, copies their output, detects their exits, and cleans up after them.
 
 Every child leads a session of its own. So Ctrl-C reaches only the launcher, which passes it on, and a child's own
-children can be ended with it. `guard` ends them all if the launcher itself is killed.
+children can be terminated with it. `guard` terminates them all if the launcher itself is killed.
 """
 
 from __future__ import annotations
@@ -33,18 +33,20 @@ TICK = 0.1
 LAST_OUTPUT = 1.0
 """Seconds to wait for the rest of the output, after the processes have been ended."""
 LONGEST_TMPDIR = 70
-"""Bytes of a TMPDIR in which the path of a server's socket still fits into the system's limit of 107."""
+"""The maximum bytes of a TMPDIR in which the path of a server's socket still fits the system's limit of 107."""
 WANTS_TORCHRUN = b"environment variable RANK expected, but not set"
 """PyTorch's error in a program that needs torchrun. We do not set torchrun's variables, because Hugging Face's Trainer
 would then exchange all gradients itself."""
 
 
 class Children:
-    """The processes of one job on this machine.
+    """The child processes of one job on this machine, with their output pipes.
+
+    Creating it also starts the guard process, and makes a temporary directory for the servers.
 
     Attributes:
         selector: `wait` calls the data of each key that is readable. The supervisor registers its own files too.
-        wants_torchrun: a child has printed `WANTS_TORCHRUN`.
+        wants_torchrun: Whether a child has printed `WANTS_TORCHRUN`.
     """
 
     def __init__(self, plan: Plan, out: Sink, err: Sink) -> None:
@@ -54,25 +56,38 @@ class Children:
         self.selector = selectors.DefaultSelector()
         self.wants_torchrun = False
         self._latest: dict[Process, subprocess.Popen[bytes]] = {}
-        self._all: list[subprocess.Popen[bytes]] = []  # including those that were replaced
-        self._streams: dict[int, tuple[Lines, Sink]] = {}  # open output pipes, by descriptor
-        self._ready_pipes: dict[Process, int] = {}  # on which children will report their endpoints
-        self._commands: dict[int, command_file.CommandFile] = {}  # of the latest worker of each rank
+        """The most recently started child of each role and rank."""
+        self._all: list[subprocess.Popen[bytes]] = []
+        """Every child that was started, including the replaced ones."""
+        self._streams: dict[int, tuple[Lines, Sink]] = {}
+        """The open output pipes by descriptor, each with its line buffer and its destination."""
+        self._ready_pipes: dict[Process, int] = {}
+        """The pipes on which children have yet to report their endpoints."""
+        self._commands: dict[int, command_file.CommandFile] = {}
+        """The command file of the latest worker of each rank."""
+
+        # The guard recognizes the job's processes by this mark.
         self._mark = plan.job
         if plan.share is not None:
             # Another launcher's workers carry the job id too, so only our own process groups may be ended.
             self._mark = new_job()
+
         try:
-            self._server_tmpdir = _make_tmpdir()  # removed at the end, so that a killed server leaves nothing behind
+            # The directory is removed at the end, so that a killed server leaves nothing behind.
+            self._server_tmpdir = _make_tmpdir()
             self._guard = guard.Guard(self._mark, self._server_tmpdir)
         except OSError as error:
             raise KVStoreError(f"cannot start the launcher's guard process: {error}") from error
 
     def start(self, process: Process, root_port: int, on_endpoint: Callable[[str], None] | None = None) -> None:
-        """Start a process. `on_endpoint` is called with the endpoint at which it listens. Raises OSError."""
+        """Start `process`, whose scheduler listens at `root_port`. Raises `OSError` if it cannot be started.
+
+        If `on_endpoint` is given, a later `wait` calls it with the endpoint at which the process listens.
+        """
         if on_endpoint is None:
             self._spawn(process, root_port, [], [])
             return
+
         reading, writing = os.pipe()
         self._ready_pipes[process] = reading
         self.selector.register(reading, selectors.EVENT_READ, partial(self._read_endpoint, process, on_endpoint))
@@ -82,22 +97,25 @@ class Children:
             os.close(writing)
 
     def wait(self, seconds: float) -> None:
-        """Wait up to so many seconds for output or endpoints, and handle them."""
+        """Wait up to `seconds` for output or endpoints, and call the handler of each readable file."""
         for key, _ in self.selector.select(seconds):
             key.data()
 
     def exit_code(self, process: Process) -> int | None:
+        """Return the exit code of the latest child for `process` (negative for a signal), or None while it runs."""
         return exit_code(self._latest[process])
 
     def command_states(self) -> dict[int, CommandState]:
+        """Return the state that each worker's latest command has written to its command file, by rank."""
         return {rank: file.read() for rank, file in self._commands.items()}
 
     def group_runs(self, process: Process) -> bool:
+        """Return whether any process still runs in the process group of the latest child for `process`."""
         return guard.group_runs(self._latest[process].pid)
 
     def is_suspended(self, process: Process) -> bool:
-        """Return whether a signal has stopped it, and it has not continued since."""
-        with suppress(AttributeError, ChildProcessError):  # the system has no `waitid`; the child has exited
+        """Return whether a signal has stopped `process`, and it has not continued since."""
+        with suppress(AttributeError, ChildProcessError):  # The system has no `waitid`, or the child has exited.
             return os.waitid(os.P_PID, self._latest[process].pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
         return False
 
@@ -110,7 +128,7 @@ class Children:
         guard.stop_now(self._latest[process].pid)
 
     def ignore_endpoint(self, process: Process) -> None:
-        """Stop waiting for the endpoint of a process."""
+        """Close the pipe on which `process` would report its endpoint, if it is still open."""
         reading = self._ready_pipes.pop(process, None)
         if reading is not None:
             self.selector.unregister(reading)
@@ -122,17 +140,22 @@ class Children:
         return guard.survivors(self._mark, [child.pid for child in self._all]) - known
 
     def close(self, kill_after: float, hurries: Callable[[], bool]) -> None:
-        """End all processes of the job, and show the rest of their output. See `guard.end` for the arguments."""
+        """Terminate all processes of the job, copy the rest of their output, and release all resources.
+
+        Processes are killed after `kill_after` seconds, or as soon as `hurries` returns True (see `guard.end`).
+        """
         for process in list(self._ready_pipes):
             self.ignore_endpoint(process)
         survivors = guard.end(self._mark, [child.pid for child in self._all], kill_after, self.wait, hurries)
         if survivors:
             say(self._err, f"could not terminate {', '.join(map(str, sorted(survivors)))}")
+
         deadline = time.monotonic() + LAST_OUTPUT
         while self._streams and time.monotonic() < deadline:
             self.wait(TICK)
         for lines, sink in self._streams.values():
             sink.write(lines.flush())
+
         for child in self._all:
             child.poll()
             for stream in (child.stdout, child.stderr):
@@ -143,6 +166,11 @@ class Children:
         self.selector.close()
 
     def _spawn(self, process: Process, root_port: int, arguments: Sequence[str], descriptors: list[int]) -> None:
+        """Start the child for `process` in a new session, and register it with the guard and the selector.
+
+        `arguments` are appended to its command line, and it inherits the file `descriptors`. A worker gets a new
+        command file. If the plan prefixes output, the child's stdout and stderr are pipes that `wait` reads.
+        """
         plan = self._plan
         inherited = dict(os.environ)
         if process.role is Role.SERVER:
@@ -152,8 +180,9 @@ class Children:
             path = Path(self._server_tmpdir, f"command-{len(self._all)}")
             self._commands[process.rank] = command_file.CommandFile(path)
             environment[command_file.VARIABLE] = str(path)
-        if self._err.colour:  # we write to a terminal, but the child sees only a pipe
+        if self._err.colour:  # We write to a terminal, but the child sees only a pipe.
             environment = environment_of(progress="bar") | environment
+
         if process.role is Role.SCHEDULER and plan.page is not None:
             descriptors = [*descriptors, plan.page.listener.fileno()]
         output = None
@@ -168,6 +197,7 @@ class Children:
             start_new_session=True,
             pass_fds=descriptors,
         )
+
         self._guard.watch(child.pid)
         self._latest[process] = child
         self._all.append(child)
@@ -178,17 +208,24 @@ class Children:
                 self.selector.register(stream, selectors.EVENT_READ, partial(self._copy_output, stream.fileno()))
 
     def _read_endpoint(self, process: Process, on_endpoint: Callable[[str], None]) -> None:
+        """Read the endpoint that `process` has reported, close its pipe, and pass the endpoint to `on_endpoint`."""
         endpoint = os.read(self._ready_pipes[process], 4096).decode(errors="replace").strip()
         self.ignore_endpoint(process)
-        if endpoint:  # otherwise the process has exited, which the next poll sees
+        if endpoint:  # Otherwise the process has exited, which the next poll detects.
             on_endpoint(endpoint)
 
     def _copy_output(self, descriptor: int) -> None:
+        """Read a child's output pipe, and write the lines that are complete to its sink, with their prefix.
+
+        At the end of the stream, write the rest and stop watching the pipe. PyTorch's error about a missing torchrun
+        sets `wants_torchrun`.
+        """
         lines, sink = self._streams[descriptor]
         try:
             data = os.read(descriptor, 1 << 16)
         except BlockingIOError:
             return
+
         if data:
             self.wants_torchrun |= WANTS_TORCHRUN in data
             sink.write(lines.feed(data, time.monotonic()))
@@ -199,8 +236,8 @@ class Children:
 
 
 def say(err: Sink, text: str) -> None:
-    """Write a message of the supervisor between the lines of its children."""
-    start = ERASE_LINE if err.colour else ""  # a child's progress bar is there
+    """Write a message of the supervisor to `err`, between the lines of its children."""
+    start = ERASE_LINE if err.colour else ""  # A child's progress bar may be on this line.
     err.write(f"{start}{remark(text)}\n".encode(errors="replace"))
 
 
@@ -212,6 +249,7 @@ def exit_code(child: subprocess.Popen[bytes]) -> int | None:
     """
     if child.returncode is not None or not hasattr(os, "waitid"):
         return child.poll()
+
     seen = os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     if seen is None:
         return None
@@ -221,6 +259,7 @@ def exit_code(child: subprocess.Popen[bytes]) -> int | None:
 
 
 def _make_tmpdir() -> str:
+    """Create a temporary directory and return its path. Use /tmp if TMPDIR is too long for a socket's path."""
     if len(tempfile.gettempdir().encode()) > LONGEST_TMPDIR:
         return tempfile.mkdtemp(prefix="kv-", dir="/tmp")
     return tempfile.mkdtemp(prefix="kv-")

@@ -1,4 +1,4 @@
-"""How a process has exited, on this machine or another, and how that is described to users. Pure."""
+"""Records how a process has exited, on this machine or another, and describes that to users."""
 
 from __future__ import annotations
 
@@ -17,13 +17,15 @@ class Exit:
     """The exit of one process. It prints as 'worker 1 exited with code 3' or 'server 0 was killed by SIGKILL'.
 
     Attributes:
-        code: below 0 if a signal killed the process.
-        node: the connection of a remote worker's `join`; empty for a local process.
-        ssh_rank: see `RemoteWorker`.
-        join_exits: its `join` exits too, and so cannot start a replacement.
-        was_cut_off: its `join` was silent for so long that the worker's connections were dropped.
-        is_withdrawal: its `join` is stopping it, usually on a signal. The worker may still run, so the code is 0.
-        vacates: with this withdrawal it leaves an elastic job on purpose, and is not lost.
+        process: The role and rank of the process.
+        code: The exit code, or the negated number of the signal that killed the process.
+        node: The connection of a remote worker's `join`. It is empty for a local process.
+        ssh_rank: The rank for which ssh started the worker, or None (see `RemoteWorker`).
+        join_exits: Whether its `join` exits too, and so cannot start a replacement.
+        was_cut_off: Whether its `join` was silent for so long that the worker's connections were dropped.
+        is_withdrawal: Whether its `join` is stopping it, usually on a signal. The worker may still run, so the code is
+            0.
+        vacates: Whether with this withdrawal it leaves an elastic job on purpose, and is not lost.
     """
 
     process: Process
@@ -44,6 +46,7 @@ class Exit:
 
     @property
     def cause(self) -> str:
+        """How the process ended, as in 'exited with code 3' or 'was killed by SIGKILL'."""
         if self.code >= 0:
             return f"exited with code {self.code}"
         try:
@@ -61,14 +64,18 @@ def shell_code(code: int) -> int:
 
 
 def describe_loss(slot: ProcessStatus, exits: Sequence[Exit]) -> str:
-    """Return 'worker 1 on HOST, which ...' for a slot that the roster has as lost. `exits`: the job's, in order."""
+    """Return 'worker 1 on HOST, which ...', with the cause for which the roster lists this slot as lost.
+
+    `exits` are all of the job's exits, in order.
+    """
     worker = Process(Role.WORKER, slot.rank)
     stopped_nodes = set()
     cause = "stopped responding"
-    if slot.failed:  # its exit code may arrive later, or too late
+    if slot.failed:  # Its exit code may arrive later, or too late.
         cause = "reported an error"
+
     for exit in exits:
-        if exit.process != worker or exit.vacates:  # after the slot was vacated, the lost worker is a later one
+        if exit.process != worker or exit.vacates:  # After the slot was vacated, the lost worker is a later one.
             continue
         if exit.is_withdrawal:
             stopped_nodes.add(exit.node)
@@ -76,4 +83,5 @@ def describe_loss(slot: ProcessStatus, exits: Sequence[Exit]) -> str:
             cause = "was stopped on its machine"
         elif not exit.is_remote or (exit.code != 0 and not exit.was_cut_off):
             cause = exit.cause
+
     return f"{worker} on {slot.host or 'an unknown host'}, which {cause}"

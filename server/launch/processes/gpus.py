@@ -24,13 +24,20 @@ CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_D
 """ROCm applies ROCR first. HIP, or else CUDA, then selects among the GPUs that are left, by position."""
 AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
 WSL_NVIDIA_SMI = Path("/usr/lib/wsl/lib/nvidia-smi")
-"""Where WSL2 has it. That folder is not on PATH in a login by ssh."""
-ANSWER = 20.0  # seconds for nvidia-smi, which may have to wake the GPUs
+"""The location of nvidia-smi under WSL2. That folder is not on PATH in an ssh login."""
+ANSWER = 20.0
+"""The timeout in seconds for nvidia-smi, which may have to wake the GPUs."""
 
 
 @dataclass(frozen=True)
 class Gpus:
-    """The GPUs that a job may use here. `ids`: as `variables` name them. `per_worker`: 0 if every worker sees all."""
+    """The GPUs that a job may use on this machine, and how they are divided among its workers.
+
+    Attributes:
+        ids: The GPUs' numbers or UUIDs, as they are written in `variables`.
+        variables: The environment variables that limit which GPUs a process sees.
+        per_worker: The number of GPUs that each worker gets, or 0 if every worker sees all.
+    """
 
     ids: tuple[str, ...] = ()
     variables: tuple[str, ...] = (CUDA,)
@@ -45,11 +52,11 @@ class Gpus:
         return dict.fromkeys(self.variables, ",".join(own))
 
     def of_server(self) -> dict[str, str]:
-        """Return the variables that hide all GPUs, if they are divided among the workers."""
+        """Return the variables that hide all GPUs from a server, or none if the GPUs are not divided."""
         return dict.fromkeys(self.variables, "-1") if self.per_worker else {}
 
     def remark(self, workers: int) -> str:
-        """Return what users should know when this machine has so many workers; '' if nothing."""
+        """Return a warning if the `workers` local workers would share GPUs, or '' if they would not."""
         gpus = counted(len(self.ids), "GPU")
         if self.per_worker * workers > len(self.ids):
             return f"{workers} workers share {gpus}"
@@ -62,16 +69,21 @@ class Gpus:
 
 
 def find_gpus(environment: Mapping[str, str], per_worker: int = 0) -> Gpus:
-    """Return the GPUs that a process with this environment sees. Raises ConfigError: fewer than `per_worker`."""
+    """Return the GPUs that a process with `environment` sees, to be divided into `per_worker` for each worker.
+
+    They are read from a `*_VISIBLE_DEVICES` variable if one is set, and otherwise from nvidia-smi or the ROCm driver.
+    Raises `ConfigError` if there are fewer than `per_worker`.
+    """
     limit = next((name for name in (HIP, CUDA, ROCR) if name in environment), None)
     if limit is None:
         ids = _nvidia(environment) or _amd()
         reason = f"found by nvidia-smi or the ROCm driver; set {CUDA}=0,1 to list them explicitly"
     else:
         listed = (part.strip() for part in environment[limit].split(","))
-        ids = list(takewhile(re.compile(r"\d+|(GPU|MIG)-.+").fullmatch, listed))  # drivers stop at an invalid entry
+        ids = list(takewhile(re.compile(r"\d+|(GPU|MIG)-.+").fullmatch, listed))  # Drivers stop at an invalid entry.
         ids = [str(position) for position in range(len(ids))] if limit == ROCR else ids
         reason = f"in {limit}={environment[limit]!r}"
+
     if per_worker > len(ids):
         raise ConfigError(
             f"--gpus-per-worker is {per_worker}, but this machine has {counted(len(ids), 'GPU')} {reason}"
@@ -80,7 +92,10 @@ def find_gpus(environment: Mapping[str, str], per_worker: int = 0) -> Gpus:
 
 
 def _nvidia(environment: Mapping[str, str]) -> list[str]:
-    """Return the numbers of NVIDIA's GPUs, or the UUIDs of their MIG instances if there are any."""
+    """Return the numbers of the GPUs that nvidia-smi lists, or the UUIDs of their MIG instances if there are any.
+
+    The list is empty if nvidia-smi is missing or times out.
+    """
     program = shutil.which("nvidia-smi", path=environment.get("PATH", os.defpath)) or WSL_NVIDIA_SMI
     try:
         listed = subprocess.run(

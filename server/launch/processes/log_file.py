@@ -16,16 +16,20 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from kvstore.server.launch.processes.output import Sink
 
-_WHOLE_PIPE = 1 << 20  # bytes; by default, no pipe holds more
+_WHOLE_PIPE = 1 << 20
+"""The bytes to read from a pipe at once. By default, no pipe holds more."""
 
 
 @contextmanager
 def piped_log_files() -> Iterator[None]:
-    """Within the block, standard output and error are pipes if they were files. A program must not `exec` there."""
+    """Within the block, replace stdout and stderr, if they are files, by pipes that a thread copies to them.
+
+    The process must not call `exec` within the block.
+    """
     files = [descriptor for descriptor in (1, 2) if _is_file(descriptor)]
     with ExitStack() as stack:
         if len(files) == 2 and os.path.sameopenfile(1, 2):
-            stack.enter_context(_piped(files))  # one pipe keeps their lines in order
+            stack.enter_context(_piped(files))  # One pipe keeps their lines in order.
         else:
             for descriptor in files:
                 stack.enter_context(_piped([descriptor]))
@@ -33,7 +37,10 @@ def piped_log_files() -> Iterator[None]:
 
 
 def _is_file(descriptor: int) -> bool:
-    """Pipes, sockets and terminals have a reader, whose end is meant to end the job."""
+    """Return whether `descriptor` is a regular file, or a character device other than a terminal.
+
+    Pipes, sockets and terminals do not count: they have a reader, whose exit is meant to end the job.
+    """
     try:
         mode = os.fstat(descriptor).st_mode
     except OSError:
@@ -43,25 +50,36 @@ def _is_file(descriptor: int) -> bool:
 
 @contextmanager
 def _piped(descriptors: Sequence[int]) -> Iterator[None]:
+    """Within the block, point `descriptors` at one pipe, which a thread copies to the file that they shared.
+
+    At the end, the descriptors are restored and the remaining output is copied.
+    """
     _flush()
-    file, (reading, writing), (ended, end) = os.dup(descriptors[0]), os.pipe(), os.pipe()
+    file = os.dup(descriptors[0])
+    (reading, writing) = os.pipe()
+    (ended, end) = os.pipe()
     thread = threading.Thread(target=_copy, args=(reading, Sink(file), ended), name="log file", daemon=True)
     thread.start()
     for descriptor in descriptors:
         os.dup2(writing, descriptor)
+
     try:
         yield
     finally:
         _flush()
         for descriptor in descriptors:
             os.dup2(file, descriptor)
-        os.write(end, b"\0")  # the pipe's own end may never come: a process that has left the job may hold it
+
+        # Stop the thread explicitly. End of file may never come, since a process that has left the job may hold the
+        # pipe.
+        os.write(end, b"\0")
         thread.join()
         for descriptor in (file, reading, writing, ended, end):
             os.close(descriptor)
 
 
 def _copy(reading: int, sink: Sink, ended: int) -> None:
+    """Copy from the pipe `reading` to `sink` until the pipe `ended` becomes readable. Runs on its own thread."""
     ready: list[int] = []
     while ended not in ready:
         ready = select.select([reading, ended], [], [])[0]
@@ -70,6 +88,7 @@ def _copy(reading: int, sink: Sink, ended: int) -> None:
 
 
 def _flush() -> None:
+    """Flush `sys.stdout` and `sys.stderr`, ignoring errors."""
     for stream in filter(None, (sys.stdout, sys.stderr)):
         with suppress(OSError, ValueError):
             stream.flush()

@@ -1,4 +1,4 @@
-"""Output of many processes on one terminal: whole lines, each under the name of who wrote it."""
+"""Merges the output of many processes on one terminal, as whole lines that are prefixed with the writer's name."""
 
 from __future__ import annotations
 
@@ -13,30 +13,45 @@ from typing import NamedTuple
 from kvstore.shared_types import Role
 
 LONGEST = 1 << 16
-"""Bytes of a line; a longer one is shown in pieces of this size, each under its own prefix."""
+"""The maximum bytes of a line. A longer line is shown in pieces of this size, each with its own prefix."""
 
-REDRAW = 1.0  # seconds between two shown states of a line that redraws itself by carriage returns (progress bars)
-REDRAW_IN_FILE = 30.0  # the same where each state takes a line
+REDRAW = 1.0
+"""The minimum seconds between two shown states of a progress bar, which redraws its line by carriage returns."""
+REDRAW_IN_FILE = 30.0
+"""The same interval for output that is not a terminal, where each state takes a line."""
 
-_PATIENCE = 0.25  # seconds a slow reader gets at a time
-_ERASE, _NO_WRAP, _WRAP = b"\x1b[K", b"\x1b[?7l", b"\x1b[?7h"  # the first erases the rest of the line
+_PATIENCE = 0.25
+"""Seconds to wait for a slow reader before checking again for an interruption."""
+
+# The escape sequences that erase the rest of the line, turn line wrapping off, and turn it on.
+_ERASE = b"\x1b[K"
+_NO_WRAP = b"\x1b[?7l"
+_WRAP = b"\x1b[?7h"
 _UP = b"\x1b[A"
 _MOVE_DOWN = re.compile(rb"(\r(?: +|[^\r\n]*\x1b\[A))[\r\n]*\n")
-"""tqdm reaches a nested bar by newlines, and returns by `_UP`. After an erased or nested bar, they end no line."""
+"""Matches newlines after an erased or nested bar, which end no line.
+
+tqdm moves down to a nested bar by newlines, and returns by `_UP`.
+"""
 _UNFINISHED = rb"(?P<bar>\r[^\r\n]* \d\d?%\|[^\r\n]*\] *)(?P<down>[\r\n]{0,99}\n)"
-"""Newlines after an unfinished bar either close it or lead to a nested bar. Only the output after them tells which."""
+"""Matches an unfinished progress bar and the newlines after it.
+
+Those either close the bar or lead to a nested bar, and only the output after them shows which.
+"""
 _BEFORE_NESTED = re.compile(_UNFINISHED + rb"(?=\r[^\r\n]*?\r?(?P<up>(?:\x1b\[A)+))")
+"""Matches an unfinished bar whose newlines are followed by a nested bar."""
 _UNDECIDED = re.compile(_UNFINISHED + rb"(?:\r(?:(?!\x1b\[A)[^\r\n]){0,4096}\r?(?:\x1b\[?)?)?\Z")
+"""Matches an unfinished bar at the end of the output, where the meaning of its newlines is not yet known."""
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
 def name(role: Role, rank: int) -> str:
-    """Return 'worker 0', 'server 1' or, as there is only one, 'scheduler'."""
+    """Return a process's name, such as 'worker 0' or 'server 1'. The scheduler's has no rank."""
     return str(role) if role is Role.SCHEDULER else f"{role} {rank}"
 
 
 class Process(NamedTuple):
-    """One process of a launch. It prints as its `name`."""
+    """The role and rank that identify one process of a launch. It prints as 'worker 0' or 'scheduler'."""
 
     role: Role
     rank: int
@@ -46,13 +61,14 @@ class Process(NamedTuple):
 
 
 def counted(count: int, what: str) -> str:
-    """Return '1 worker', '2 workers'."""
+    """Return `count` with the noun `what` in the singular or plural, as in '1 worker' or '2 workers'."""
     return f"{count} {what}" + ("" if count == 1 else "s")
 
 
 def prefix(process: Process, *, colour: bool) -> bytes:
-    """Return 'worker 0 | ', on terminals in a colour of its own."""
-    text, (role, rank) = f"{process} | ", process
+    """Return the prefix of a process's output lines, such as b'worker 0 | ', optionally in the process's colour."""
+    text = f"{process} | "
+    (role, rank) = process
     if not colour:
         return text.encode()
     code = 90 if role is Role.SCHEDULER else _COLOURS[(rank + 5 * (role is Role.SERVER)) % len(_COLOURS)]
@@ -61,31 +77,41 @@ def prefix(process: Process, *, colour: bool) -> bytes:
 
 @dataclass
 class Lines:
-    """Cuts one stream into prefixed lines. Bytes are passed on as they are, text or not.
+    """Splits one process's output stream into prefixed lines, and limits how often progress bars are shown.
 
-    With `in_place`, for a terminal, a line that redraws itself is overwritten by whatever is shown next.
+    Bytes are passed on as they are, whether or not they are text. With `in_place`, which is for a terminal, a line that
+    redraws itself is overwritten by the next output.
     """
 
     prefix: bytes
     in_place: bool = False
     _rest: bytes = b""
+    """The incomplete last line."""
     _undecided: bytes = b""
+    """The output after an unfinished bar, held back until it is known whether a nested bar follows."""
     _drawn: float = float("-inf")
+    """The time at which a progress bar was last shown."""
 
     def feed(self, data: bytes, now: float) -> bytes:
-        """Return the lines that `data` completes, prefixed, each ending in a newline. `now`: seconds, monotonic."""
+        """Add `data` to the stream, and return the bytes to display: each completed line, with prefix and newline.
+
+        The current state of a progress bar is appended if it is due. `now` is in monotonic seconds.
+        """
+        # Remove tqdm's moves between nested bars, and hold back newlines that may yet turn out to be such moves.
         text = _BEFORE_NESTED.sub(_without_moves, _MOVE_DOWN.sub(rb"\1\r", self._rest + self._undecided + data))
         end = match.end("bar") if (match := _UNDECIDED.search(text)) else len(text)
         self._undecided = text[end:]
+
         *complete, self._rest = text[:end].split(b"\n")
         shown = [piece for line in complete for piece in self._line(line)]
         while len(self._rest) > LONGEST:
             shown.append(self._rest[:LONGEST])
             self._rest = self._rest[LONGEST:]
+
         if not self.in_place:
             return self._prefixed(shown + self._redrawn(now))
         if shown:
-            self._drawn = float("-inf")  # these lines overwrite the bar
+            self._drawn = float("-inf")  # These lines overwrite the bar.
         return self._prefixed(shown) + self._in_place(now)
 
     def flush(self) -> bytes:
@@ -96,12 +122,16 @@ class Lines:
         return self._prefixed([piece for line in rest.split(b"\n") if line for piece in self._line(line)])
 
     def _line(self, line: bytes) -> list[bytes]:
-        # Of a line that redraws itself, keep only the final state.
+        """Return the final state of a line that may redraw itself, in pieces of at most `LONGEST` bytes."""
         line = _last_state(line)
         return [line[start : start + LONGEST] for start in range(0, len(line), LONGEST)] or [b""]
 
     def _in_place(self, now: float) -> bytes:
-        """Return a bar's latest state, even if more of it may follow: the next one can be a long step away."""
+        """Return the bytes that draw a progress bar's latest state on a terminal, at most every `REDRAW` seconds.
+
+        Return b"" if there is no bar or it is not due. Earlier states are discarded. The state is shown even if it may
+        be incomplete, because the next one can be a long step away.
+        """
         self._rest = self._rest[max(self._rest.rstrip(b"\r").rfind(b"\r"), 0) :]
         state = _last_state(self._rest)
         if b"\r" not in self._rest or not state.strip() or now - self._drawn < REDRAW:
@@ -110,34 +140,44 @@ class Lines:
         return _NO_WRAP + self.prefix + state + _ERASE + _WRAP + b"\r"
 
     def _redrawn(self, now: float) -> list[bytes]:
+        """Return a progress bar's last complete state as one line, at most every `REDRAW_IN_FILE` seconds.
+
+        The list is empty if there is no bar or it is not due. Complete states are discarded either way.
+        """
         # Carriage returns at the end stay with their text: they may be part of a line end.
         start = max(self._rest.rstrip(b"\r").rfind(b"\r"), 0)
         state = _last_state(self._rest[:start])
         self._rest = self._rest[start:]
+
         if not state.strip() or now - self._drawn < REDRAW_IN_FILE:
             return []
         self._drawn = now
         return [state]
 
     def _prefixed(self, lines: list[bytes]) -> bytes:
+        """Join `lines` with a prefix and a newline each. With `in_place`, each first erases the terminal's line."""
         return b"".join(_ERASE * self.in_place + self.prefix + line + b"\n" for line in lines)
 
 
 def _without_moves(match: re.Match[bytes]) -> bytes:
-    """Return a bar with those of its newlines that no `_UP` takes back."""
+    """Return the bar of a `_BEFORE_NESTED` match, with only the newlines that no `_UP` cancels."""
     return match["bar"] + b"\n" * (match["down"].count(b"\n") - match["up"].count(_UP))
 
 
 def _last_state(line: bytes) -> bytes:
+    """Return the last non-empty text between the carriage returns or cursor-up sequences of `line`."""
     return line.replace(_UP, b"\r").rstrip(b"\r").rpartition(b"\r")[2]
 
 
 class Sink:
-    """Writes to a file descriptor in pieces that cannot block, so that a reader who stopped reading stops nothing else.
+    """An output file descriptor, written in pieces that cannot block, so that a stalled reader can be abandoned.
 
-    A file that cannot be written, as on a full disk, loses output until it can again. It is never `broken`.
+    A file that cannot be written, as on a full disk, loses output until it can be written again. It never becomes
+    `broken`.
 
-    `broken`: nothing more is written. `interrupted`: asked while the reader is slow; true means not to wait for it.
+    Attributes:
+        broken: Whether the reader is gone or was abandoned, so that nothing more is written.
+        interrupted: Called while the reader is slow. It returns True to stop waiting for the reader.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -145,16 +185,19 @@ class Sink:
         self.broken = False
         self.interrupted: Callable[[], bool] = lambda: False
         self._lost = 0
-        """Bytes that were dropped since the file last took any."""
+        """The number of bytes that were dropped since the file last accepted any."""
         self._reason = ""
 
     @property
     def colour(self) -> bool:
-        """Whether a terminal reads this, and nobody asked for plain text (NO_COLOR)."""
+        """Whether the output is a terminal, and the user has not asked for plain text with NO_COLOR."""
         return os.isatty(self.descriptor) and not os.environ.get("NO_COLOR")
 
     def write(self, data: bytes) -> None:
-        """Write all, waiting for a slow reader; drop what is left if it is gone, or `interrupted`."""
+        """Write all of `data`, waiting for a slow reader. Drop the rest if the reader is gone, or on `interrupted`.
+
+        If a file has refused earlier output, a notice with the number of missing bytes is written first.
+        """
         if self._lost and data:
             notice = f"\ngradkv: {self._lost} bytes of output are missing here: {self._reason}\n"
             if self._write(notice.encode()):
@@ -164,7 +207,10 @@ class Sink:
             self._lost = self._write(data)
 
     def _write(self, data: bytes) -> int:
-        """Return the number of bytes that a file has refused."""
+        """Write `data` in pieces, and return the number of bytes that a file or a full disk has refused.
+
+        Any other error marks the sink as `broken`, and the result is then 0.
+        """
         view = memoryview(data)
         while view and not self.broken and self._writable():
             try:
@@ -179,7 +225,8 @@ class Sink:
         return 0
 
     def _writable(self) -> bool:
-        # A writable pipe takes PIPE_BUF bytes at once.
+        """Block until the descriptor is writable. On `interrupted`, mark the sink as broken and return False."""
+        # A writable pipe accepts PIPE_BUF bytes without blocking.
         while not select.select([], [self.descriptor], [], _PATIENCE)[1]:
             if self.interrupted():
                 self.broken = True

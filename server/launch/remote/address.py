@@ -1,4 +1,4 @@
-"""The one address at which remote workers reach a launcher: what they dial, and where the launcher listens."""
+"""The one address at which remote workers reach a launcher: the address that they dial, and where it listens."""
 
 from __future__ import annotations
 
@@ -30,13 +30,14 @@ _PRIVATE = tuple(
 
 
 def split_address(text: str, option: str) -> tuple[str, int]:
-    """Return the host, without brackets, and the port of 'HOST', 'HOST:PORT' or '[IPV6]:PORT'; 0 for no port.
+    """Split 'HOST', 'HOST:PORT' or '[IPV6]:PORT' into the host, without brackets, and the port, or 0 for none.
 
-    Raises ConfigError, which names the `option`.
+    Raises `ConfigError` for an invalid address. The message names `option` as its source.
     """
     text = text.strip()
     if _numeric(text) is not None:
         return text, 0
+
     found = _ADDRESS.fullmatch(text)
     if not found or not 0 < int(found["port"] or 1) < 1 << 16 or _is_mistyped(found["ipv6"] or found["host"]):
         raise ConfigError(
@@ -46,7 +47,7 @@ def split_address(text: str, option: str) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> str:
-    """('::1', 80) -> '[::1]:80'."""
+    """Format a host and a port as 'HOST:PORT', with brackets around an IPv6 address, as in '[::1]:80'."""
     return addresses.join_tcp(host, str(port)).removeprefix("tcp://")
 
 
@@ -77,10 +78,13 @@ def local_address(host: str) -> str:
 
 @dataclass(frozen=True)
 class PublicAddress:
-    """Where remote workers connect.
+    """The address that remote workers dial, and the local address on which the launcher listens for them.
 
-    host, port: what they dial. The host need not be local, and the port may be mapped to `listen_port`; 0: the same.
-    listen_host, listen_port: where the launcher listens; '' for all interfaces, 0 for any free port.
+    Attributes:
+        host: The host that workers dial. It need not be an address of this machine.
+        port: The port that workers dial, which may be mapped to `listen_port`. 0 means `listen_port` itself.
+        listen_host: The address on which the launcher listens, or '' for all interfaces.
+        listen_port: The port on which it listens, or 0 for any free port.
     """
 
     host: str = LOOPBACK
@@ -96,7 +100,10 @@ class PublicAddress:
         return self.port or self.listen_port
 
     def listen(self) -> socket.socket:
-        """Return a listening socket. Raises AddressError."""
+        """Return a TCP socket that listens on `listen_host` and `listen_port`, or raise `AddressError` with advice.
+
+        For all interfaces, the socket accepts both IPv4 and IPv6 if the system supports that.
+        """
         try:
             if self.listen_host in ("", "::") and socket.has_dualstack_ipv6():
                 return socket.create_server(("", self.listen_port), family=socket.AF_INET6, dualstack_ipv6=True)
@@ -114,12 +121,13 @@ class PublicAddress:
             raise AddressError(f"cannot listen on {where}: {trouble}", address=where) from error
 
     def advice(self, gossip: bool = False) -> str:
-        """Explain which port has to be reachable, and from where this address cannot be."""
+        """Return a message that says which port must be reachable, with a warning for a loopback or private host."""
         text = f"Only one TCP port has to be reachable: {self}"
         if gossip:
             text = f"Gossip workers have to reach each other directly, and this TCP port: {self}"
         if (self.host, self.dialed_port) != (self.listen_host, self.listen_port):
             text += f" must lead to port {self.listen_port} of this machine"
+
         if addresses.is_loopback(self.host):
             return f"{text}. That is a loopback address, so other machines need an ssh tunnel to it"
         if is_private(self.host):
@@ -131,12 +139,16 @@ class PublicAddress:
 
 
 def _is_mistyped(host: str) -> bool:
-    """Whether it looks like a numeric address and is none. A resolver would read 203.0.113 as 203.0.0.113."""
+    """Return whether `host` looks like a numeric address but is not a valid one.
+
+    A resolver would read 203.0.113 as 203.0.0.113.
+    """
     return (":" in host or host.replace(".", "").isdecimal()) and _numeric(host) is None
 
 
 def _numeric(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return `host` parsed as an IP address, or None if it is a name."""
     try:
         return ipaddress.ip_address(host)
-    except ValueError:  # a name
+    except ValueError:
         return None

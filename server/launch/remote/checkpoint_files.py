@@ -1,7 +1,7 @@
-"""Brings the checkpoint that a job resumes from to worker 0, which restores it, if that runs on another machine.
+"""Transfers the checkpoint from which a job resumes to worker 0, which restores it, if that worker is remote.
 
-The launcher lists the files in its `JoinAssignment`. `join` asks for their pieces by number, so it can read
-nothing else, and puts them into a temporary directory before it starts the worker.
+The launcher lists the files in its `JoinAssignment`. `join` asks for their pieces by number, so it can read nothing
+else. It puts them into a temporary directory before it starts the worker.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ from kvstore.errors import CheckpointError
 from kvstore.shared_types import Frame
 
 PIECE = 1 << 18
+"""The number of bytes in one piece of a file."""
 WINDOW = 64
-"""Bytes in a piece, and how many pieces may be on their way."""
+"""The maximum number of pieces in flight."""
 Files = Sequence[tuple[str, int]]
 """Paths on the launcher's machine, with their sizes."""
 
 
 def files_to_resume(resume: str) -> list[tuple[str, int]]:
-    """Return the files that worker 0 reads, given the value of KVSTORE_RESUME."""
-    from kvstore.checkpoint.layouts import source_of  # needs NumPy
+    """Return the path and size of each checkpoint file that worker 0 reads, given the value of KVSTORE_RESUME."""
+    # These imports are deferred because they load NumPy.
+    from kvstore.checkpoint.layouts import source_of
     from kvstore.checkpoint.periodic import resumed
 
     periodic, _ = resumed(resume)
@@ -35,18 +37,26 @@ def files_to_resume(resume: str) -> list[tuple[str, int]]:
 
 
 def are_here(resume: str, files: Files) -> bool:
-    """Whether this machine sees a periodic checkpoint, whose names identify it. A saved file's name proves nothing."""
+    """Return whether this machine already has a periodic checkpoint's `files`, at the same paths and sizes.
+
+    The names of such files identify the checkpoint. The name of a file from `kv.save` proves nothing, so for that the
+    result is False.
+    """
     return not _is_saved_file(resume, files) and all(
         Path(p).is_file() and Path(p).stat().st_size == n for p, n in files
     )
 
 
 def _is_saved_file(resume: str, files: Files) -> bool:
+    """Return whether `resume` names a single file from `kv.save`, rather than a checkpoint directory."""
     return bool(json.loads(resume)[0] == files[0][0])
 
 
 def _locate(files: Files, piece: int) -> tuple[str, int]:
-    """Return the path and the offset of a piece. Raises IndexError."""
+    """Return the file's path and the byte offset of piece number `piece`, counted across all `files`.
+
+    Raises `IndexError` if there is no such piece.
+    """
     for path, size in files:
         if piece * PIECE < size:
             return path, piece * PIECE
@@ -55,7 +65,7 @@ def _locate(files: Files, piece: int) -> tuple[str, int]:
 
 
 def read_piece(files: Files, piece: int) -> bytes:
-    """Raises IndexError, OSError."""
+    """Read piece number `piece` of `files`, which has up to `PIECE` bytes. Raises `IndexError` or `OSError`."""
     path, offset = _locate(files, piece)
     with Path(path).open("rb") as file:
         file.seek(offset)
@@ -63,7 +73,11 @@ def read_piece(files: Files, piece: int) -> bytes:
 
 
 class Download:
-    """The receiving side. Pieces are requested again after `patience` seconds in which none arrived."""
+    """A `join`'s download of the checkpoint `files` into a temporary directory, piece by piece.
+
+    It tracks which pieces to request and stores the ones that arrive; the caller sends the messages. Pieces are
+    requested again after `patience` seconds in which none arrived.
+    """
 
     def __init__(self, resume: str, files: Files, patience: float, now: float) -> None:
         self.started = self._progressed_at = now
@@ -72,6 +86,7 @@ class Download:
         self._count = sum(math.ceil(size / PIECE) for _, size in files)
         self._next = 0
         self._requested = set[int]()
+
         self._folder = Path(tempfile.mkdtemp(prefix="kvstore-checkpoint-"))
         place = self._local(files[0][0]) if _is_saved_file(resume, files) else self._folder
         self.resume = json.dumps([str(place), *json.loads(resume)[1:]])
@@ -79,23 +94,29 @@ class Download:
 
     @property
     def share(self) -> float:
-        """How much has arrived, from 0 to 1."""
+        """The fraction of the pieces that has arrived, from 0 to 1."""
         return (self._next - len(self._requested)) / self._count
 
     def take_requests(self, now: float) -> list[int]:
-        """Return the pieces to ask for now."""
+        """Return the numbers of the pieces to request now, and record them as in flight.
+
+        New pieces fill the window of `WINDOW` pieces. After a timeout without progress, the result is instead all
+        pieces that are in flight.
+        """
         if now > self._progressed_at + self._patience:
             self._progressed_at = now
             return sorted(self._requested)
+
         new = range(self._next, min(self._next + WINDOW - len(self._requested), self._count))
         self._next += len(new)
         self._requested.update(new)
         return list(new)
 
     def add(self, piece: int, data: Frame, now: float) -> None:
-        """Store a piece. Raises CheckpointError."""
+        """Write a received piece to its file, unless it is not in flight. Raises `CheckpointError` if that fails."""
         if piece not in self._requested:
             return
+
         name, offset = _locate(self._files, piece)
         path = self._local(name)
         try:
@@ -106,11 +127,14 @@ class Download:
         except OSError as error:
             text = f"cannot store the job's checkpoint in {self._folder}: {error} (TMPDIR chooses the directory)"
             raise CheckpointError(text, path=str(path)) from error
+
         self._requested.remove(piece)
         self._progressed_at = now
 
     def remove(self) -> None:
+        """Delete the temporary directory with the downloaded files."""
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _local(self, path: str) -> Path:
+        """Return the path in the temporary directory at which the launcher's file `path` is stored."""
         return self._folder / Path(path).name

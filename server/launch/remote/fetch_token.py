@@ -20,11 +20,19 @@ from kvstore.server.tables import remark
 from kvstore.terminal import write_line
 
 _POLL = 0.5
+"""Seconds to wait for the launcher's answer before asking again."""
 
 
 def fetch_token(environment: Mapping[str, str]) -> str:
-    """`environment` has the launcher's address. Raises ConfigError without a secret, and JoinError."""
-    config = read_config(environment, required=(), num_workers=1, num_servers=1)  # the token has the real ones
+    """Ask the launcher at the address in `environment` for the job's join token, and return it.
+
+    This retries until the join timeout, and prints why it is waiting.
+
+    Raises:
+        ConfigError: The address has no port, or there is no secret.
+        JoinError: The launcher has rejected the connection, or has not answered in time.
+    """
+    config = read_config(environment, required=(), num_workers=1, num_servers=1)  # The token has the real counts.
     address = join_address(config.root_uri, config.root_port)
     if not config.root_port:
         raise ConfigError(f"the address {config.root_uri} has no port: write it as in [2001:db8::7]:9091")
@@ -33,6 +41,7 @@ def fetch_token(environment: Mapping[str, str]) -> str:
             f"joining {address} without a token needs KVSTORE_SECRET, with the same value as for `gradkv launch`. "
             "`openssl rand -hex 32` generates one"
         )
+
     timeout = config.join_timeout or float(JOIN_TIMEOUT)
     wire = Wire()
     shown = set[str]()
@@ -46,12 +55,15 @@ def fetch_token(environment: Mapping[str, str]) -> str:
                 raise JoinError(
                     f"cannot join {link.problem}. Use the KVSTORE_SECRET and the gradkv of the first machine"
                 )
+
             if link.connected:
                 transport.send(LAUNCHER, wire.encode(JoinToken()))
             for _, frames in transport.receive(_POLL):
                 answer, _ = wire.decode(frames)
                 if isinstance(answer, JoinToken):
                     return answer.token
+
+            # There is no answer yet. Give up after the timeout, and until then print each new problem once.
             problem = link.problem or f"{address}: it does not respond"
             if link.connected:
                 problem += ", and may have another version of gradkv"

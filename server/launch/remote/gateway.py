@@ -20,14 +20,20 @@ from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.shared_types import Role
 
-FLUSH = 1.0  # seconds for the job's last messages to reach remote workers
+FLUSH = 1.0
+"""Seconds that the job's last messages get to reach the remote workers."""
 
 
 class Gateway:
-    """`address`: with the port that it listens on. `join_server`: talks to the processes of `gradkv join`."""
+    """The launcher's one public port, which forwards connections to the scheduler, servers and `JoinServer`.
+
+    Attributes:
+        address: The public address, with the port that was actually bound.
+        join_server: Answers the `gradkv join` processes.
+    """
 
     def __init__(self, address: PublicAddress, config: Config, workers: RemoteWorkers) -> None:
-        """`config`: the scheduler's. Raises AddressError."""
+        """Start listening at `address`, or raise `AddressError`. `config` has the scheduler's settings."""
         self._routes: dict[Process, str] = {}
         with address.listen() as listener, ExitStack() as on_failure:
             self.address = replace(address, listen_port=listener.getsockname()[1])
@@ -39,7 +45,7 @@ class Gateway:
             on_failure.pop_all()
 
     def add(self, process: Process, port: int) -> None:
-        """Route to the scheduler or to a server, which listens on this loopback port."""
+        """Add a route to the scheduler or a server, which listens on the loopback port `port`."""
         self._routes[process] = SCHEDULER_ROUTE if process.role is Role.SCHEDULER else str(port)
         self._tunnel.route(self._routes[process], (LOOPBACK, port))
 
@@ -49,5 +55,6 @@ class Gateway:
             self._tunnel.route(self._routes.pop(process), None)
 
     def close(self) -> None:
+        """Close the join server and the port, allowing `FLUSH` seconds for the last messages."""
         self.join_server.close()
         self._tunnel.close(FLUSH)

@@ -1,4 +1,7 @@
-"""Runs a worker here, for a launcher on another machine: `gradkv join`. See `workers`."""
+"""`gradkv join`: runs a worker on this machine, as directed by a launcher on another machine.
+
+`workers.py` is the launcher's side.
+"""
 
 from __future__ import annotations
 
@@ -45,21 +48,40 @@ if TYPE_CHECKING:
     from kvstore.checkpoint.local_disk import LocalDisk
 
 LAUNCHER = "launcher"
+"""The name of the launcher's connection in the transport."""
 MAY_HAVE_FINISHED = "The job may have finished, or may not have started yet"
-SILENT = 3.0  # seconds without an answer after which the cause is shown
-UNEXPLAINED = 10.0  # the same, if the link shows no fault
-DEPARTURE = 1.0  # seconds for the launcher of an elastic job to confirm that this worker leaves
-FLUSH = 2.0  # seconds for the last message to reach the launcher
-LEAVING = 4.0  # seconds for the launcher to confirm that this process leaves, at the end of the job
+SILENT = 3.0
+"""Seconds without an answer from the launcher after which the link's fault is shown."""
+UNEXPLAINED = 10.0
+"""Seconds without an answer after which the outage is shown, even if the link reports no fault."""
+DEPARTURE = 1.0
+"""Seconds that the launcher of an elastic job gets to confirm that this worker leaves."""
+FLUSH = 2.0
+"""Seconds that the last message gets to reach the launcher."""
+LEAVING = 4.0
+"""Seconds that the launcher gets to confirm that this process leaves, at the end of the job."""
 
 
 def join(
     command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | None = None, is_by_address: bool = False
 ) -> int:
-    """Run a worker until its job is over; when this returns or raises, no process of it is left.
+    """Run `command` as a remote worker until its job is over, and return the exit code.
 
-    Returns the launcher's exit code if that stopped the job, 128 + n if signal n stopped this process, else the
-    worker's. Raises JoinError: the launcher cannot be reached. ConfigError: the worker cannot run here.
+    No process of the worker is left when this returns or raises.
+
+    Args:
+        command: The worker's program and arguments.
+        environment: The worker's environment, which has the job's settings and the launcher's address.
+        gpus: This machine's GPUs, if they are to be divided among its workers.
+        is_by_address: Whether the user gave an address and the secret instead of a token.
+
+    Returns:
+        The launcher's exit code if the launcher stopped the job, 128 + n if signal n stopped this process, and
+        otherwise the worker's exit code.
+
+    Raises:
+        JoinError: The launcher cannot be reached.
+        ConfigError: The worker cannot run here.
     """
     show_messages()
     with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as client:
@@ -78,12 +100,15 @@ def gossip_warning(config: Config) -> str:
 
 
 def launcher_timeout(config: Config, has_answered: bool, has_finished: bool) -> tuple[float, str]:
-    """Return the seconds to wait for a silent launcher, and the variable that sets them.
+    """Return the seconds to wait for a silent launcher, and the name of the variable that sets them.
 
-    The wait is long if the launcher may still restart the worker: after an outage, or after a reboot of its machine.
+    Before the launcher's first answer, it is the general timeout. Afterward the wait is long if the launcher may still
+    restart the worker, as after an outage or a reboot of its machine. `has_finished` means that the worker has exited
+    successfully.
     """
     if not has_answered:
         return config.timeout, "KVSTORE_TIMEOUT"
+
     tolerates_lost_workers = config.min_workers > 0 or not config.num_servers
     may_restart = (tolerates_lost_workers or bool(config.snapshot_dir)) and not has_finished
     if may_restart and config.join_timeout and config.join_timeout > silence_limit(config):
@@ -92,42 +117,68 @@ def launcher_timeout(config: Config, has_answered: bool, has_finished: bool) -> 
 
 
 class _Join:
+    """The client of `gradkv join`: exchanges heartbeats with the launcher, and runs the worker that it assigns.
+
+    Each answer is a `JoinAssignment`. A new run number in it starts a new worker, and an exit code ends this process.
+    """
+
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], signals: list[int], gpus: Gpus) -> None:
         self.gpus = gpus
         self.machine = this_machine()
         self.command = command
         self.environment = environment
         self.signals = signals
+
         self.config = read_config(environment, required=REQUIRED_FOR_GOSSIP)
         self.address = join_address(self.config.root_uri, self.config.root_port)
         self.transport = ZmqTransport(self.config)
         self.wire = Wire()
         self.transport.connect(LAUNCHER, join_gateway(self.config.root_uri, self.config.root_port, LAUNCHER_ROUTE))
+
         self.assignment = JoinAssignment()
-        self.last_rank: int | None = None  # of the latest worker
+        self.last_rank: int | None = None
+        """The rank of the latest worker."""
         self.last_local_rank: int | None = None
         self.child: subprocess.Popen[bytes] | None = None
-        self.command_file = command_file.CommandFile()  # of that child
-        self.terminated: subprocess.Popen[bytes] | None = None  # the latest child that was told to stop by SIGTERM
-        self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
-        self.disk: LocalDisk | None = None  # of the latest worker's job, if that has checkpoints
-        self.is_by_address = False  # then the secret is the user's, and a takeover keeps it out of the log
-        self.has_mount = False  # whether its checkpoint directory is on a shared file system here
-        self.survivors = 0  # that job's remote workers
+        self.command_file = command_file.CommandFile()
+        """The command file of `child`."""
+        self.terminated: subprocess.Popen[bytes] | None = None
+        """The latest child that was told to stop by SIGTERM."""
+        self.download: Download | None = None
+        """The download of the checkpoint for the current run. The worker starts when it is complete."""
+        self.disk: LocalDisk | None = None
+        """This machine's checkpoints of the latest worker's job, if that job has any."""
+        self.is_by_address = False
+        """Whether the user gave an address. The secret is then the user's, and a takeover keeps it out of the log."""
+        self.has_mount = False
+        """Whether the job's checkpoint directory is on a shared file system on this machine."""
+        self.survivors = 0
+        """The number of remote workers in the latest worker's job."""
+
         self.display = TransferDisplay(self.config.progress)
-        self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
+        self.mark = new_job()
+        """An id in the worker's environment, by which `guard` finds the worker and its descendants."""
         self.guard: guard.Guard | None = None
+
         self.answered_at = self.sent_at = time.monotonic()
         self.has_answered = self.interrupted = False
-        self.outage_messages: set[str] = set()  # those that were shown for the current outage
-        self.advice = ""  # the last that was shown for it
+        self.outage_messages: set[str] = set()
+        """The messages that have been shown for the current outage."""
+        self.advice = ""
+        """The advice that was last shown for the current outage."""
 
     def run(self) -> int:
+        """Follow the launcher's assignments until it dismisses this process or a signal arrives.
+
+        Returns the exit code, as `join` describes it. After a dismissal without an error, it first waits for the worker
+        to exit. Raises `JoinError` if the launcher stays unreachable.
+        """
         if text := gossip_warning(self.config):
             self._say(text)
+
         while self.assignment.code is None and not self.signals:
             interval = TICK
-            if self.outage_messages:  # heartbeats queue up during an outage
+            if self.outage_messages:  # Heartbeats queue up during an outage.
                 interval = SILENT
             is_due = time.monotonic() >= self.sent_at + interval
             # The first heartbeat waits for the connection, because it reports the round-trip time.
@@ -139,10 +190,14 @@ class _Join:
                 self.answered_at = time.monotonic()
             elif time.monotonic() > self.answered_at + SILENT and not self._waits_for_launcher():
                 break
+
         if self.assignment.code is not None:
             self._leave()
-        while self._runs and not self.assignment.code and not self.signals:  # a script may continue after its training
+
+        # A script may continue after its training.
+        while self._runs and not self.assignment.code and not self.signals:
             time.sleep(TICK)
+
         if self.signals:
             return self._stop(self.signals.pop(0))
         if self.assignment.code:
@@ -151,12 +206,14 @@ class _Join:
             return self.assignment.code
         if not self.assignment.run:
             return 0
-        is_over_ssh = self.config.worker_id is not None  # then its output is the launcher's, which has a closing line
+
+        is_over_ssh = self.config.worker_id is not None  # Its output is then the launcher's, which has a closing line.
         if self._worker_code == 0 and self.command_file.read() is CommandState.FINISHED and not is_over_ssh:
             self._say(self.assignment.outcome or "this worker has finished; `gradkv launch` reports the job's result")
         return shell_code(self._worker_code or 0)
 
     def close(self) -> None:
+        """Terminate the worker, tell the launcher that this process leaves unless it was dismissed, and disconnect."""
         self._end_worker(Plan.kill_after)
         if self.assignment.code is None:
             self._send_heartbeat(leaves=True)
@@ -166,9 +223,10 @@ class _Join:
             self.transport.close(flush=0.0)
 
     def _leave(self) -> None:
-        """Repeat the last heartbeat until it is confirmed. Otherwise the launcher would wait for it until `dead_after`.
+        """Send heartbeats that say that this process leaves, until the launcher confirms or `LEAVING` seconds pass.
 
-        After an outage, the last assignment can arrive on a connection that the launcher has closed meanwhile.
+        Otherwise the launcher would wait for this process until `dead_after`. One heartbeat is not enough: after an
+        outage, the last assignment can arrive on a connection that the launcher has closed meanwhile.
         """
         deadline = time.monotonic() + LEAVING
         while True:
@@ -179,25 +237,36 @@ class _Join:
 
     @property
     def _worker_code(self) -> int | None:
+        """The worker's exit code, or None if it has not started or still runs.
+
+        After SIGTERM, it counts as running until its whole process group has exited.
+        """
         if self.child is None:
             return None
         code = exit_code(self.child)
         if code is not None and self.child is self.terminated and guard.group_runs(self.child.pid):
-            return None  # SIGTERM kills a shell script at once, while the program that it has started may be saving
+            return None  # SIGTERM kills a shell script at once, while the program that it has started may be saving.
         return code
 
     @property
     def _runs(self) -> bool:
+        """Whether a worker has been started and has not exited."""
         return self.child is not None and self._worker_code is None
 
     def _send_heartbeat(self, leaves: bool = False) -> None:
+        """Send the launcher a heartbeat with the worker's state and exit code, and any checkpoint pieces to request.
+
+        With `leaves`, it says that this process is exiting.
+        """
         self.sent_at = time.monotonic()
         pieces = []
         if self.download and not self.interrupted:
             pieces = self.download.take_requests(self.sent_at)
+
         code = self._worker_code
         if self.interrupted and not leaves:
-            code = None  # reported with `leaves`, or else the launcher would ask for a replacement
+            code = None  # Report it only with `leaves`, or else the launcher would ask for a replacement.
+
         message = JoinHeartbeat(
             run=self.assignment.run,
             code=code,
@@ -215,7 +284,7 @@ class _Join:
         self.transport.send(LAUNCHER, self.wire.encode(message))
 
     def _receive(self) -> list[JoinAssignment]:
-        """Wait briefly for the launcher's answers, and store the pieces of a checkpoint that come with them."""
+        """Return the assignments that arrive within `TICK` seconds, and store the checkpoint pieces that they carry."""
         answers = []
         for _, frames in self.transport.receive(TICK):
             answer, data = self.wire.decode(frames)
@@ -226,6 +295,10 @@ class _Join:
         return answers
 
     def _follow(self, assignment: JoinAssignment) -> None:
+        """Act on the launcher's latest assignment: forward a new signal, print new text, and start or end the worker.
+
+        A new run number ends the old worker and starts a new one, after downloading the checkpoint if that is needed.
+        """
         before = self.assignment
         self.assignment = assignment
         if assignment.signal and not before.signal:
@@ -233,7 +306,8 @@ class _Join:
         if assignment.text and (assignment.text, assignment.run) != (before.text, before.run):
             self._say(assignment.text)
         if assignment.run != before.run:
-            self._end_worker(0.0)  # it has no job any more
+            self._end_worker(0.0)  # The old worker has no job any more.
+
         if not assignment.run or assignment.signal or assignment.code is not None:
             return
         if assignment.run == before.run:
@@ -241,20 +315,20 @@ class _Join:
                 self._follow_download(self.download)
         elif assignment.files and not are_here(assignment.resume, assignment.files):
             self._say(f"downloading the job's checkpoint, {sum(size for _, size in assignment.files) / 1e6:.1f} MB")
-            self.child, self.download = (
-                None,
-                Download(assignment.resume, assignment.files, self.config.dead_after, time.monotonic()),
-            )
+            self.child = None
+            self.download = Download(assignment.resume, assignment.files, self.config.dead_after, time.monotonic())
         else:
             self._start_worker(assignment, assignment.resume)
 
     def _follow_download(self, download: Download) -> None:
+        """Show the progress of the checkpoint's download, and start the worker once it is complete."""
         transfer = Transfer("downloading the checkpoint", download.started, download.share)
         self.display.show(transfer if download.share < 1 else None, "worker 0", time.monotonic())
         if download.share == 1:
             self._start_worker(self.assignment, download.resume)
 
     def _note_answer(self) -> None:
+        """Record that the launcher has answered, and say so if this is the first answer or ends an outage."""
         if self.outage_messages or not self.has_answered:
             verb = "reconnected" if self.has_answered else "connected"
             self._say(
@@ -264,9 +338,12 @@ class _Join:
         self.outage_messages.clear()
 
     def _waits_for_launcher(self) -> bool:
-        """Say why the launcher is silent. Return False if the worker has finished without it, or raise JoinError.
+        """Print why the launcher is silent, and return whether to keep waiting for it.
 
-        A refused connection does not mean that the launcher has ended: routers and tunnels refuse during an outage.
+        It returns True while the worker runs or the timeout has not passed. After that, it returns False if the worker
+        has finished, and otherwise raises `JoinError`. It also raises if the launcher rejects the connection and the
+        worker neither runs nor has finished. A refused connection does not mean that the launcher has ended, because
+        routers and tunnels refuse connections during an outage.
         """
         link = self.transport.link(LAUNCHER)
         silence = time.monotonic() - self.answered_at
@@ -276,6 +353,8 @@ class _Join:
             raise JoinError(
                 f"cannot reach the launcher at {link.problem}. Ask for the `join` command of its current run"
             )
+
+        # Print each explanation once per outage.
         problem = cause or f"{self.address}: it does not respond, and may be suspended or overloaded"
         timeout, setting = launcher_timeout(self.config, self.has_answered, has_finished)
         hint = "" if self.has_answered else f". {MAY_HAVE_FINISHED}"
@@ -284,11 +363,13 @@ class _Join:
         if text not in self.outage_messages and (cause or (not self.outage_messages and silence > UNEXPLAINED)):
             self.outage_messages.add(text)
             self._say(text)
-            self.advice = ""  # a worker that has failed meanwhile has printed much
+            self.advice = ""  # Repeat the advice, since a worker that has failed meanwhile has printed a lot.
+
         is_interrupted_job = self.outage_messages and self.has_answered and not has_finished
         if is_interrupted_job and (advice := self._outage_advice(timeout, setting)) != self.advice:
             self.advice = advice
             self._say(advice)
+
         if self._runs or silence <= timeout:
             return True
         if has_finished:
@@ -307,9 +388,11 @@ class _Join:
         ) + (self._takeover_advice() or "This machine has no copy of a checkpoint, so it cannot take over")
 
     def _takeover_advice(self) -> str:
+        """Return instructions for taking the job over on this machine, or '' if it has no copy of a checkpoint."""
         copy = self.disk.latest_copy() if self.disk else None
         if copy is None:
             return ""
+
         command = takeover_command(
             self.config,
             self.environment,
@@ -328,6 +411,7 @@ class _Join:
 
     @property
     def _address_hint(self) -> str:
+        """A hint to append to a connection error if the launcher's address is loopback or private, or else ''."""
         if self.config.proxy:
             return ""
         if is_loopback(self.config.root_uri):
@@ -337,12 +421,17 @@ class _Join:
         return ""
 
     def _stop(self, number: int) -> int:
-        """Pass a signal on, and give the worker the grace period to save. Only Ctrl-C ends that early."""
+        """Stop the worker because this process got the signal `number`, and return the exit code 128 + `number`.
+
+        The launcher is told first. The worker then gets the signal and the grace period in which to save. Only Ctrl-C
+        ends that period early.
+        """
         self.interrupted = True
-        self._send_heartbeat()  # before the worker's end makes the launcher look for a cause
+        self._send_heartbeat()  # Send it before the worker's exit makes the launcher look for a cause.
         leaves = bool(self.config.max_workers) and self.assignment.code is None and self.assignment.rank is not None
         if leaves:
             leaves = self._await_departure()
+
         self._signal(number)
         deadline = time.monotonic() + self.config.signal_grace
         # During an outage, even a prompt exit takes seconds: the worker tries to send its last messages.
@@ -353,8 +442,9 @@ class _Join:
                 seconds = deadline - time.monotonic()
                 self._say(f"waiting up to {seconds:.0f} s more for the worker to exit. Ctrl-C ends it now")
             if time.monotonic() >= self.sent_at + self.config.heartbeat:
-                self._send_heartbeat()  # a launcher that is being stopped too waits only for those that respond
+                self._send_heartbeat()  # A launcher that is being stopped too waits only for the joins that respond.
             self._receive()
+
         text = f"stopped by {signal.Signals(number).name}"
         if leaves:
             text = f"worker {self.assignment.rank} has left the job; {text}"
@@ -362,12 +452,15 @@ class _Join:
         return STOPPED + number
 
     def _hurries(self) -> bool:
+        """Return whether the user has pressed Ctrl-C, so that the worker should be killed without waiting."""
         return signal.SIGINT in self.signals
 
     def _await_departure(self) -> bool:
-        """The job must learn of it first: a script that closes its store on a signal would seem to have finished.
+        """Wait up to `DEPARTURE` seconds for the launcher to confirm that this worker leaves the elastic job.
 
-        Returns False if the whole job is being stopped, in which case the worker stays in it to save.
+        The job must learn of that first, because a script that closes its store on a signal would seem to have
+        finished. Returns False if the whole job is being stopped, in which case the worker stays in it to save.
+        Otherwise returns True, even without a confirmation.
         """
         deadline = time.monotonic() + DEPARTURE
         while time.monotonic() < deadline:
@@ -377,23 +470,34 @@ class _Join:
         return True
 
     def _signal(self, number: int) -> None:
+        """Send SIGINT to the worker's process group if `number` is SIGINT, and SIGTERM for any other signal."""
         if number != signal.SIGINT:
             self.terminated = self.child
         if self.child is not None and self._runs:
             guard.send(-self.child.pid, signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
 
     def _start_worker(self, assignment: JoinAssignment, resume: str) -> None:
+        """Start the worker's command in a new session, with the assignment's ranks and GPUs, under a guard.
+
+        `resume` is its KVSTORE_RESUME. If the job has checkpoints, this machine's copies are first claimed for it.
+        Raises `ConfigError` if the command cannot be run.
+        """
         if self.config.snapshot_dir:
-            from kvstore.checkpoint.local_disk import disk_of  # needs NumPy
+            # This import is deferred because it loads NumPy.
+            from kvstore.checkpoint.local_disk import disk_of
 
             self.disk = disk_of(self.config.snapshot_dir, assignment.job, resume)
             self.disk.claim()
-            self.has_mount = mount_of(Path(self.config.snapshot_dir)).is_shared  # during an outage, this could hang
+
+            # Check now: during an outage, it could hang.
+            self.has_mount = mount_of(Path(self.config.snapshot_dir)).is_shared
+
         self.survivors = assignment.remote_workers
         self.last_rank = assignment.rank
         self.last_local_rank = assignment.local_rank
         variables = environment_of(worker_id=assignment.rank, local_rank=assignment.local_rank, resume=resume)
         variables |= {**self.gpus.of_worker(assignment.local_rank), guard.REMOTE_MARK: self.mark}
+
         if assignment.rank is None:
             self._say("starting an additional worker")
         elif self.config.max_workers:
@@ -402,21 +506,28 @@ class _Join:
             self._say(f"starting worker {assignment.rank} of {self.config.num_workers}")
         if self.child is None and (text := self.gpus.remark(assignment.local_rank + 1)):
             self._say(text)
+
         try:
             directory = tempfile.mkdtemp(prefix="kv-")
             self.command_file = command_file.CommandFile(Path(directory, "command"))
             variables[command_file.VARIABLE] = str(self.command_file.path)
             self.child = subprocess.Popen(self.command, env={**self.environment, **variables}, start_new_session=True)
-        except (OSError, ValueError) as error:  # ValueError: a NUL in the assignment
+        except (OSError, ValueError) as error:  # A NUL in the assignment raises ValueError.
             raise ConfigError(f"cannot run {self.command[0]!r}: {error}") from error
+
         self.guard = guard.Guard(self.mark, directory)
         self.guard.watch(self.child.pid)
 
     def _end_worker(self, kill_after: float) -> None:
+        """Terminate the worker and its descendants, and remove its command file, guard and downloaded checkpoint.
+
+        Processes that still run after `kill_after` seconds are killed.
+        """
         if self.child is not None and self.child.returncode is None:
             guard.end(self.mark, [self.child.pid], kill_after, hurries=self._hurries)
             self.child.poll()
         self.terminated = None
+
         if self.command_file.path is not None:
             shutil.rmtree(self.command_file.path.parent, ignore_errors=True)
             self.command_file = command_file.CommandFile()
@@ -428,6 +539,7 @@ class _Join:
             self.download = None
 
     def _say(self, text: str) -> None:
+        """Print a message for the user, on a fresh line if the worker's progress bar may have left one open."""
         # The worker writes to the same file, where its Trainer's progress bar leaves the line open.
         follows_bar = self.config.local_steps and self.child is not None and not sys.stderr.isatty()
         write_line(f"\n{remark(text)}" if follows_bar else remark(text))

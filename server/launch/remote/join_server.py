@@ -18,21 +18,28 @@ from kvstore.server.launch.remote.checkpoint_files import WINDOW, read_piece
 from kvstore.server.launch.remote.workers import RemoteWorkers
 from kvstore.server.observe.web import LOOPBACK
 
-LAUNCHER_ROUTE = "launcher"  # this socket's name at the gateway
-CONFIRM_TIMEOUT = 1.0  # seconds for `join` to confirm that the job is over, when the launcher is in a hurry
-LONGEST_POLL = 1.0  # seconds after which the launcher returns to its own processes, however many messages arrive
-LONGEST_FRAME = 1024  # bytes. Heartbeats are small, and those that arrive between two polls wait in memory
+LAUNCHER_ROUTE = "launcher"
+"""The name of this socket's route at the gateway."""
+CONFIRM_TIMEOUT = 1.0
+"""Seconds that a `join` gets to confirm that the job is over, when the launcher is in a hurry."""
+LONGEST_POLL = 1.0
+"""Seconds after which the launcher returns to its own processes, however many messages arrive."""
+LONGEST_FRAME = 1024
+"""The maximum bytes of a received frame. Heartbeats are small, and wait in memory between two polls."""
 
 
 class JoinServer:
-    """Listens on a loopback `port`, to which the gateway has a route."""
+    """The launcher's socket that answers `gradkv join` processes with assignments, tokens and checkpoint pieces.
+
+    It listens on the loopback `port`, to which the gateway has a route.
+    """
 
     def __init__(self, config: Config, workers: RemoteWorkers) -> None:
-        """`config`: the scheduler's. Raises AddressError."""
+        """Bind a free loopback port, or raise `AddressError`. `config` has the scheduler's settings."""
         from kvstore.network.zmq import ZmqTransport
 
         self.token = ""
-        """Only a `join` that has the secret can ask for it."""
+        """The job's join token. Only a `join` that has the secret can ask for it."""
         self._workers = workers
         self._transport = ZmqTransport(config, longest_frame=LONGEST_FRAME)
         self._wire = Wire()
@@ -41,14 +48,20 @@ class JoinServer:
         self._polled_at = time.monotonic()
 
     def poll(self, closed_ranks: Collection[int], seconds: float = 0.0) -> None:
-        """Answer heartbeats until none arrives for so many seconds. `closed_ranks`: see `RemoteWorkers.receive`."""
+        """Answer heartbeats and token requests until none arrives for `seconds`, or `LONGEST_POLL` has passed.
+
+        The time since the last call is added to each `join`'s silence. A `join` that waits for a rank gets none of
+        `closed_ranks`. Malformed messages are ignored.
+        """
         now = time.monotonic()
         self._workers.tick(now - self._polled_at)
         self._polled_at = now
+
         while time.monotonic() < now + LONGEST_POLL:
             arrived = self._transport.receive(seconds)
             if not arrived:
                 return
+
             for node, frames in arrived:
                 with suppress(ProtocolError):
                     message, _ = self._wire.decode(frames)
@@ -62,25 +75,35 @@ class JoinServer:
                 self._send_assignment(node)
 
     def halt(self, **fields: object) -> None:
-        """See `RemoteWorkers.halt`. This is sent at once, before remote workers miss the processes that end here."""
+        """Start no more workers, change `fields` in every assignment (`RemoteWorkers.halt`), and send them at once.
+
+        They must arrive before the remote workers miss the processes that are ending on this machine.
+        """
         self._workers.halt(**fields)
         for node in self._workers.by_node:
             self._send_assignment(node)
 
     def end(self, code: int, text: str, hurries: Callable[[], bool], say: Callable[[str], None]) -> None:
-        """Send every `join` its last assignment. Wait out an outage, unless the launcher `hurries`."""
+        """Send every `join` its last assignment, with the exit `code` and `text`, and wait until all have left.
+
+        A `join` in an outage is waited for until it counts as dead. If `hurries` returns True, the wait ends after
+        `CONFIRM_TIMEOUT`. `say` prints the news about the workers.
+        """
         deadline = time.monotonic() + CONFIRM_TIMEOUT
         self.halt(code=code, text=text)
         while self._workers.responding:
             if hurries() and time.monotonic() > deadline:
                 return
-            self._workers.halt(code=code, text=text)  # for those that have connected meanwhile
+            self._workers.halt(code=code, text=text)  # This reaches the joins that have connected meanwhile.
             self.poll(closed_ranks=(), seconds=0.02)
             for line in self._workers.take_news():
                 say(line)
 
     def linger(self) -> None:
-        """Answer heartbeats a little longer. A `join` that misses the answer notices only that the launcher is gone."""
+        """Keep answering heartbeats for up to `CONFIRM_TIMEOUT` seconds, so that each `join` gets its assignment.
+
+        A `join` that misses the answer notices only that the launcher is gone.
+        """
         deadline = time.monotonic() + CONFIRM_TIMEOUT
         while self._workers.responding and time.monotonic() < deadline:
             self.poll(closed_ranks=(), seconds=0.02)
@@ -89,9 +112,14 @@ class JoinServer:
         self._transport.close()
 
     def _send_pieces(self, node: str, heartbeat: JoinHeartbeat) -> None:
+        """Send the checkpoint pieces that `heartbeat` requests, up to `WINDOW`, if it belongs to the current run.
+
+        If a piece cannot be read, the `join` is told to exit with an error.
+        """
         worker = self._workers.by_node.get(node)
         if worker is None or worker.assignment.run != heartbeat.run:
             return
+
         for piece in heartbeat.pieces[:WINDOW]:
             try:
                 data = read_piece(worker.assignment.files, piece)
@@ -101,6 +129,7 @@ class JoinServer:
             self._transport.send(node, self._wire.encode(structs.replace(worker.assignment, piece=piece), [data]))
 
     def _send_assignment(self, node: str) -> None:
+        """Send the `join` at `node` its current assignment, if it is still known."""
         worker = self._workers.by_node.get(node)
         if worker is not None:
             self._transport.send(node, self._wire.encode(worker.assignment))

@@ -9,24 +9,26 @@ from contextlib import suppress
 from pathlib import Path
 
 FILE = "join-secret"
-_HEADER = "gradkv join secret 1\n"  # the number is the version of the format
+_HEADER = "gradkv join secret 1\n"  # The number is the version of the format.
 _CONTENT = re.compile(re.escape(_HEADER) + r"([\w-]{22,})\n", re.ASCII)
 
 
 def new_secret() -> str:
+    """Return a new random secret of 128 bits, as URL-safe text."""
     return secrets.token_urlsafe(16)
 
 
 def read_secret(directory: Path) -> str:
-    """Return the secret that an earlier launch has stored; '' if there is none.
+    """Return the secret that an earlier launch has stored in `directory`, or '' if there is none.
 
     Raises:
-        OSError: the file cannot be read, is damaged, or another user may know the secret.
+        OSError: The file cannot be read or is damaged, or another user may know the secret.
     """
     try:
         descriptor = os.open(directory / FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError:
         return ""
+
     with os.fdopen(descriptor, encoding="ascii", errors="replace") as file:
         if not _is_private(descriptor):
             raise PermissionError("other users have access to it")
@@ -37,17 +39,20 @@ def read_secret(directory: Path) -> str:
 
 
 def write_secret(directory: Path, secret: str) -> None:
-    """Store the secret in place of any other, so that it survives a loss of power.
+    """Store `secret` in a file in `directory` that only its owner can read, replacing any earlier secret.
+
+    The file is synced to disk, so that it survives a loss of power.
 
     Raises:
-        OSError: the file cannot be written, or its file system cannot keep it from other users.
+        OSError: The file cannot be written, or its file system cannot restrict it to its owner.
     """
     path = directory / FILE
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "w", encoding="ascii") as file:
-            file.write(_HEADER)  # Mountpoint for S3 could not delete an empty file yet
+            # Write something before the check, because Mountpoint for S3 could not delete the file while it is empty.
+            file.write(_HEADER)
             if not _is_private(descriptor):
                 raise PermissionError("this file system cannot restrict a file to its owner")
             file.write(f"{secret}\n")
@@ -56,7 +61,8 @@ def write_secret(directory: Path, secret: str) -> None:
     except OSError:
         remove_secret(directory)
         raise
-    with suppress(OSError):  # some file systems cannot sync a directory
+
+    with suppress(OSError):  # Some file systems cannot sync a directory.
         entry = os.open(directory, os.O_RDONLY)
         try:
             os.fsync(entry)
@@ -65,10 +71,12 @@ def write_secret(directory: Path, secret: str) -> None:
 
 
 def remove_secret(directory: Path) -> None:
+    """Delete the stored secret from `directory`, ignoring errors."""
     with suppress(OSError):
         (directory / FILE).unlink()
 
 
 def _is_private(descriptor: int) -> bool:
+    """Return whether the open file belongs to the current user, and grants its group and others no access."""
     facts = os.fstat(descriptor)
     return facts.st_uid == os.geteuid() and not facts.st_mode & 0o077

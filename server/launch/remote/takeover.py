@@ -1,6 +1,7 @@
-"""The command with which a joined machine takes over a job whose first machine is gone. Pure.
+"""Builds the command with which a joined machine takes over a job whose first machine is gone.
 
-It has only what a token may set, and the machine's own command. So a forged launcher cannot make a user run code.
+The command contains only the settings that a token may set, and the machine's own worker command. So a forged launcher
+cannot make a user run code.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from kvstore.checkpoint.periodic import PeriodicCheckpoint
 
 _WITH_OPTION = (ENVIRONMENT["snapshot_dir"], ENVIRONMENT["snapshot_every"])
+"""The variables that the command sets through options of their own, and so not through `--env`."""
 
 
 def takeover_command(
@@ -32,16 +34,27 @@ def takeover_command(
     has_shared_mount: bool = False,
     hides_token: bool = False,
 ) -> str:
-    """`config` and `environment` are the worker's. `survivors`: the remote workers of a job of fixed size.
+    """Return the `gradkv launch` command line that resumes the job on this machine from the checkpoint `copy`.
 
-    The checkpoint directory is a new one, since the old first machine may come back to a shared one. On a shared
-    mount it lies within the old one, which may be the mount's root.
+    The command names a new checkpoint directory, since the old first machine may come back to a shared one. On a shared
+    mount, the new directory lies within the old one, which may be the mount's root.
+
+    Args:
+        config: The worker's settings.
+        environment: The worker's environment, whose job settings are passed on with `--env`.
+        command: The worker's program and arguments.
+        copy: This machine's copy of a checkpoint.
+        survivors: The number of remote workers in a job of fixed size, which becomes the new job's size.
+        gpus_per_worker: The `--gpus-per-worker` of this `join`.
+        has_shared_mount: Whether the old checkpoint directory is on a shared file system.
+        hides_token: Whether to add `--no-token`.
     """
     old = Path(config.snapshot_dir)
     directory = old / f"takeover-{copy.job}" if has_shared_mount else f"{old.name or 'checkpoints'}-{copy.job}"
     workers = max(config.min_workers, 1) if config.max_workers else survivors
     # `launch` refuses a minimum above its workers. An elastic job's minimum is 1 without the option.
     min_workers = None if config.max_workers and config.min_workers <= 1 else min(config.min_workers, workers)
+
     options = {
         "-n": workers,
         "--remote-workers": workers - 1,
@@ -57,6 +70,7 @@ def takeover_command(
     words = ["gradkv", "launch", *_local_steps_options(config.local_steps)]
     words += [str(word) for option, value in options.items() if value for word in (option, value)]
     words += ["--no-token"] if hides_token else []
+
     variables = settings_in(environment)
     if not has_shared_mount:
         variables.pop(ENVIRONMENT["checkpoint_upload_rate"], None)
@@ -65,15 +79,19 @@ def takeover_command(
     for name, value in variables.items():
         if name not in (*SET_BY_LAUNCHER, *_WITH_OPTION):
             words += ["--env", f"{name}={value}"]
+
     return shlex.join([*words, "--", *command])
 
 
 def _local_steps_options(settings: str) -> list[str]:
-    with suppress(ValueError, AttributeError):  # '' is a job without the flag; a worker refuses any other text
+    """Return the `--local-steps` arguments that reproduce the JSON `settings`, or [] if they cannot be parsed."""
+    # A job without the flag has '' here. A worker refuses any other text that cannot be parsed.
+    with suppress(ValueError, AttributeError):
         given = [f"{name}={_as_option(value)}" for name, value in json.loads(settings).items()]
         return ["--local-steps", *(word for option in given for word in ("--local-steps-option", option))]
     return []
 
 
 def _as_option(value: object) -> str:
+    """Format a value for `--local-steps-option`: a word of letters as it is, and anything else as compact JSON."""
     return value if isinstance(value, str) and value.isalpha() else json.dumps(value, separators=(",", ":"))

@@ -1,8 +1,8 @@
-"""The token by which a worker on another machine joins a job that `launch` started.
+"""The token with which a worker on another machine joins a job that `launch` has started.
 
-It carries the variables that the workers of a job have in common, and can set nothing else: a forged token cannot make
-a worker run code. After `gradkv3_` come, in base64url, the values of `_ALWAYS`, NAME=value for each other variable, all
-with NUL between them, and the CRC-32 of this.
+It carries the variables that the workers of a job have in common, and can set nothing else, so a forged token cannot
+make a worker run code. It consists of `gradkv3_` and, in base64url, a payload followed by its CRC-32. The payload has
+the values of `_ALWAYS`, and then NAME=value for each other variable, all separated by NUL.
 """
 
 from __future__ import annotations
@@ -15,19 +15,22 @@ from collections.abc import Mapping
 from kvstore.config import ENVIRONMENT, GOSSIP_PREFIX
 from kvstore.errors import ConfigError
 
-PREFIX = "gradkv3_"  # its number is the version of the form
+PREFIX = "gradkv3_"  # The number is the version of the format.
 _ALWAYS = tuple(
     ENVIRONMENT[name] for name in ("root_uri", "root_port", "num_workers", "num_servers", "secret", "join_timeout")
 )
-"""In every token, and without their names, so that it fits into one line. The address is the launcher's gateway."""
+"""The variables that every token has. Their names are omitted, so that it fits on one line.
+
+The address is that of the launcher's gateway.
+"""
 _OF_MACHINE = (
     *("interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "transport", "local_checkpoints"),
-    "trace",  # it can overwrite a file
+    "trace",  # It can overwrite a file.
 )
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank", "gateway")
-_OF_SUPERVISOR = ("max_restarts", "dashboard", "imports", "remote_workers", "initial_workers")  # an import runs code
+_OF_SUPERVISOR = ("max_restarts", "dashboard", "imports", "remote_workers", "initial_workers")  # An import runs code.
 _NEVER = tuple(ENVIRONMENT[name] for name in (*_OF_PROCESS, "job", "resume", *_OF_MACHINE, *_OF_SUPERVISOR))
-"""What differs between processes or machines, or changes when the job starts again."""
+"""The variables that no token may set: they differ between processes or machines, or change at a restart."""
 _ADVICE = "copy everything that `gradkv launch` printed between `join` and `--`"
 
 
@@ -39,9 +42,11 @@ def write_token(environment: Mapping[str, str]) -> str:
 
 
 def read_token(text: str) -> dict[str, str]:
-    """Return the variables that a token sets; '' for what the job does without, such as a secret.
+    """Decode a token, and return the variables that it sets. A value that the job lacks, such as a secret, is ''.
 
-    Raises ConfigError: it is no token, of another version, or damaged. The error does not repeat it.
+    Raises:
+        ConfigError: `text` is not a token, is of another version, is damaged, or sets a variable that it must not. The
+            message does not repeat the token.
     """
     text = text.strip()
     if not text.startswith(PREFIX):
@@ -51,12 +56,15 @@ def read_token(text: str) -> dict[str, str]:
                 "Install the same version of gradkv on all machines"
             )
         raise ConfigError(f"this is not a join token, which starts with {PREFIX}: {_ADVICE}, or pass HOST:PORT")
+
+    # Packing the payload again verifies both the checksum and the encoding.
     try:
         payload = base64.b64decode(text.removeprefix(PREFIX) + "==", altchars=b"-_")[:-4]
     except ValueError:
         payload = b""
     if _pack(payload) != text:
         raise ConfigError(f"the token is corrupt or incomplete: {_ADVICE}")
+
     values = payload.decode(errors="surrogateescape").split("\0")
     others = {name: value for name, _, value in (text.partition("=") for text in values[len(_ALWAYS) :])}
     if foreign := [name for name in others if not _is_optional(name)]:
@@ -65,15 +73,17 @@ def read_token(text: str) -> dict[str, str]:
 
 
 def settings_in(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that a token may set, except the job's address, size and secret."""
+    """Return the non-empty variables of `environment` that a token may set, except for those in `_ALWAYS`."""
     return {name: value for name, value in environment.items() if value and _is_optional(name)}
 
 
 def _is_optional(name: str) -> bool:
+    """Return whether a token may carry the variable `name` as NAME=value: a setting not in `_ALWAYS` or `_NEVER`."""
     is_setting = name in ENVIRONMENT.values() or name.startswith(GOSSIP_PREFIX)
     return is_setting and name not in (*_ALWAYS, *_NEVER)
 
 
 def _pack(payload: bytes) -> str:
+    """Return the token for `payload`: the prefix, then the payload and its CRC-32 in unpadded base64url."""
     checked = payload + binascii.crc32(payload).to_bytes(4, "big")
     return PREFIX + base64.urlsafe_b64encode(checked).decode().rstrip("=")

@@ -1,8 +1,8 @@
-"""Decides when to log in to which host, whether ssh may prompt, and whether a failed login is repeated. Pure.
+"""Decides when to log in to which host, whether ssh may prompt, and whether a failed login is retried.
 
-A login is first tried without the terminal, since several can then run at once. But sshd refuses an address after
-about three failed logins (`PerSourcePenalties`), and hosts may share an sshd, as a jump host. So only `UNTRIED_AT_ONCE`
-logins can fail for want of a prompt: after such a failure, all remaining hosts get the terminal, one after another.
+A login is first tried without the terminal, since several can then run at once. But sshd refuses an address after about
+three failed logins (`PerSourcePenalties`), and hosts may share an sshd, such as a jump host. So only `UNTRIED_AT_ONCE`
+logins can fail for lack of a prompt: after such a failure, all remaining hosts get the terminal, one after another.
 """
 
 from __future__ import annotations
@@ -14,19 +14,22 @@ from dataclasses import dataclass
 from enum import Enum
 
 AT_ONCE = 8
-"""Logins in progress. By default sshd drops connections when ten are waiting to be authenticated."""
+"""The maximum number of logins in progress. By default, sshd drops connections when ten await authentication."""
 UNTRIED_AT_ONCE = 2
-"""The same, for hosts that have not had a login yet. The very first login runs alone."""
-FIRST_PAUSE, LONGEST_PAUSE = 0.5, 8.0  # seconds between attempts; each pause is twice the last
+"""The maximum number of logins in progress to hosts without a successful one. The very first runs alone."""
+
+# The first and the maximum pause between attempts, in seconds. Each pause is twice the previous one.
+FIRST_PAUSE = 0.5
+LONGEST_PAUSE = 8.0
 PROXY_PAUSE = 15.0
-"""The pause after `PROXY_CLOSED`. It is longer than sshd's penalty for `UNTRIED_AT_ONCE` failed logins."""
+"""Seconds to pause after `PROXY_CLOSED`. This outlasts sshd's penalty for `UNTRIED_AT_ONCE` failed logins."""
 
 
 class Cause(Enum):
-    """Why a login failed, with ssh's words for it.
+    """The reason for a failed ssh login. Each value is a regular expression that matches ssh's error message.
 
-    The first that matches counts, because the failure of a jump host is followed by the words for a dropped connection.
-    `PROXY_CLOSED` may be a dropped connection, or a failed login at a jump host that has `LogLevel QUIET`.
+    The first member that matches counts, because the failure of a jump host is followed by the message for a dropped
+    connection. `PROXY_CLOSED` may be a dropped connection, or a failed login at a jump host that has `LogLevel QUIET`.
     """
 
     NEEDS_PROMPT = r"Permission denied( \(|, please)|Host key verification failed"
@@ -42,7 +45,7 @@ class Cause(Enum):
 
 
 def cause_of(errors: Sequence[str]) -> tuple[Cause, str]:
-    """Return why ssh failed, and the line of its standard error that says so."""
+    """Return why ssh failed, and the line of its stderr `errors` that says so, or `OTHER` and "" if there is none."""
     for cause in Cause:
         for line in reversed(errors):
             if re.search(cause.value, line):
@@ -52,9 +55,16 @@ def cause_of(errors: Sequence[str]) -> tuple[Cause, str]:
 
 @dataclass
 class Attempts:
-    """Those to reach one host, from the first until a worker has joined through it or the launcher gives up.
+    """The attempts to reach one host, from the first until a worker joins through it or the launcher gives up.
 
-    prompts: the latest one has the terminal. patience: seconds for all of them. due: when the next may start.
+    Attributes:
+        patience: The seconds that all attempts together may take.
+        due: The time at which the next attempt may start.
+        deadline: The time at which `patience` runs out. It is set when the first attempt starts.
+        prompts: Whether the latest attempt has the terminal.
+        is_in_progress: Whether an attempt has started, and has neither logged in nor failed.
+        failures: The number of failed attempts, except for those that only lacked the terminal.
+        pause: The seconds to wait after the next failure.
     """
 
     patience: float
@@ -67,24 +77,34 @@ class Attempts:
 
 
 class Logins:
-    """The logins of a launch. Hosts are known by their destination, and times are monotonic seconds.
+    """Schedules the ssh logins of a launch and their retries. It starts no process itself.
 
-    timeout: seconds for a host's first login, with its retries. join_timeout: the same for a reconnection.
+    Hosts are identified by their ssh destination, and times are monotonic seconds.
+
+    Args:
+        timeout: The seconds for a host's first login, with its retries.
+        join_timeout: The seconds for a reconnection, with its retries.
     """
 
     def __init__(self, timeout: float, join_timeout: float) -> None:
         self.attempts: dict[str, Attempts] = {}
         self._timeout = timeout
         self._join_timeout = join_timeout
-        self._had_terminal: dict[str, bool] = {}  # in its latest successful login
+        self._had_terminal: dict[str, bool] = {}
+        """For each host with a successful login, whether the latest one had the terminal."""
         self._had_worker: set[str] = set()
         self._needed_prompt: set[str] = set()
 
     def start(self, hosts: Collection[str], now: float, has_terminal: bool) -> list[str]:
-        """Return those of `hosts` to log in to now. `hosts`: all that need a connection and have none."""
+        """Return the hosts to log in to now, and mark their attempts as in progress.
+
+        `hosts` are all hosts that need a connection and have none. `has_terminal` says whether a user could answer a
+        prompt. Each host's `Attempts.prompts` says whether its login gets the terminal.
+        """
         for host in hosts:
             patience = self._join_timeout if host in self._had_worker else self._timeout
             self.attempts.setdefault(host, Attempts(patience, due=now))
+
         started = []
         for host in sorted(hosts, key=lambda host: self.attempts[host].due):
             attempts = self.attempts[host]
@@ -92,32 +112,38 @@ class Logins:
             if now >= attempts.due and self._has_room(host, prompts, hosts):
                 attempts.prompts = prompts
                 attempts.is_in_progress = True
-                attempts.deadline = min(attempts.deadline, now + attempts.patience)  # waiting in line is not counted
+                attempts.deadline = min(attempts.deadline, now + attempts.patience)  # Waiting in line is not counted.
                 started.append(host)
         return started
 
     def logged_in(self, host: str) -> None:
-        """The host has accepted the login in progress, which makes room for the next."""
+        """Record that `host` has accepted the login in progress, which makes room for the next login."""
         attempts = self.attempts[host]
         attempts.is_in_progress = False
         self._had_terminal[host] = attempts.prompts
 
     def joined(self, host: str) -> None:
-        """A worker has joined through the host's connection. Any later login is a reconnection."""
+        """Record that a worker has joined through `host`'s connection. Any later login is a reconnection."""
         self._had_worker.add(host)
         self.attempts.pop(host, None)
 
     def failed(self, host: str, cause: Cause, now: float, has_terminal: bool) -> bool:
-        """The connection has ended before a worker has joined through it. Return whether to try again."""
+        """Record that `host`'s connection has ended before a worker joined through it. Return whether to retry.
+
+        A login that may have lacked a prompt is retried at once with the terminal, if there is one. A dropped
+        connection, or a host that had a worker and may be rebooting, is retried with growing pauses until the deadline.
+        """
         attempts = self.attempts[host]
         attempts.is_in_progress = False
         if cause in (Cause.NEEDS_PROMPT, Cause.PROXY_CLOSED) and has_terminal and not attempts.prompts:
             self._needed_prompt.add(host)
             return True
+
         pause = PROXY_PAUSE if cause is Cause.PROXY_CLOSED else attempts.pause
         attempts.due = min(now + pause, attempts.deadline)
         attempts.pause = min(2 * attempts.pause, LONGEST_PAUSE)
         attempts.failures += 1
+
         is_denied = cause in (Cause.NEEDS_PROMPT, Cause.REJECTED)
         may_be_rebooting = host in self._had_worker and not is_denied
         if (cause.is_drop or may_be_rebooting) and now < attempts.deadline:
@@ -126,17 +152,29 @@ class Logins:
         return False
 
     def _may_need_prompt(self, host: str) -> bool:
+        """Return whether the next login to `host` should get the terminal.
+
+        It should if that host has needed a prompt, or had the terminal in its last successful login. A host without a
+        successful login gets it once any host has needed a prompt.
+        """
         if host in self._needed_prompt:
             return True
         return self._had_terminal.get(host, bool(self._needed_prompt))
 
     def _has_room(self, host: str, prompts: bool, waiting: Collection[str]) -> bool:
+        """Return whether a login to `host` may start now, given the logins in progress.
+
+        The limits are `AT_ONCE` logins in all, one that `prompts`, and `UNTRIED_AT_ONCE` to hosts without a successful
+        login. `waiting` has all hosts that need a connection.
+        """
         running = [name for name, attempts in self.attempts.items() if attempts.is_in_progress]
         if len(running) >= AT_ONCE:
             return False
         if prompts:
             return not any(self.attempts[name].prompts for name in running)
-        pausing = [name for name in waiting if self.attempts[name].failures]  # these keep their turn
+
+        # Hosts that pause between retries keep their turn.
+        pausing = [name for name in waiting if self.attempts[name].failures]
         if host in self._had_terminal or host in pausing:
             return True
         untried = {*running, *pausing} - self._had_terminal.keys()

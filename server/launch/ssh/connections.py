@@ -1,4 +1,4 @@
-"""Keeps one ssh `Session` for each host until the launch is over, on the decisions of `Logins`."""
+"""Keeps one ssh `Session` to each host until the launch is over. `Logins` decides when to open them."""
 
 from __future__ import annotations
 
@@ -20,14 +20,18 @@ from kvstore.server.launch.ssh.attempts import Cause, Logins, cause_of
 from kvstore.server.launch.ssh.login import SSH_FAILED, Login
 from kvstore.server.launch.ssh.session import Output, Session
 
-HANG_UP = 3.0  # seconds for ssh to exit after its input was closed
+HANG_UP = 3.0
+"""Seconds that ssh gets to exit after its input has been closed."""
 _TERMINAL = Path("/dev/tty")
 
 
 class Connections:
-    """The ssh processes of a launch. Hosts are known by their destination.
+    """The ssh processes of a launch, one for each host. Hosts are identified by their ssh destination.
 
-    timeout, join_timeout: seconds for a login; seconds for prompts and for reconnecting.
+    Args:
+        login: How to start gradkv on a host.
+        timeout: The seconds for a login.
+        join_timeout: The seconds for a login with prompts, and for reconnecting.
     """
 
     def __init__(self, login: Login, timeout: float, join_timeout: float) -> None:
@@ -37,8 +41,10 @@ class Connections:
         self._join_timeout = join_timeout
         self._sessions: dict[str, Session] = {}
         self._shown: defaultdict[str, set[bytes]] = defaultdict(set)
-        self._terminal_modes: list[Any] | None = None  # from before a login that may still be prompting
+        """For each host, the start-up lines that have been shown, and that a retry does not repeat."""
+        self._terminal_modes: list[Any] | None = None
         self._news: list[str] = []
+
         self.selector = selectors.DefaultSelector()
         self._mark = new_job()
         try:
@@ -47,28 +53,32 @@ class Connections:
             raise KVStoreError(f"cannot start the launcher's guard process: {error}") from error
 
     def copy_output(self, seconds: float = 0.0) -> None:
+        """Wait up to `seconds` for output from the ssh processes, and copy it to its destinations."""
         for key, _ in self.selector.select(seconds):
             key.data()
 
     def ready(self, host: str) -> Session | None:
-        """Return the host's session, if it can run tasks."""
+        """Return `host`'s session if it can run tasks, or else None."""
         session = self._sessions.get(host)
         if session and not session.problem and session.is_ready and (session.port or not self._login.forwards):
             return session
         return None
 
     def joined(self, host: str) -> None:
-        """A worker has joined through the host's session."""
+        """Record that a worker has joined through `host`'s session."""
         self._logins.joined(host)
 
     def take_news(self) -> list[str]:
-        """Return the lines for the user since the last call."""
+        """Return and clear the lines for the user that have accumulated."""
         news = self._news
         self._news = []
         return news
 
     def poll(self, now: float) -> dict[str, str]:
-        """Follow the sessions. Return the hosts that are given up, with the cause and the remedy."""
+        """Check all sessions: record finished logins, remove exited sessions, and kill those that cannot start.
+
+        Returns the hosts that have been given up, each with a message that gives the cause and the remedy.
+        """
         failures = {}
         for host, session in list(self._sessions.items()):
             code = session.poll()
@@ -77,6 +87,7 @@ class Connections:
                 self._logins.logged_in(host)
                 if session.prompts:
                     self._terminal_modes = None
+
             if code is not None:
                 del self._sessions[host]
                 if attempts and (failure := self._failed(host, session, code, now)):
@@ -86,10 +97,15 @@ class Connections:
         return failures
 
     def connect(self, hosts: Mapping[str, Output], port: int, now: float) -> dict[str, str]:
-        """Log in to those of `hosts` whose turn it is. `port`: that of the gateway. Returns as `poll` does."""
+        """Start an ssh session to each of `hosts` that has none, if `Logins` says that it is its turn.
+
+        `hosts` maps each host to the destination of ssh's own output, and `port` is the gateway's. Returns the hosts
+        that have been given up because ssh could not be started, each with the error.
+        """
         waiting = [host for host in hosts if host not in self._sessions]
         if not waiting:
             return {}
+
         failures = {}
         modes = _terminal_modes()
         for host in self._logins.start(waiting, now, has_terminal=modes is not None):
@@ -97,8 +113,9 @@ class Connections:
             environment = {**os.environ, guard.REMOTE_MARK: self._mark}
             if prompts:
                 self._terminal_modes = self._terminal_modes or modes
-            else:  # BatchMode does not reach the ssh of a ProxyJump
+            else:  # BatchMode does not reach the ssh of a ProxyJump.
                 environment["SSH_ASKPASS_REQUIRE"] = "never"
+
             try:
                 session = Session(self._login.argv(host, port, prompts), environment, self._login.script, prompts)
             except OSError as error:
@@ -110,7 +127,7 @@ class Connections:
         return failures
 
     def wait(self, is_over: Callable[[], bool], seconds: float) -> None:
-        """Copy output until `is_over`, for at most so many seconds."""
+        """Poll the sessions and copy their output until `is_over` returns True, for at most `seconds`."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             for session in self._sessions.values():
@@ -120,7 +137,10 @@ class Connections:
             self.copy_output(TICK)
 
     def close(self) -> None:
-        """End all sessions, and with them what still runs on the hosts."""
+        """End all sessions, and with them the processes that still run on the hosts.
+
+        Sessions that have run a task get `HANG_UP` seconds to exit before they are killed.
+        """
         sessions = self._sessions.values()
         try:
             for session in sessions:
@@ -134,11 +154,14 @@ class Connections:
                 session.poll()
             self._guard.dismiss()
             self.selector.close()
-            if self._terminal_modes and _terminal_modes():  # ssh leaves the echo off if it is killed at a prompt
+
+            # Restore the terminal, because ssh leaves the echo off if it is killed at a prompt.
+            if self._terminal_modes and _terminal_modes():
                 with suppress(OSError, termios.error), _TERMINAL.open("rb", buffering=0) as terminal:
                     termios.tcsetattr(terminal, termios.TCSANOW, self._terminal_modes)
 
     def _end_if_hopeless(self, session: Session, now: float) -> None:
+        """Kill a session that is not ready, if it has a known problem or its login has timed out."""
         limit = self._join_timeout if session.prompts else self._timeout
         if not session.problem and now > session.started + limit:
             late = "ssh reported no forwarded port" if session.is_ready else "it did not respond"
@@ -147,14 +170,18 @@ class Connections:
             session.process.kill()
 
     def _failed(self, host: str, session: Session, code: int, now: float) -> str:
-        """ssh has exited before a worker has joined. Return the cause and the remedy; '' if it is tried again."""
+        """Handle the exit of ssh with `code` before a worker has joined through it.
+
+        Returns '' if the login will be retried, and otherwise a message with the cause and the remedy.
+        """
         attempts = self._logins.attempts[host]
         cause, line = cause_of(session.errors)
         if session.problem or 0 <= code < SSH_FAILED:
             cause = Cause.OTHER
-        elif session.is_logged_in:  # an earlier line may tell of a mistyped password
+        elif session.is_logged_in:  # An earlier line may be about a mistyped password.
             cause = Cause.DROPPED
             line = cause_of(list(session.errors)[-1:])[1]
+
         if self._logins.failed(host, cause, now, has_terminal=_terminal_modes() is not None):
             if cause.is_drop and attempts.failures == 1:
                 self._news.append(f"{host} dropped the ssh connection; retrying for up to {attempts.patience:g} s")
@@ -163,7 +190,10 @@ class Connections:
 
 
 def _terminal_modes() -> list[Any] | None:
-    """Return None unless a user can answer a prompt: this process is in the foreground of a terminal."""
+    """Return the terminal's termios settings if this process is in its foreground, or else None.
+
+    None thus means that no user can answer a prompt.
+    """
     with suppress(OSError, termios.error), _TERMINAL.open("rb", buffering=0) as terminal:
         if os.tcgetpgrp(terminal.fileno()) == os.getpgrp():
             return termios.tcgetattr(terminal)

@@ -1,6 +1,6 @@
-"""How the output and exit codes of a host's workers share ssh's standard output. Pure.
+"""The frames in which the output and exit codes of a host's workers share ssh's stdout.
 
-A frame is one line of text, so that it can be told from what a login script prints.
+A frame is one line of text, so that it can be distinguished from the output of a login script.
 """
 
 from __future__ import annotations
@@ -11,23 +11,30 @@ from typing import NamedTuple
 
 OUT, ERR, EXIT = range(3)
 LONGEST = 3000
-"""Bytes of data in a frame. A pipe then takes the frame in one piece, so no other writer can split it."""
+"""The maximum bytes of data in a frame. A pipe then takes it in one piece, so no other writer can split it."""
 _FRAME = re.compile(rb"@gradkv (\d+) ([012]) ((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)\r?$")
 
 
 class Frame(NamedTuple):
-    """`rank`: that of the `Task`. `data`: a piece of its output, or for `EXIT` the exit code of `join` in digits."""
+    """A piece of a remote task's stdout or stderr, or its exit code.
+
+    Attributes:
+        rank: The rank of the `Task`.
+        kind: `OUT`, `ERR` or `EXIT`.
+        data: A piece of the output, or for `EXIT` the exit code of `join` in decimal digits.
+    """
 
     rank: int
     kind: int
     data: bytes
 
     def encode(self) -> bytes:
+        """Return the frame as the line '@gradkv RANK KIND DATA', with the data in base64."""
         return b"@gradkv %d %d %s\n" % (self.rank, self.kind, base64.b64encode(self.data))
 
 
 def split_frame(line: bytes) -> tuple[bytes, Frame | None]:
-    """Return the text with which a line begins, and the frame with which it ends, if any."""
+    """Split `line` into its leading text and the frame with which it ends, which is None if there is none."""
     found = _FRAME.search(line)
     if not found:
         return line, None

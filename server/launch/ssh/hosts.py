@@ -19,19 +19,22 @@ _HOST = re.compile(
     r"(?:(?P<user>\w[\w.@+-]*)@)?(?:\[(?P<ipv6>[0-9a-fA-F.]*:[0-9a-fA-F:.]*(?:%[\w.-]+)?)\]|(?P<name>\w[\w.+/-]*))"
     r"(?::(?P<number>[0-9]{1,9}))?"
 )
-_RANGES = re.compile(r"\[([0-9]{1,9}(?:-[0-9]{1,9})?(?:,[0-9]{1,9}(?:-[0-9]{1,9})?)*)\]")  # Slurm's gpu[01-04,07]
-_COMMA = re.compile(r",(?![^\[\]]*\])")  # outside of brackets
+_RANGES = re.compile(r"\[([0-9]{1,9}(?:-[0-9]{1,9})?(?:,[0-9]{1,9}(?:-[0-9]{1,9})?)*)\]")
+"""Matches the ranges in Slurm's host lists, as in gpu[01-04,07]."""
+_COMMA = re.compile(r",(?![^\[\]]*\])")
+"""Matches a comma outside of brackets."""
 _FORMS = "HOST, USER@HOST, HOST:SLOTS, 'HOST slots=SLOTS' or [IPV6]:SLOTS"
 _PORTS = "give ssh's port with --ssh-command 'ssh -p {}', or for each host in ~/.ssh/config"
 _MOST_WORKERS = 4096
 _MOST_SLOTS_AFTER_COLON = 256
+"""The largest N in a host file's HOST:N that counts as slots. A larger one may be a port."""
 _SMALL_PORTS = (22, 222)
-"""In a file's HOST:N, MXNet reads N as ssh's port, and MPICH as slots. These, and large numbers, may be either."""
+"""The small N in a host file's HOST:N that are ambiguous: MXNet reads N as ssh's port, and MPICH as slots."""
 
 
 @dataclass(frozen=True)
 class Host:
-    """One entry. `slots`: the most workers that it runs; None if the entry does not say."""
+    """One host from `--hosts` or `--hostfile`. `slots` is its maximum number of workers, or None if not given."""
 
     name: str
     user: str = ""
@@ -39,13 +42,16 @@ class Host:
 
     @property
     def destination(self) -> str:
-        """The argument for ssh."""
+        """The argument for ssh: 'USER@NAME', or only the name if there is no user."""
         return f"{self.user}@{self.name}" if self.user else self.name
 
 
 @dataclass(frozen=True)
 class Slot:
-    """A remote worker. `local_workers`: the number of workers on its host."""
+    """The place of one worker on another host: its ssh destination and its ranks.
+
+    `local_workers` is the number of workers on that host.
+    """
 
     destination: str
     rank: int
@@ -58,7 +64,13 @@ class Slot:
 
 @dataclass(frozen=True)
 class Placement:
-    """`workers`: how many there are in all. `unused`: the hosts that get none."""
+    """The assignment of a job's workers to hosts.
+
+    Attributes:
+        workers: The total number of workers, including those on this machine.
+        remote: The workers on other hosts.
+        unused: The hosts that get no worker.
+    """
 
     workers: int
     remote: tuple[Slot, ...] = ()
@@ -66,7 +78,7 @@ class Placement:
 
 
 def parse_hosts(text: str) -> list[Host]:
-    """Read the comma-separated value of `--hosts`. Raises ConfigError."""
+    """Parse the comma-separated value of `--hosts`, expanding ranges. Raises `ConfigError` if it is invalid."""
     hosts = [host for entry in _COMMA.split(text) if entry.strip() for host in _parse(entry.strip(), "--hosts")]
     if not hosts:
         raise ConfigError(f"--hosts {text!r} names no host. Example: --hosts a,b")
@@ -74,11 +86,15 @@ def parse_hosts(text: str) -> list[Host]:
 
 
 def read_hostfile(path: str) -> list[Host]:
-    """Read a file with one host per line; `#` starts a comment. Raises ConfigError."""
+    """Return the hosts in a file with one entry per line, in which `#` starts a comment.
+
+    Raises `ConfigError` if the file cannot be read, has an invalid entry, or names no host.
+    """
     try:
         data = Path(path).expanduser().read_bytes()
     except OSError as error:
         raise ConfigError(f"cannot read --hostfile {path}: {error.strerror}") from error
+
     hosts = []
     for number, line in enumerate(_decoded(data).splitlines(), 1):
         text = line.partition("#")[0].strip()
@@ -90,6 +106,7 @@ def read_hostfile(path: str) -> list[Host]:
             if entry.strip()
             for host in _parse(entry.strip(), f"{path}, line {number}", in_file=True)
         ]
+
     if not hosts:
         raise ConfigError(f"--hostfile {path} names no host. Write one per line, as {_FORMS}")
     return hosts
@@ -101,17 +118,18 @@ def is_this_machine(host: Host) -> bool:
         return False
     try:
         ipaddress.ip_address(host.name)
-    except ValueError:  # it may be an alias of ssh, so it is not resolved
+    except ValueError:  # A name may be an alias of ssh, so it is not resolved.
         own = socket.gethostname().lower()
         return host.name.lower() in ("localhost", own, own.partition(".")[0])
     return bool(local_address(host.name))
 
 
 def place(hosts: Sequence[Host], workers: int | None) -> Placement:
-    """Assign ranks: to this machine first, then to the other hosts in order. `workers` defaults to all slots.
+    """Distribute `workers` over `hosts`, with the lowest ranks on this machine and the others in host order.
 
-    If any entry has slots, the hosts are filled in order, as in Horovod. Otherwise the workers are spread evenly, as in
-    MXNet. Raises ConfigError: there are too few slots.
+    `workers` defaults to the number of slots. If any entry has slots, the hosts are filled in order, as in Horovod.
+    Otherwise the workers are spread evenly, as in MXNet. Raises `ConfigError` if there are too few slots, or if
+    `workers` is out of range.
     """
     slots = [host.slots or 1 for host in hosts]
     workers = sum(slots) if workers is None else workers
@@ -123,11 +141,15 @@ def place(hosts: Sequence[Host], workers: int | None) -> Placement:
         raise ConfigError(
             f"-n is {workers}, but the hosts have {counted(sum(slots), 'slot')}: omit -n, or add slots, as in HOST:4"
         )
-    counts, left = {"": 0}, workers  # by destination; "" is this machine
+
+    # Count the workers by destination, where "" is this machine.
+    counts = {"": 0}
+    left = workers
     for host, most in zip(hosts, slots, strict=True):
         destination = "" if is_this_machine(host) else host.destination
         counts[destination] = counts.get(destination, 0) + min(most, left)
         left -= min(most, left)
+
     order = [(destination, index) for destination, count in counts.items() for index in range(count)]
     remote = (Slot(name, rank, index, counts[name]) for rank, (name, index) in enumerate(order) if name)
     unused = (host.destination for host in hosts if not counts["" if is_this_machine(host) else host.destination])
@@ -135,6 +157,7 @@ def place(hosts: Sequence[Host], workers: int | None) -> Placement:
 
 
 def _decoded(data: bytes) -> str:
+    """Decode a host file as UTF-8, or as UTF-16 or UTF-32 if its first bytes show that, and drop byte order marks."""
     if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         encoding = "utf-32"
     elif data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -143,11 +166,16 @@ def _decoded(data: bytes) -> str:
         encoding = "utf-16-le" if data[0] else "utf-16-be"
     else:
         encoding = "utf-8"
-    return data.decode(encoding, errors="replace").replace("\ufeff", "")  # joined files have marks in the middle
+
+    # Concatenated files have byte order marks in the middle.
+    return data.decode(encoding, errors="replace").replace("\ufeff", "")
 
 
 def _parse(entry: str, source: str, in_file: bool = False) -> list[Host]:
-    """Return the hosts of an entry, which are several if it has a range."""
+    """Return the hosts of one entry, which are several if it has a range.
+
+    Raises `ConfigError`, whose message names `source`. `in_file` says that the entry comes from a host file.
+    """
     address, *words = re.sub(r"\s*=\s*", "=", entry).split()
     try:
         return [_host(name, words, in_file) for name in _expanded(address)]
@@ -156,7 +184,10 @@ def _parse(entry: str, source: str, in_file: bool = False) -> list[Host]:
 
 
 def _expanded(address: str) -> list[str]:
-    """Return 'gpu[09-10]' as gpu09 and gpu10. Raises ValueError with the rest of a sentence."""
+    """Expand the Slurm-style ranges in `address`, so that 'gpu[09-10]' gives gpu09 and gpu10.
+
+    Raises `ValueError` for a backward range or too many hosts. Its message continues a sentence about the entry.
+    """
     first, *rest = _RANGES.split(address)
     names = [first]
     for ranges, suffix in zip(rest[::2], rest[1::2], strict=True):
@@ -174,7 +205,11 @@ def _expanded(address: str) -> list[str]:
 
 
 def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
-    """Raises ValueError with the rest of a sentence."""
+    """Parse `address`, which is [USER@]HOST[:SLOTS], and the attribute `words` after it into a `Host`.
+
+    Raises `ValueError` if they are invalid or, in a host file, if the number after the colon may be a port. Its message
+    continues a sentence about the entry.
+    """
     found = _HOST.fullmatch(address)
     if not found:
         if "," in address or ";" in address:
@@ -182,6 +217,7 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
         if re.fullmatch(r"[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:.]*(%.+)?", address.rpartition("@")[2]):
             raise ValueError("looks like an IPv6 address, which needs brackets: [IPV6] or [IPV6]:SLOTS")
         raise ValueError(f"is not a host. Write {_FORMS}; {_PORTS.format('PORT')}")
+
     slots = _slots(words)
     if found["number"]:
         number = int(found["number"])
@@ -194,13 +230,18 @@ def _host(address: str, words: Sequence[str], in_file: bool) -> Host:
                 f"{_PORTS.format(number)}. For slots, write '{name} slots={number}'"
             )
         slots = number
+
     if slots == 0:
         raise ValueError("has no slots; give it at least 1, or remove it")
     return Host(found["ipv6"] or found["name"], found["user"] or "", slots)
 
 
 def _slots(words: Sequence[str]) -> int | None:
-    """Read the words after a host. As in Open MPI, `slots` defaults to `max_slots`. Raises ValueError."""
+    """Return the number of slots that the `words` after a host give, or None if they give none.
+
+    Only `slots=N` and `max_slots=N` are allowed, and anything else raises `ValueError`. As in Open MPI, `slots`
+    defaults to `max_slots`.
+    """
     counts: dict[str, int] = {}
     for word in words:
         given, is_attribute, value = word.partition("=")
@@ -216,6 +257,7 @@ def _slots(words: Sequence[str]) -> int | None:
         if name in counts or not re.fullmatch(r"[0-9]{1,9}", value):
             raise ValueError(f"needs one whole number for {given}=")
         counts[name] = int(value)
+
     slots = counts.get("slots", counts.get("max_slots"))
     if slots is not None and slots > counts.get("max_slots", slots):
         raise ValueError("has more slots than max_slots")

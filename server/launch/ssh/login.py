@@ -1,6 +1,6 @@
-"""What the launcher sends to ssh and the remote machine. Pure.
+"""Builds the ssh command line and the input that the launcher sends to a remote machine.
 
-The remote command is only `exec sh`, which every login shell understands. All else goes to standard input: a script
+The remote command is only `exec sh`, which every login shell understands. Everything else goes to stdin: first a script
 that starts `remote.py`, and once that is `READY`, a `Task` for each worker and an empty line every `HEARTBEAT` seconds.
 """
 
@@ -20,17 +20,23 @@ READY = "gradkv is ready, version "
 HEARTBEAT = 1.0
 SSH_FAILED = 255
 """ssh's exit code for its own errors, including a lost connection."""
-NO_DIRECTORY, NO_PYTHON = 97, 98  # exit codes of the script
+
+# The script's exit codes for a missing working directory and a missing Python.
+NO_DIRECTORY = 97
+NO_PYTHON = 98
 
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """A worker that `remote.py` runs.
+    """The launcher's request that `remote.py` run one worker on its host.
 
-    forwarded_port: the loopback port that leads to the launcher; 0 to connect to the token's address.
-    variables: override the remote environment. defaults: do not.
-    silence_limit: seconds without a heartbeat after which the worker is killed.
-    grace: seconds that it still gets then, if its host is shutting down.
+    Attributes:
+        local_workers: The number of workers on the host, among which its cores are divided.
+        forwarded_port: The loopback port that leads to the launcher, or 0 to connect to the token's address.
+        variables: Environment variables that override the host's.
+        defaults: Environment variables that apply only if the host does not set them.
+        silence_limit: The seconds without a heartbeat after which the worker is killed.
+        grace: The seconds that the worker still gets then, if its host is shutting down.
     """
 
     token: str
@@ -46,18 +52,24 @@ class Task:
     grace: float
 
     def encode(self) -> bytes:
-        """Return one line. `json` keeps the surrogates that stand for undecodable bytes; msgspec rejects them."""
+        """Return the task as one line of JSON.
+
+        This uses `json`, which keeps the surrogates that represent undecodable bytes. msgspec rejects them.
+        """
         return json.dumps(asdict(self)).encode() + b"\n"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Login:
-    """How to start gradkv on a host.
+    """The settings with which gradkv is started on a host over ssh.
 
-    ssh: the program and the user's options, which take precedence over ours.
-    python, directory: on the host; `~/` is the home directory there. python_path: its PYTHONPATH, unless empty.
-    forwards: the job's traffic goes through ssh.
-    silence_limit: seconds after which a silent connection counts as lost.
+    Attributes:
+        ssh: The ssh program and the user's options, which take precedence over ours.
+        python: The path of Python on the host. A leading `~/` is the home directory there.
+        directory: The working directory on the host, with `~/` likewise.
+        python_path: The host's PYTHONPATH, unless it is empty.
+        forwards: Whether the job's traffic goes through ssh.
+        silence_limit: The seconds after which a silent connection counts as lost.
     """
 
     ssh: tuple[str, ...] = ("ssh",)
@@ -68,26 +80,34 @@ class Login:
     silence_limit: float
 
     def argv(self, destination: str, port: int, may_prompt: bool = False) -> list[str]:
-        """Return the ssh command. `port`: that of the launcher's gateway."""
+        """Return the ssh command line that runs `sh` on `destination`.
+
+        With `forwards`, a free loopback port there is forwarded to the launcher's gateway at `port`. Unless
+        `may_prompt`, ssh runs in batch mode.
+        """
         interval = math.ceil(self.silence_limit / 8)
         options = [
             "RemoteCommand=none",
-            "ControlMaster=no",  # a master connection would outlive the job
+            "ControlMaster=no",  # A master connection would outlive the job.
             f"ServerAliveInterval={interval}",
             f"ServerAliveCountMax={math.ceil(self.silence_limit / interval)}",
-            "ExitOnForwardFailure=no",  # the user's own forwardings fail if another connection has them
-            "LogLevel=INFO",  # at which ssh says why it failed, and which port sshd chose
+            "ExitOnForwardFailure=no",  # The user's own forwardings fail if another connection has them.
+            "LogLevel=INFO",  # At this level, ssh says why it failed, and which port sshd chose.
             *([] if may_prompt else ["BatchMode=yes"]),
         ]
+
         forwarding = []
         if self.forwards:
-            options += ["ControlPath=none", "ClearAllForwardings=no"]  # an existing master would keep the forwarding
+            options += ["ControlPath=none", "ClearAllForwardings=no"]  # An existing master would keep the forwarding.
             forwarding = ["-R", f"{LOOPBACK}:0:{LOOPBACK}:{port}"]
         return [*self.ssh, "-T", *(f"-o{option}" for option in options), *forwarding, "--", destination, "exec sh"]
 
     @property
     def script(self) -> str:
-        """The input of `sh`. It is one compound command, so that `sh` has read all of it when Python starts."""
+        """The shell script that reports the login, changes to `directory`, and runs `remote.py`.
+
+        It is one compound command, so that `sh` has read all of it from stdin when Python starts.
+        """
         python = _path(self.python)
         export = f"export PYTHONPATH={shlex.quote(self.python_path)}; " if self.python_path else ""
         return (
@@ -97,12 +117,16 @@ class Login:
         )
 
     def diagnose(self, destination: str, code: int, cause: Cause, line: str, attempts: Attempts) -> str:
-        """Return the cause and the remedy, if ssh exited before a worker had joined. `line`: ssh's own words."""
+        """Return a message with the cause and the remedy, after ssh exited with `code` before a worker joined.
+
+        `line` is ssh's own error message, from which `cause` was derived.
+        """
         if code == NO_DIRECTORY:
             return f"it has no directory {self.directory}. Copy the program to that path, or pass --remote-dir DIR"
         install = "Install the same version of gradkv at that path, or pass --remote-python PATH"
         if code == NO_PYTHON:
             return f"it has no {self.python}. {install}"
+
         said = f" ({line})" if line else ""
         if cause is Cause.PROXY_CLOSED:
             said = " behind its jump host or ProxyCommand, which may itself have failed"

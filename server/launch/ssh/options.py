@@ -26,7 +26,10 @@ _FORWARDED = ("KVSTORE_KERNELS", "KVSTORE_THREADS", ENVIRONMENT["transport"], "P
 
 
 def placement_of(options: Mapping[str, Any]) -> Placement | None:
-    """Return where the workers run; None if no hosts are given. Raises ConfigError: the options do not fit."""
+    """Return the workers' placement on the hosts of `--hosts` or `--hostfile`, or None if neither is given.
+
+    Raises `ConfigError` if the options contradict each other, or if neither hosts nor `-n` are given.
+    """
     hosts = options["hosts"]
     hostfile = options["hostfile"]
     if not hosts and hostfile is None:
@@ -36,32 +39,39 @@ def placement_of(options: Mapping[str, Any]) -> Placement | None:
         if options["workers"] is None:
             raise ConfigError("give the number of workers with -n, or their machines with --hosts or --hostfile")
         return None
+
     if hosts and hostfile is not None:
         raise ConfigError("give either --hosts or --hostfile, not both")
     if options["remote_workers"] is not None:
         raise ConfigError(
             "--remote-workers is for `gradkv join`; omit it, since the hosts say which workers are remote"
         )
+
     if not hosts:
         return place(read_hostfile(hostfile), options["workers"])
     if len(hosts) == 1 and os.path.isfile(hosts[0]):  # noqa: PTH113 (Path raises if a long list is too long a name)
-        return place(read_hostfile(hosts[0]), options["workers"])  # as in MXNet's launch.py
+        return place(read_hostfile(hosts[0]), options["workers"])  # MXNet's launch.py accepts a file here.
     return place(parse_hosts(",".join(hosts)), options["workers"])
 
 
 def tunnels(options: Mapping[str, Any]) -> bool:
-    """Return whether the job's traffic goes through ssh. That of gossip workers cannot: they connect to each other."""
+    """Return whether the job's traffic goes through ssh: by default, or if `--host` is a loopback address.
+
+    Gossip workers connect to each other directly, so for them the default is False.
+    """
     return is_loopback(split_address(options["host"], "--host")[0]) if options["host"] else not options["gossip"]
 
 
 def ssh_workers(options: Mapping[str, Any], slots: Sequence[Slot], config: Config, plan: Plan) -> SshWorkers:
-    """Return the remote workers, not yet started. Raises ConfigError: there is no ssh."""
-    from kvstore.server.launch.ssh.login import Login  # other launches start faster without these
+    """Return the `SshWorkers` for `slots`, not yet started. Raises `ConfigError` if ssh cannot be run."""
+    # These imports are deferred so that other launches start faster.
+    from kvstore.server.launch.ssh.login import Login
     from kvstore.server.launch.ssh.workers import SshWorkers
 
     forwarded = {name: os.environ[name] for name in _FORWARDED if name in os.environ}
     forwarded |= environment_of(transport=options["transport"]) | variables(options["env"], os.environ)
     forwarded |= plan.worker_env
+
     login = Login(
         ssh=_ssh_command(options["ssh_command"] or "ssh"),
         python=options["remote_python"] or sys.executable,
@@ -74,6 +84,7 @@ def ssh_workers(options: Mapping[str, Any], slots: Sequence[Slot], config: Confi
 
 
 def _ssh_command(text: str) -> tuple[str, ...]:
+    """Split `--ssh-command` into words. Raises `ConfigError` if it is malformed or its program is not found."""
     try:
         words = tuple(shlex.split(text))
     except ValueError as error:
@@ -84,6 +95,9 @@ def _ssh_command(text: str) -> tuple[str, ...]:
 
 
 def _working_directory() -> str:
-    """Return the path as the user's shell shows it. Symbolic links may have other targets on another machine."""
+    """Return the working directory as the user's shell shows it in PWD, without resolving symbolic links.
+
+    The links may have other targets on another machine.
+    """
     shown = Path(os.environ.get("PWD", ""))
     return str(shown if shown.is_absolute() and shown.resolve() == Path.cwd() else Path.cwd())

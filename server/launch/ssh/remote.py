@@ -1,6 +1,6 @@
-"""The program that ssh starts on a host: runs `remote_join.py` for each `Task`, and sends their output as frames.
+"""The program that ssh starts on a host. It runs `remote_join.py` for each `Task`, and sends the output as frames.
 
-It exits when the launcher's heartbeats end or stop, and its workers end with it.
+It exits when the launcher hangs up or its heartbeats stop, and its workers end with it.
 """
 
 from __future__ import annotations
@@ -27,9 +27,14 @@ _SENDING = threading.Lock()
 
 
 def main() -> None:
-    # A signal to all processes of the host is for each `join`, whose last output has yet to pass through here.
+    """Report readiness, and start a `join` for each task on stdin, until the launcher hangs up or falls silent.
+
+    If this process has caught a signal by then, it waits for the workers' grace period before returning.
+    """
+    # A signal to all processes of the host is meant for each `join`, whose last output must still pass through here.
     with caught_signals() as caught:
         _send(f"{READY}{__version__}\n".encode())
+
         joins: list[threading.Thread] = []
         task = None
         unread = b""
@@ -38,13 +43,14 @@ def main() -> None:
             for line in filter(None, lines):
                 task = Task(**json.loads(line))
                 joins.append(_in_thread(_run_join, task))
+
         _wait(joins, SIGNAL_LAG)
-        if caught and task:  # the shutdown has ended sshd too, but the workers may be saving
+        if caught and task:  # The shutdown has ended sshd too, but the workers may be saving.
             _wait(joins, task.grace)
 
 
 def _receive(seconds: float | None) -> bytes:
-    """Return the launcher's next bytes; none if it has hung up, or is silent for so long."""
+    """Return the launcher's next bytes from stdin, or b"" if it has hung up or is silent for `seconds`."""
     with suppress(OSError):
         if select.select([0], [], [], seconds)[0]:
             return os.read(0, 1 << 16)
@@ -52,13 +58,17 @@ def _receive(seconds: float | None) -> bytes:
 
 
 def _send(data: bytes) -> None:
-    """Without a connection the data is dropped, so that a worker can still print."""
+    """Write `data` to the launcher on stdout, from any thread.
+
+    If the connection is gone, the data is dropped, so that a worker can still print.
+    """
     with _SENDING, suppress(OSError):
         while data:
             data = data[os.write(1, data) :]
 
 
 def _run_join(task: Task) -> None:
+    """Run `remote_join.py` for `task` until it exits, and send its output and its exit code as frames."""
     try:
         process = subprocess.Popen(
             [sys.executable, "-m", "kvstore.server.launch.ssh.remote_join"],
@@ -70,32 +80,39 @@ def _run_join(task: Task) -> None:
         _send(Frame(task.rank, ERR, f"gradkv: cannot start a process: {error}\n".encode()).encode())
         _send(Frame(task.rank, EXIT, b"1").encode())
         return
+
     assert process.stdin is not None
     copiers = [_in_thread(_copy, process.stdout, task.rank, OUT), _in_thread(_copy, process.stderr, task.rank, ERR)]
-    with suppress(OSError):  # it has exited already
+    with suppress(OSError):  # The process may have exited already.
         process.stdin.write(task.encode())
         process.stdin.flush()
+
     for copier in copiers:
         copier.join()
     _send(Frame(task.rank, EXIT, b"%d" % process.wait()).encode())
     with suppress(OSError):
-        process.stdin.close()  # only now, since `remote_join` takes that for the launcher's end
+        process.stdin.close()  # Only here, since `remote_join` takes it for the launcher's end.
 
 
 def _copy(stream: IO[bytes], rank: int, kind: int) -> None:
+    """Send all data from `stream` to the launcher as frames of this `rank` and `kind`, and close the stream."""
     with stream:
         while data := os.read(stream.fileno(), LONGEST):
             _send(Frame(rank, kind, data).encode())
 
 
 def _in_thread(function: Callable[..., None], *arguments: object) -> threading.Thread:
-    """Output may wait for a slow reader, and the heartbeats must be read meanwhile."""
+    """Start `function(*arguments)` on a daemon thread, and return the thread.
+
+    Output may block on a slow reader, and the main thread must read the heartbeats meanwhile.
+    """
     thread = threading.Thread(target=function, args=arguments, daemon=True)
     thread.start()
     return thread
 
 
 def _wait(threads: list[threading.Thread], seconds: float) -> None:
+    """Wait for all `threads` to end, for at most `seconds` in total."""
     deadline = time.monotonic() + seconds
     for thread in threads:
         thread.join(max(deadline - time.monotonic(), 0.0))

@@ -1,4 +1,4 @@
-"""`gradkv join` for the `Task` on standard input, for as long as `remote.py` keeps that open."""
+"""Runs `gradkv join` for the `Task` on stdin, for as long as `remote.py` keeps that pipe open."""
 
 from __future__ import annotations
 
@@ -25,13 +25,19 @@ from kvstore.server.tables import remark
 
 
 def main() -> int:
-    """Return the exit code of `join`."""
+    """Read a `Task` from stdin, run `join` for it, and return the exit code.
+
+    The process exits at once when stdin closes. A `KVStoreError` is printed, and gives exit code 2 for a `ConfigError`
+    and otherwise 1.
+    """
     line = sys.stdin.buffer.readline()
     if not line.endswith(b"\n"):
         return SSH_FAILED
     task = Task(**json.loads(line))
+
     threading.Thread(target=_exit_without_launcher, args=(os.dup(0),), daemon=True).start()
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # a worker that reads its input must not wait
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # A worker that reads its input must not block.
+
     try:
         if task.forwarded_port:
             _check_is_private(task.forwarded_port)
@@ -43,7 +49,11 @@ def main() -> int:
 
 
 def _environment(task: Task) -> dict[str, str]:
-    """Return the worker's environment. ssh activates no virtual environment, so this Python goes first in PATH."""
+    """Return the worker's environment, made from the host's, the task's variables and the token.
+
+    ssh activates no virtual environment, so this Python's directory goes first in PATH. With a forwarded port, the
+    worker connects to that port without a proxy.
+    """
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
     inherited = {**thread_limits(task.local_workers), **task.defaults, **os.environ, "PATH": path, **task.variables}
     job = read_token(task.token) | environment_of(worker_id=task.rank, local_rank=task.local_rank)
@@ -54,7 +64,10 @@ def _environment(task: Task) -> dict[str, str]:
 
 
 def _check_is_private(port: int) -> None:
-    """Raise ConfigError if sshd listens on all addresses. The port is then taken on another loopback address too."""
+    """Raise `ConfigError` if sshd has opened the forwarded `port` on all addresses, not only on loopback.
+
+    In that case the port is also taken on 127.0.0.2, which is how it is detected.
+    """
     with socket.socket() as probe:
         try:
             probe.bind(("127.0.0.2", port))
@@ -67,7 +80,10 @@ def _check_is_private(port: int) -> None:
 
 
 def _exit_without_launcher(pipe: int) -> None:
-    """Exit when the pipe closes. The guard process of `join` then kills the worker and its descendants."""
+    """Block until `pipe` closes, and then exit the process immediately.
+
+    The guard process of `join` then kills the worker and its descendants.
+    """
     try:
         os.read(pipe, 1)
     finally:
@@ -75,5 +91,6 @@ def _exit_without_launcher(pipe: int) -> None:
 
 
 if __name__ == "__main__":
-    gc.freeze()  # else the interpreter searches all modules for garbage when it exits
+    # Skip the garbage collection of all modules at exit.
+    gc.freeze()
     sys.exit(main())

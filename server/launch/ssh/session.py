@@ -21,49 +21,55 @@ from kvstore.server.launch.processes.output import Lines, Process, Sink, prefix
 from kvstore.server.launch.ssh.frames import ERR, EXIT, OUT, Frame, split_frame
 from kvstore.server.launch.ssh.login import HEARTBEAT, LOGGED_IN, READY, SSH_FAILED, Task
 
-_GATEWAY_CLOSED = re.compile(r"connect_to 127\.0\.0\.1 port \d+: failed\.")  # ssh says this after the job's end
+_GATEWAY_CLOSED = re.compile(r"connect_to 127\.0\.0\.1 port \d+: failed\.")
+"""Matches the message that ssh prints after the job's end, when it cannot reach the gateway any more."""
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _IGNORING_STOP_SIGNALS = ("/bin/sh", "-c", 'trap "" INT TERM HUP; exec "$@"', "sh")
 
 
 class Output:
-    """Copies standard output and standard error to `sinks`, with the prefix of `worker` if there is one."""
+    """Copies a remote worker's stdout and stderr to the two `sinks`, with the prefix of `worker` if one is given."""
 
     def __init__(self, worker: Process | None, sinks: Sequence[Sink]) -> None:
         self._sinks = sinks
         self._lines = [Lines(prefix(worker, colour=sink.colour) if worker else b"", sink.colour) for sink in sinks]
 
     def rename(self, worker: Process) -> None:
-        """Change the prefix, if there is one."""
+        """Change the lines' prefix to that of `worker`, unless they have no prefix."""
         for lines, sink in zip(self._lines, self._sinks, strict=True):
             if lines.prefix:
                 lines.prefix = prefix(worker, colour=sink.colour)
 
     def write(self, kind: int, data: bytes) -> None:
+        """Add `data` to the stream `kind` (`OUT` or `ERR`), and write the lines that it completes."""
         self._sinks[kind].write(self._lines[kind].feed(data, time.monotonic()))
 
     def flush(self) -> None:
+        """Write the incomplete lines that have been held back."""
         for lines, sink in zip(self._lines, self._sinks, strict=True):
             sink.write(lines.flush())
 
 
 class Channel:
-    """One task in a session.
+    """The launcher's end of one task in an ssh session, which receives the task's output and exit code.
 
-    `code`: the exit code of its `join`, below 0 for a signal; `SSH_FAILED` if the session ended first; None until then.
+    Attributes:
+        code: The exit code of the task's `join` (negative for a signal), `SSH_FAILED` if the session ended first, or
+            None while the task runs.
     """
 
     def __init__(self, output: Output) -> None:
         self.output = output
         self.code: int | None = None
-        self._errors = b""  # the latest
+        self._errors = b""  # The last 4096 bytes of stderr.
 
     @property
     def last_error(self) -> str:
-        """The last line of standard error."""
+        """The last line that the task has written to stderr."""
         return self._errors.strip().rpartition(b"\n")[2].decode(errors="replace")
 
     def take(self, frame: Frame) -> None:
+        """Handle one of the task's frames: copy its output, or end the channel with its exit code."""
         if frame.kind == EXIT:
             self.end(int(frame.data))
             return
@@ -72,28 +78,37 @@ class Channel:
         self.output.write(frame.kind, frame.data)
 
     def end(self, code: int) -> None:
+        """Record the task's exit code, and flush its output."""
         self.code = code
         self.output.flush()
 
 
 class Session:
-    """An ssh process. Without `prompts` it has no terminal; with them it shares ours.
+    """One ssh process, which runs `remote.py` on a host and carries the tasks of that host's workers.
 
-    Only `hang_up` and SIGKILL end it. So a signal to all processes of the job leaves the workers their time to save.
+    With `prompts`, ssh shares this process's terminal, and otherwise it has none. Only `hang_up` and SIGKILL end it, so
+    a signal to all processes of the job leaves the workers their time to save.
 
-    Known before `run`: `is_logged_in`, `is_ready`, the forwarded `port`, and a `problem` that prevents the start.
-    `errors` has the latest lines of ssh's standard error.
+    Attributes:
+        is_logged_in: Whether the host has accepted the login.
+        is_ready: Whether `remote.py` has started there.
+        has_task: Whether `run` has been called.
+        port: The forwarded port on the host, or 0 until ssh reports one.
+        problem: Why no task can start, or "".
+        errors: The latest lines of ssh's stderr.
     """
 
     def __init__(self, argv: Sequence[str], environment: Mapping[str, str], script: str, prompts: bool) -> None:
-        """Raises OSError."""
+        """Start ssh with `argv`, and a thread that writes `script` to its stdin. Raises `OSError`."""
         self.prompts = prompts
         self.started = time.monotonic()
         self.is_logged_in = self.is_ready = self.has_task = False
         self.port = 0
         self.problem = ""
         self.errors: deque[str] = deque(maxlen=20)
-        # Blocked as well as ignored, because ssh installs handlers when it prompts or uses a ControlMaster.
+
+        # The signals are blocked as well as ignored, because ssh installs handlers when it prompts or uses a
+        # ControlMaster.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
         try:
             self.process = subprocess.Popen(
@@ -107,16 +122,18 @@ class Session:
             )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
         self._input: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        self._channels: dict[int, Channel] = {}  # those that run, by the rank of their task
+        self._channels: dict[int, Channel] = {}  # The running tasks, by rank.
         self._streams: dict[IO[bytes], Callable[[], None]] = {}
         self._unread = {OUT: b"", ERR: b""}
         threading.Thread(target=self._write, args=(os.fsencode(script),), daemon=True).start()
 
     def show(self, selector: selectors.BaseSelector, output: Output, shown: set[bytes]) -> None:
-        """Register the functions that read ssh's output. What belongs to no task goes to `output`.
+        """Register the handlers for ssh's stdout and stderr with `selector`.
 
-        `shown`: the start-up lines of earlier attempts, which are not repeated.
+        Lines that belong to no task go to `output`. `shown` has the start-up lines of earlier attempts, which are not
+        repeated; new ones are added to it.
         """
         for kind, stream in ((OUT, self.process.stdout), (ERR, self.process.stderr)):
             assert stream is not None
@@ -125,7 +142,10 @@ class Session:
             selector.register(stream, selectors.EVENT_READ, self._streams[stream])
 
     def run(self, task: Task, output: Output) -> Channel:
-        """Start a task on a host that `is_ready`. No other task with its rank may be running."""
+        """Send `task` to the host, and return the channel that receives its output and exit code.
+
+        The session must be ready, and no other task with this rank may be running.
+        """
         self.has_task = True
         self._channels[task.rank] = Channel(output)
         self._input.put(task.encode())
@@ -136,7 +156,10 @@ class Session:
         self._input.put(b"")
 
     def poll(self) -> int | None:
-        """Return the exit code, after copying the remaining output and ending all channels; None while ssh runs."""
+        """Return ssh's exit code, or None while it runs.
+
+        Once ssh has exited, this also copies the remaining output and ends all channels with `SSH_FAILED`.
+        """
         code = self.process.poll()
         if code is not None:
             self.hang_up()
@@ -147,7 +170,11 @@ class Session:
         return code
 
     def _write(self, script: bytes) -> None:
-        """Feed ssh's input from a thread, so that heartbeats continue while the launcher waits for a slow reader."""
+        """Write `script` and then each queued task to ssh's stdin, until `hang_up`. Runs on its own thread.
+
+        After the first task, an empty line is sent as a heartbeat whenever `HEARTBEAT` seconds pass without input. The
+        thread keeps the heartbeats going while the launcher waits for a slow reader.
+        """
         assert self.process.stdin is not None
         with suppress(OSError), open(self.process.stdin.fileno(), "wb", closefd=False) as pipe:
             pipe.write(script)
@@ -165,16 +192,23 @@ class Session:
     def _copy(
         self, selector: selectors.BaseSelector, stream: IO[bytes], kind: int, output: Output, shown: set[bytes]
     ) -> None:
-        has_exited = self.process.returncode is not None  # a ProxyCommand may still hold the pipe open
-        read = stream.read(1 << 20)  # None if there is nothing yet
+        """Read the available data from ssh's stdout or stderr (`kind`), and dispatch each complete line.
+
+        Frames go to their task's channel, and status lines to `_parse`. Other text goes to `output`, unless it is a
+        start-up line in `shown`. The stream is closed when it ends or ssh has exited.
+        """
+        has_exited = self.process.returncode is not None  # A ProxyCommand may still hold the pipe open.
+        read = stream.read(1 << 20)  # This is None if there is no data yet.
         has_ended = has_exited or read == b""
         *complete, self._unread[kind] = (self._unread[kind] + (read or b"") + b"\n" * has_ended).split(b"\n")
+
         for line in complete:
             other, frame = split_frame(line)
             if frame and frame.rank in self._channels:
                 self._channels[frame.rank].take(frame)
                 if frame.kind == EXIT:
                     del self._channels[frame.rank]
+
             text = other.decode(errors="replace")
             if not text.strip() or self._parse(text):
                 continue
@@ -184,23 +218,29 @@ class Session:
                 output.write(kind, other + b"\n")
             if not self.has_task:
                 shown.add(other)
+
         if has_ended:
             selector.unregister(stream)
             del self._streams[stream]
             stream.close()
 
     def _parse(self, line: str) -> bool:
-        """Take a line that belongs to no task; return whether it is only for the launcher."""
-        if LOGGED_IN in line:  # it may follow the output of a login script
+        """Update the session's state from a line that belongs to no task. Return whether to hide it from the user.
+
+        The line may report the login, the remote version, the forwarded port, or a refusal to forward.
+        """
+        if LOGGED_IN in line:  # It may follow the output of a login script.
             self.is_logged_in = True
             return True
         if READY in line:
-            self.is_ready, version = True, line.partition(READY)[2].strip()
+            self.is_ready = True
+            version = line.partition(READY)[2].strip()
             if version != __version__:
                 self.problem = f"it has gradkv {version}, and this machine {__version__}. Install the same version"
             return True
+
         if found := re.match(r"Allocated port (\d+) for remote forward", line):
-            self.port = self.port or int(found[1])  # the command line's forwarding precedes those of the configuration
+            self.port = self.port or int(found[1])  # The command line's forwarding precedes those of the configuration.
             return True
         if re.search(r"remote port forwarding failed for listen port 0\b", line):
             self.problem = (

@@ -1,10 +1,10 @@
-"""Runs each remote worker in its host's ssh session. The supervisor treats these as any others from `gradkv join`.
+"""Runs each remote worker in its host's ssh session. The supervisor treats them like any other `gradkv join`.
 
-Nobody else will start a missing worker, so one that fails for good counts as a local one does. After a lost connection
+Nobody else will start a missing worker, so one that fails for good counts like a local worker. After a lost connection
 the worker is dead, and a job with restarts connects again.
 
 An elastic job always connects again, and continues without a host that fails after the start. Meanwhile any `join` may
-take that host's rank. So a task is known by the rank that it was started for, which its worker may no longer have.
+take that host's rank. So a task is identified by the rank that it was started for, which its worker may no longer have.
 """
 
 from __future__ import annotations
@@ -36,9 +36,17 @@ from kvstore.shared_types import Role
 
 @dataclass
 class _Worker:
-    """`channel`: of its task, while that runs. `is_due`: a task is to be started. `is_done`: it needs no more.
+    """The launcher's record of one worker that it starts over ssh, across all of that worker's tasks.
 
-    `rank`: the one that it has; None while it has no place in the job. `had_rank`: in any of its tasks.
+    Attributes:
+        slot: Its host, and the rank for which it is started.
+        rank: The rank that it has now, or None while it has no slot in the job.
+        had_rank: Whether it has had a rank in any of its tasks.
+        channel: The channel of its task, while that runs.
+        is_due: Whether a task is to be started for it.
+        reconnects: The number of times that it was started again after its connection or its `join` was lost.
+        has_joined: Whether the `join` of its latest task has connected to the launcher.
+        is_done: Whether it needs no further task.
     """
 
     slot: Slot
@@ -57,10 +65,14 @@ class _Worker:
 
 
 class SshWorkers:
-    """The remote workers of `gradkv launch -H`. Their sessions stay open when the job restarts.
+    """Starts and tracks the remote workers of `gradkv launch -H`. Their sessions stay open when the job restarts.
 
-    variables: for the workers, besides the job's settings.
-    timeout, join_timeout: seconds for a login; seconds for prompts and for reconnecting.
+    Args:
+        slots: The workers' hosts and ranks.
+        login: How to start gradkv on a host.
+        variables: Environment variables for the workers, besides the job's settings.
+        timeout: The seconds for a login.
+        join_timeout: The seconds for a login with prompts, and for reconnecting.
     """
 
     def __init__(
@@ -71,7 +83,7 @@ class SshWorkers:
         self._variables = dict(variables)
         self._join_timeout = join_timeout
         self._sinks: Sequence[Sink] = ()
-        self._roster = RosterView()  # for `close`, which is called after the job
+        self._roster = RosterView()  # It is kept for `close`, which is called after the job.
         self._is_elastic = False
         self._connections = Connections(login, timeout, join_timeout)
 
@@ -80,13 +92,19 @@ class SshWorkers:
         return self._connections.selector.fileno()
 
     def copy_output(self) -> None:
+        """Copy the output that is available from the ssh sessions, without blocking."""
         self._connections.copy_output()
 
     def open(self, supervision: Supervision, out: Sink, err: Sink) -> None:
-        """The job starts, perhaps again. Unless it is elastic, it needs all its workers."""
+        """Prepare for a start or restart of the job: mark each worker without a running task as due.
+
+        `poll` then starts them, and their output goes to `out` and `err`. Unless the job is elastic, it needs all its
+        workers again, even those that were done.
+        """
         self._sinks = (out, err)
         self._is_elastic = supervision.plan.is_elastic
         supervision.remote.over_ssh = True
+
         for worker in self._workers.values():
             if not self._is_elastic:
                 worker.is_done = False
@@ -95,9 +113,10 @@ class SshWorkers:
         self._reserve_ranks(supervision.remote)
 
     def poll(self, supervision: Supervision, now: float) -> list[Action]:
-        """Act on the tasks that have ended, and start those that are due."""
+        """Handle failed logins and ended tasks, start the tasks that are due, and return the actions to perform."""
         remote = supervision.remote
         actions = self._give_up(self._connections.poll(now), supervision, now)
+
         for rank, worker in self._workers.items():
             channel = worker.channel
             if channel is None:
@@ -105,10 +124,13 @@ class SshWorkers:
             if channel.code is None:
                 self._follow_join(worker, channel, remote)
                 continue
-            worker.channel, worker.rank = None, remote.give_up(rank)
-            if self._is_elastic:  # also while it restarts, since it will not ask for this worker then
+
+            # The task has ended. If the job still needs the worker, `_ended` decides what follows.
+            worker.channel = None
+            worker.rank = remote.give_up(rank)
+            if self._is_elastic:  # Also during a restart, since it will not ask for this worker then.
                 is_missed = not worker.is_done and (not supervision.is_stopped or supervision.restarts_job)
-                if channel.code == 0 and supervision.roster.has_finished:  # it was dismissed, since it came too late
+                if channel.code == 0 and supervision.roster.has_finished:  # It was dismissed, since it came too late.
                     worker.is_done = True
                     is_missed = False
             else:
@@ -116,20 +138,28 @@ class SshWorkers:
             if is_missed:
                 actions += self._ended(worker, channel, channel.code, supervision, now)
             worker.rank = None
+
         actions += self._start_due(supervision, now)
         actions += map(Say, self._connections.take_news())
+
         self._roster = supervision.roster_before_stop
         remote.expects_more = not all(worker.is_done for worker in self._workers.values())
         self._reserve_ranks(remote)
         return actions
 
     def dismissed(self, supervision: Supervision, exit: Exit, now: float) -> list[Action]:
-        """A worker has exited and is not restarted."""
+        """Handle the exit of a worker that is not restarted, and return the actions to perform.
+
+        If ssh started it, it is marked as done. It counts as failed (`_fail`) if its code is nonzero, or if it exited
+        before an elastic job had started.
+        """
         if exit.ssh_rank not in self._workers:
             return []
+
         worker = self._workers[exit.ssh_rank]
         worker.rank = exit.process.rank
         worker.is_done = True
+
         text = f"{worker} {exit.cause}"
         state = supervision.roster.state_of(exit.process.rank)
         if exit.code != 0:
@@ -139,13 +169,15 @@ class SshWorkers:
         return []
 
     def close(self, code: int) -> int:
-        """End all sessions of a job that ended with `code`; return the launcher's exit code.
+        """End all sessions of a job that ended with `code`, and return the launcher's exit code.
 
-        After a success, scripts may continue for as long as they need, and their failure counts.
+        After a success, this waits for the remote scripts for as long as they need, and a failure of one of them, or a
+        signal, sets the exit code. After a failure, it waits only a few seconds.
         """
         with caught_signals() as caught:
             for sink in self._sinks:
                 sink.interrupted = lambda: bool(caught)
+
             members = [worker for worker in self._workers.values() if self._is_awaited(worker, code)]
             joined = [worker.channel for worker in members if worker.channel]
             try:
@@ -167,12 +199,15 @@ class SshWorkers:
         return worker.has_joined and worker.slot.rank not in self._roster.workers(SlotState.LOST)
 
     def _reserve_ranks(self, remote: RemoteWorkers) -> None:
+        """Reserve the ranks of the workers that have never had a rank and are not done, so no other `join` gets them."""
         remote.reserved = {rank for rank, worker in self._workers.items() if not (worker.had_rank or worker.is_done)}
 
     def _follow_join(self, worker: _Worker, channel: Channel, remote: RemoteWorkers) -> None:
+        """If the task's `join` has connected, mark the worker as joined, and adopt its rank for the output prefix."""
         join = remote.started_by_ssh(worker.slot.rank)
         if join is None:
             return
+
         worker.has_joined = True
         worker.rank = join.rank
         self._connections.joined(worker.slot.destination)
@@ -181,9 +216,12 @@ class SshWorkers:
             channel.output.rename(Process(Role.WORKER, join.rank))
 
     def _start_due(self, supervision: Supervision, now: float) -> list[Action]:
-        """Start the tasks whose hosts are ready, and log in to the other hosts."""
+        """Start the due tasks whose hosts are ready, and log in to the hosts of the others.
+
+        Returns the actions that follow from hosts for which ssh cannot be started.
+        """
         plan = supervision.plan
-        unready: dict[str, Output] = {}  # ssh's own output goes under the host's first worker
+        unready: dict[str, Output] = {}  # ssh's own output is shown under the host's first worker.
         for worker in self._workers.values():
             if not (worker.is_due and _is_needed(worker, supervision)):
                 continue
@@ -194,10 +232,14 @@ class SshWorkers:
                 worker.is_due = worker.has_joined = False
             else:
                 unready.setdefault(slot.destination, output)
+
         return self._give_up(self._connections.connect(unready, plan.public.listen_port, now), supervision, now)
 
     def _give_up(self, failures: Mapping[str, str], supervision: Supervision, now: float) -> list[Action]:
-        """Fail the workers of the hosts that cannot be reached. `failures`: the causes, by destination."""
+        """Fail the needed workers of unreachable hosts, and return the resulting actions.
+
+        `failures` has the causes, by destination.
+        """
         actions: list[Action] = []
         for worker in self._workers.values():
             failure = failures.get(worker.slot.destination)
@@ -207,6 +249,10 @@ class SshWorkers:
         return actions
 
     def _task(self, slot: Slot, plan: Plan, port: int) -> Task:
+        """Return the `Task` that runs the plan's command for `slot`, with a token for the job.
+
+        `port` is the forwarded port on the host, or 0.
+        """
         settings = plan.environment(Process(Role.WORKER, 0), plan.public.dialed_port, os.environ)
         progress = environment_of(progress="bar") if self._sinks[1].colour else {}
         return Task(
@@ -226,15 +272,22 @@ class SshWorkers:
     def _ended(
         self, worker: _Worker, channel: Channel, code: int, supervision: Supervision, now: float
     ) -> list[Action]:
-        """`join` or ssh has exited although the job needs the worker."""
+        """Handle a task that has ended with `code` while the job needs its worker, and return the actions.
+
+        If `join` has failed by itself, the worker fails (`_fail`). If the connection was lost or `join` was killed, the
+        worker is started again: in an elastic job unless it had finished, and otherwise while it has reconnects left.
+        The scheduler is told that the worker is gone.
+        """
         slot = worker.slot
         rank = worker.rank if self._is_elastic else slot.rank
         gone: list[Action] = []
         if rank is not None:
             gone = [Exited(role=Role.WORKER, rank=rank, code=-signal.SIGKILL)]
+
         if self._is_elastic and worker.has_joined and STOPPED < code < SSH_FAILED:
-            worker.is_done = True  # a signal on its host has stopped `join`, which has left the job
+            worker.is_done = True  # A signal on its host has stopped `join`, which has left the job.
             return gone
+
         if 0 <= code < SSH_FAILED or (code < 0 and not worker.has_joined):
             said = channel.last_error.partition(": ")[2] or channel.last_error
             text = f"{worker} failed: {said if code >= 0 else _killed(code)}"
@@ -243,16 +296,19 @@ class SshWorkers:
             had_started = (worker.has_joined or worker.reconnects) and code != WRONG_SETTINGS
             state = SlotState.LOST if had_started else SlotState.JOINING
             return [*gone, *self._fail(worker, supervision, text, code or 1, now, state)]
-        if not worker.has_joined:  # nothing is lost yet, and `Logins` limits the attempts
+
+        if not worker.has_joined:  # Nothing is lost yet, and `Logins` limits the attempts.
             worker.is_due = True
             return []
+
+        # The worker had joined, and then its connection was lost or its `join` was killed.
         text = f"lost the ssh connection to {worker}"
         remedy = f"reconnecting for up to {self._join_timeout:g} s"
         if code < 0:
             text = f"lost {worker}: {_killed(code)}"
             remedy = "starting it again"
         if self._is_elastic:
-            if rank in supervision.roster.workers(SlotState.LEFT):  # its script may not have saved the model
+            if rank in supervision.roster.workers(SlotState.LEFT):  # Its script may not have saved the model.
                 return self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LEFT)
         elif worker.reconnects >= supervision.plan.restarts:
             return [*gone, *self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LOST)]
@@ -263,17 +319,22 @@ class SshWorkers:
     def _fail(
         self, worker: _Worker, supervision: Supervision, text: str, code: int, now: float, state: str | None
     ) -> list[Action]:
-        """Stop the job, unless it can continue without this worker. `state`: the worker's `SlotState`."""
+        """Give up on `worker`, stop the job unless it can continue without it, and return the actions to perform.
+
+        `text` and `code` describe the failure, and `state` is the worker's `SlotState`. If the job continues, the
+        launch still fails at its end, except in an elastic job that the worker had not finished.
+        """
         worker.is_done = True
         plan = supervision.plan
         code = shell_code(code)
         if state == SlotState.LEFT:
             supervision.fail_at_end(text, code)
             return []
+
         remaining = len(supervision.local_workers) + sum(not other.is_done for other in self._workers.values())
         is_needed_to_start = state == SlotState.JOINING
         if plan.is_elastic and (supervision.roster.has_started or not is_needed_to_start):
-            return [Say(f"{text}; the job continues without it")]  # below its minimum, it waits for a joiner
+            return [Say(f"{text}; the job continues without it")]  # Below its minimum, it waits for a joiner.
         if plan.tolerates_lost_workers and not is_needed_to_start and remaining >= max(plan.min_workers, 1):
             supervision.fail_at_end(text, code)
             return [Say(f"{text}; the others continue")]
@@ -286,8 +347,10 @@ class SshWorkers:
 
 
 def _is_needed(worker: _Worker, supervision: Supervision) -> bool:
+    """Return whether `worker` is not done, and the job is running or draining."""
     return supervision.phase in (Phase.RUNNING, Phase.DRAINING) and not worker.is_done
 
 
 def _killed(code: int) -> str:
+    """Return the clause that says which signal killed a worker's `join`, given its negative exit code."""
     return f"its `join` was killed by signal {-code}"
