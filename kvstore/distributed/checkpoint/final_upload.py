@@ -52,7 +52,7 @@ class FinalUpload:
         """The blocks in the servers' packs, by their SHA-256."""
 
     def forget(self) -> None:
-        """Forget the uploaded blocks and the `before_leaving` callback, because another upload replaces the last one."""
+        """Forget the uploaded blocks and the `before_leaving` callback, since another upload replaces ours."""
         self._stored = {}
         self._calls.before_leaving = None
 

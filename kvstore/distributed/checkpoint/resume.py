@@ -37,7 +37,10 @@ log = logging.getLogger("kvstore")
 
 @dataclass
 class _Table:
-    """A row-sparse key, its saved optimizer and that optimizer's state; `is_set` once the servers have both."""
+    """A row-sparse key that is being resumed, with its saved `optimizer` and its `saved` state.
+
+    `is_set` is true once the servers have both.
+    """
 
     key: DistKey
     optimizer: OptimizerSpec
@@ -46,54 +49,68 @@ class _Table:
 
 
 class Resumption:
-    """Holds the parts of the checkpoint that the job has not restored yet."""
+    """Restores a resumed job's keys and optimizers as the script creates them, and holds the unrestored state."""
 
     def __init__(self, worker: WorkerState, source: Source, own_file: WorkerFile | None = None) -> None:
-        """Read the checkpoint, in which `own_file` replaces this rank's file. Raises CheckpointError."""
+        """Read the checkpoint: the servers' state on rank 0, and this rank's own file, or `own_file` in its place.
+
+        Raise CheckpointError if the servers' state cannot be read. A problem with the own file only leads to a later
+        warning.
+        """
         self.restorer = Restorer(worker, source)
         self._name = str(source)
         self._settings = worker.settings
         self._registry = worker.registry
+
         self._saved = read_for_resume(source) if worker.rank == 0 else Checkpoint()
         self.restorer.read_own(required=False, file=own_file)
+
+        # Move the registered state to the registry, so that each state is freed once it is claimed.
         self._registry.unclaimed = self._saved.registered | self.restorer.own.registered
-        self._saved.registered, self.restorer.own.registered = {}, {}  # each state is freed once it is claimed
+        self._saved.registered = {}
+        self.restorer.own.registered = {}
+
         if isinstance(source, SavedFile) and not (self.restorer.own.save or self.restorer.own_file_problem):
             file = source.worker_file(worker.rank)
             self.restorer.own_file_problem = f"{file} is missing or belongs to a different save"
         if worker.rank == 0:
             self.restorer.warn_of_absent_ranks()
+
         self._optimizer: Optimizer[Any] | None = None
         self._waiting: dict[Key, DistKey] = {}
-        """Keys that have their values, but wait for an optimizer."""
+        """The keys that have their values, but whose remaining state waits for the script to set an optimizer."""
         self._restored: list[tuple[DistKey, Arrays]] = []
-        """Optimizer state, kept until the first push: a script may set the optimizer again before that."""
+        """The restored optimizer state, kept until the first push, because a script may set the optimizer again."""
         self._tables: dict[Key, _Table] = {}
-        """Row-sparse keys that had their own optimizer, until the first push."""
+        """The row-sparse keys that had their own optimizer. They are kept until the first push."""
         self._has_pushed = False
 
     def values(self, keys: Sequence[DistKey]) -> dict[DistKey, Any]:
-        """Return the saved values of those new keys that the checkpoint has.
+        """Return the saved value of each of the new `keys` that the checkpoint has.
 
         Raises:
-            ArrayError: a key has another shape or dtype there.
+            ArrayError: A key has another shape or dtype in the checkpoint.
         """
         saved = self._saved.arrays
         for key in keys:
             if key.key in self._saved.tables and not key.template.row_sparse:
                 make_dense(self._name, self._saved, key.key)
         convert_global_weights(self._saved, extents(keys))
+
         found = {key: saved[key.key][VALUE] for key in keys if VALUE in saved.get(key.key, ())}
         for key, value in found.items():
-            extent = np.broadcast_to(np.zeros((), value.dtype), value.shape)  # a table is not read for this check
+            extent = np.broadcast_to(np.zeros((), value.dtype), value.shape)  # This stand-in avoids reading a table.
             check_match(key.template, extent, key.key, f"the value in {self._name}")
         return found
 
     def restore(self, values: Mapping[DistKey, Any]) -> None:
-        """Restore the residuals of new keys, and their state on the servers unless its optimizer is not set yet.
+        """Restore the residuals of new keys, and send their saved state to the servers.
+
+        `values` has the initial value of each new key. If the checkpoint has an optimizer that the script has not set
+        yet, the servers' state waits for `set_optimizer`.
 
         Raises:
-            CheckpointError: it is the state of another optimizer.
+            CheckpointError: The saved state belongs to another optimizer.
         """
         for key, value in values.items():
             self.restorer.restore_encoder(key.encoder, increments=False)
@@ -105,6 +122,7 @@ class Resumption:
                 self._waiting[key.key] = key
                 if not key.template.row_sparse:
                     self._saved.arrays[key.key].setdefault(VALUE, host_view(value, key.key))
+
         if self._optimizer is None and self._saved.optimizer is not None:
             return
         keys = list(self._waiting.values())
@@ -112,15 +130,21 @@ class Resumption:
         self._write(keys, map(self._take_saved, keys))
 
     def _take_saved(self, key: DistKey) -> Arrays:
+        """Remove a waiting key's arrays from the checkpoint, and return those that the servers still need.
+
+        Until the first push, the optimizer's state is also kept in `_restored`.
+        """
         del self._waiting[key.key]
         arrays = self._saved.arrays.pop(key.key)
         state = prefixed(OPTIMIZER, below(OPTIMIZER, arrays))
         if not self._has_pushed:
             self._restored.append((key, state))
-        # The servers have the value. It is sent again only with arrays that are set together with it.
+
+        # The servers already have the value. It is sent again only with arrays that are set together with it.
         return state if arrays.keys() == {VALUE, *state} else arrays
 
     def _write(self, keys: Sequence[DistKey], arrays: Iterable[Arrays]) -> None:
+        """Send each key's `arrays` to the servers, with its saved update count and its round offset."""
         states = (
             KeyState(key, own, self._saved.steps[key.key], key.encoder.earlier)
             for key, own in zip(keys, arrays, strict=True)
@@ -128,21 +152,26 @@ class Resumption:
         self.restorer.write_keys(keys, states)
 
     def set_optimizer(self, spec: OptimizerSpec, table: Key | None = None) -> None:
-        """Give the optimizer that the script has set the saved state and learning rate.
+        """Give the saved state and learning rate to the optimizer that the script has just set.
+
+        `table` names a row-sparse key if `spec` is that key's own optimizer. An optimizer that is set again before the
+        first push gets the state again, if it has the same rule.
 
         Raises:
-            CheckpointError: the checkpoint has the state of another optimizer.
+            CheckpointError: The checkpoint has the state of another optimizer.
         """
         if table is not None:
             self._set_own_optimizer(spec, table)
         if table is not None or self._saved.optimizer is None:
             return
+
         if self._optimizer is not None:
             if self._has_pushed or spec.name != self._saved.optimizer_name:
-                return  # a later optimizer begins with fresh state, as in any job
+                return  # A later optimizer begins with fresh state, as in any job.
             self._write([key for key, _ in self._restored], [state for _, state in self._restored])
             if spec.params["learning_rate"] != self._optimizer.spec.params["learning_rate"]:
-                return  # the script has changed the learning rate since, and its choice wins
+                return  # The script has changed the learning rate since, and its choice wins.
+
         self._optimizer = create_optimizer(spec)
         try:
             self.restore({})
@@ -152,24 +181,30 @@ class Resumption:
         self._restore_rate(spec, msgspec.convert(self._saved.optimizer, OptimizerSpec))
 
     def _set_own_optimizer(self, spec: OptimizerSpec, key: Key) -> None:
-        """`set_optimizer` for the optimizer of one row-sparse key."""
+        """Give the saved state and learning rate of one row-sparse key to its own new optimizer, `spec`."""
         self._restored = [(waiting, state) for waiting, state in self._restored if waiting.key != key]
-        if (waiting := self._waiting.pop(key, None)) is not None:  # it was saved with the store's optimizer
+        if (waiting := self._waiting.pop(key, None)) is not None:  # It was saved with the store's optimizer.
             saved = msgspec.convert(self._saved.optimizer, OptimizerSpec)
             self._tables[key] = _Table(waiting, saved, share_of(self._saved, [key]))
             del self._saved.arrays[key]
+
         table = self._tables.get(key)
         if table is not None and (not table.is_set or spec.name == table.optimizer.name):
             self._write_table(table, spec)
             self._restore_rate(spec, table.optimizer, key)
 
     def _write_table(self, table: _Table, spec: OptimizerSpec) -> None:
+        """Check a table's saved optimizer state against `spec`, send it to the servers, and mark the table as set."""
         key = table.key
         self.restorer.check_optimizer_state(table.saved, [key], create_optimizer(spec))
         self._write([key], [{name: array for name, array in table.saved.arrays[key.key].items() if name != VALUE}])
         table.is_set = True
 
     def _restore_rate(self, spec: OptimizerSpec, saved: OptimizerSpec, key: Key | None = None) -> None:
+        """Set the saved learning rate and multipliers on the servers, with a warning, if they differ from `spec`.
+
+        The rate of an optimizer with a schedule is left alone.
+        """
         rate = None if spec.schedule is not None else float(saved.params["learning_rate"])
         if with_learning_rate(spec, rate, saved.lr_mult) != spec:
             log.warning(
@@ -181,9 +216,10 @@ class Resumption:
             self._settings.set_learning_rate(rate, saved.lr_mult, key)
 
     def restore_optimizer_settings(self) -> None:
-        """Install the saved optimizer in place of the script's, if it has the same rule. Call it before `init`."""
+        """Install the saved optimizer in place of the script's, if both have the same rule. Call this before `init`."""
         if self._optimizer is None or self._has_pushed or self._optimizer.spec.name != self._saved.optimizer_name:
             return
+
         saved = create_optimizer(msgspec.convert(self._saved.optimizer, OptimizerSpec))
         if saved.spec != self._optimizer.spec:
             log.warning("resuming with the optimizer settings from %s: %s", self._name, saved.spec.params)
@@ -191,24 +227,32 @@ class Resumption:
             self._optimizer = saved
 
     def before_push(self, pushed: Iterable[DistKey]) -> None:
-        """Warn at the first push of state that the script has not claimed, and at the second of lost residuals."""
+        """Finish resuming at the first push, and warn of saved state that the script has not claimed.
+
+        Tables whose optimizer the script has not set get their saved one. At a key's second push, this warns if its
+        residual was lost with this worker's file.
+        """
         if self.restorer.own_file_problem and any(key.round == 1 and codec_state(key, False) for key in pushed):
             self.restorer.warn_of_own_file()
         if self._has_pushed:
             return
+
         for name, table in self._tables.items():
-            if not table.is_set:  # without its optimizer, the first sum would overwrite the table
+            if not table.is_set:  # Without its optimizer, the first sum would overwrite the table.
                 log.warning("key %r keeps the optimizer %r that it has in %s", name, table.optimizer.name, self._name)
                 self._settings.restore_optimizer(table.optimizer, name)
                 self._write_table(table, table.optimizer)
+
         self._has_pushed = True
         self._restored = []
         self._tables = {}
+
         if self._optimizer is None and self._saved.optimizer is not None:
             text = "%s contains the state of the optimizer %r, but no optimizer is set"
             log.warning(text, self._name, self._saved.optimizer_name)
         self._registry.warn_of_unclaimed(self._name)
-        # An earlier training run has emptied its keys.
+
+        # Keys that an earlier training run has emptied need no warning.
         emptied = {key for key, arrays in self._saved.arrays.items() if VALUE in arrays and not arrays[VALUE].size}
         if left := (self._saved.arrays.keys() | self.restorer.own.arrays.keys()) - self._waiting.keys() - emptied:
             text = "%s has %d keys that the script has not initialized: %s. Were they renamed?"

@@ -35,17 +35,27 @@ log = logging.getLogger("kvstore")
 
 
 class Saver:
-    """One rank's part in one save. Its methods raise CheckpointError on all ranks if one cannot serialize or write."""
+    """One rank's part in one collective `save`.
+
+    Its methods raise CheckpointError on all ranks if any rank cannot serialize or write.
+    """
 
     def __init__(self, worker: WorkerState) -> None:
         self._worker = worker
         self._alone = False
-        """Set once a rank is found to be gone. No agreement is possible then, and only the leader continues."""
+        """Whether a rank was found to be gone. No agreement is possible then, and only the leader continues."""
 
     def save(self, path: Path, user_state: UserState) -> None:
+        """Write the checkpoint to `path` together with the other ranks.
+
+        All files are first staged under temporary names. Then the leader commits the shared file, and each rank its
+        own. After a failure, the staged files are removed. If a rank is gone, the leader finishes alone and logs a
+        warning.
+        """
         worker = self._worker
         saved = SavedFile(path)
         context = f"{path} was not saved"
+
         try:
             self._step("save", context, lambda: self._stage_shared(saved, user_state))
             self._step("residuals saved", context, lambda: self._stage_own(saved))
@@ -62,20 +72,28 @@ class Saver:
                 if worker.leads:
                     _remove(staged(path))
             raise
+
         if self._alone and worker.leads:
             self._warn_of_missing_ranks(saved)
 
     def save_servers(self, path: Path, writes: bool) -> Checkpoint:
-        """See `Checkpoints.save_servers`. No round can complete without this rank, so the servers' state is stable."""
+        """Write the servers' state to `path` if this rank `writes`, and return this rank's codec state and rounds.
+
+        This is not a collective. No round can complete without this rank, so the servers' state is stable.
+        """
         worker = self._worker
         if writes:
             save_state(path, self._server_state(rounds_are_complete=True), worker.settings.optimizer())
         return Checkpoint(worker.codec_states(worker.all_live), rounds=worker.rounds())
 
     def save_optimizer(self, path: str, dump_optimizer: bool) -> None:
-        """Write the optimizer's name, state and steps. Raises ConfigError if no optimizer is set."""
+        """Have the leader write the optimizer's name, state and update counts to `path`.
+
+        With `dump_optimizer`, its settings are included. Raise ConfigError if no optimizer is set.
+        """
 
         def write() -> None:
+            """On the leader, read the optimizer's state from the servers and write the file."""
             if self._worker.leads:
                 spec = self._worker.settings.optimizer()
                 checkpoint, _ = self._read_states(values=False)
@@ -88,13 +106,20 @@ class Saver:
         self._step("save", f"{path} was not saved", write)
 
     def _step(self, topic: str, context: str, action: Callable[[], None]) -> None:
+        """Run one step of a save on all ranks, so that a failure of `action` on any rank is raised on all.
+
+        If a rank turns out to be gone after `action` has run here, set `_alone` instead of raising. From then on, only
+        the leader runs its actions. `topic` names the collective, and `context` is added to errors.
+        """
         if self._alone:
             if self._worker.leads:
                 action()
             return
+
         has_run = False
 
         def run() -> None:
+            """Call `action`, and record that it has succeeded."""
             nonlocal has_run
             action()
             has_run = True
@@ -102,19 +127,25 @@ class Saver:
         try:
             self._worker.settings.group.run_on_all_ranks(run, topic, context)
         except (PeerLostError, PeerLeftError):
-            if not has_run:  # the action itself needed the lost process
+            if not has_run:  # The action itself needed the lost process.
                 raise
             self._alone = True
 
     def _stage_shared(self, saved: SavedFile, user_state: UserState) -> None:
+        """On the leader, write the servers' state, user state and replicated state to the staged shared file."""
         worker = self._worker
-        saved.commit_worker(worker.rank)  # of an earlier save that was interrupted at its very end
+
+        # Every rank first completes an earlier save that was interrupted at its very end.
+        saved.commit_worker(worker.rank)
+
         if worker.leads:
             checkpoint = self._server_state()
-            checkpoint.extra[USER_STATE], checkpoint.registered = user_state, worker.registry.states(replicated=True)
+            checkpoint.extra[USER_STATE] = user_state
+            checkpoint.registered = worker.registry.states(replicated=True)
             save_state(staged(saved.path), checkpoint, worker.settings.optimizer())
 
     def _stage_own(self, saved: SavedFile) -> None:
+        """Write this rank's codec and registered state to its staged file, or remove that file if it has none."""
         worker = self._worker
         arrays = worker.codec_states(worker.all_live)
         registered = worker.registry.states(replicated=False)
@@ -126,20 +157,27 @@ class Saver:
             _remove(file)
 
     def _restage_alone(self, saved: SavedFile, user_state: UserState) -> None:
-        """Drop the sums of increments if a rank left during the save: `load` would need that rank's file."""
+        """Stage the files again without sums of increments, if they have any, because a rank has left.
+
+        `load` would need that rank's file for such sums.
+        """
         if WORKERS in read_header(staged(saved.path)).extra:
             self._worker = replace(self._worker, live=(self._worker.rank,))
             self._stage_shared(saved, user_state)
             self._stage_own(saved)
 
     def _commit_own(self, saved: SavedFile, ranks: tuple[int, ...]) -> None:
+        """Give this rank's staged file its final name, or remove its older file if it staged none.
+
+        A leader that is alone also removes the outdated files of the other `ranks`.
+        """
         if not saved.commit_worker(self._worker.rank):
             _remove(saved.worker_file(self._worker.rank))
-        for rank in set(ranks) - saved.ranks() if self._alone else ():  # they no longer remove their older files
+        for rank in set(ranks) - saved.ranks() if self._alone else ():  # They no longer remove their older files.
             _remove(saved.worker_file(rank))
 
     def _warn_of_missing_ranks(self, saved: SavedFile) -> None:
-        """Warn unless no rank seems to have state of its own, so that the checkpoint is complete."""
+        """Warn that the checkpoint lacks other ranks' files, unless no rank seems to have state of its own."""
         present = saved.ranks()
         missing = sorted(set(range(self._worker.num_workers)) - present - {self._worker.rank})
         if missing and (present or self._worker.codec_states(increments=True)):
@@ -151,27 +189,38 @@ class Saver:
             )
 
     def _read_states(self, values: bool) -> tuple[Checkpoint, dict[Key, set[int]]]:
+        """Read the state of all keys from the servers with `read_states`, and show the progress."""
         calls = self._worker.calls
         keys = self._worker.keys.values()
         with calls.showing("saving keys", sum(key.nbytes for key in keys)):
             return read_states(calls, keys, values, self._worker.all_live)
 
     def _server_state(self, rounds_are_complete: bool = False) -> Checkpoint:
-        """`rounds_are_complete`: keys may differ in their rounds only by design, as fragments and later runs do."""
+        """Read all values and optimizer state from the servers, and return them as a checkpoint with a new save ID.
+
+        If a worker is gone, sums of increments are dropped, and keys that differ in their rounds are recorded. With
+        `rounds_are_complete`, keys may differ only by design, as fragments and later runs do, so that is recorded only
+        if the chunks of one key differ.
+        """
         checkpoint, rounds = self._read_states(values=True)
-        checkpoint.save, checkpoint.rounds = new_save(), self._worker.rounds()
+        checkpoint.save = new_save()
+        checkpoint.rounds = self._worker.rounds()
+
         if not self._worker.all_live:
-            for arrays in checkpoint.arrays.values():  # sums of increments are useless without the lost rank's state
+            # Sums of increments are useless without the lost rank's state.
+            for arrays in checkpoint.arrays.values():
                 for name in [name for name in arrays if name.startswith(SERVER_INCREMENTS)]:
                     del arrays[name]
             if not rounds_are_complete or any(len(of_chunks) > 1 for of_chunks in rounds.values()):
                 note_rounds(checkpoint, rounds)
         elif any(map(has_increments, checkpoint.arrays.values())):
             checkpoint.extra[WORKERS] = self._worker.num_workers
+
         return checkpoint
 
 
 def _remove(file: Path) -> None:
+    """Delete `file` if it exists, and raise CheckpointError if that fails."""
     try:
         file.unlink(missing_ok=True)
     except (OSError, ValueError) as error:

@@ -36,11 +36,16 @@ PUSH_TIMEOUT = 2.0
 def read_states(
     calls: Calls, keys: Iterable[DistKey], values: bool, all_live: bool
 ) -> tuple[Checkpoint, dict[Key, set[int]]]:
-    """Return the optimizer's arrays and steps of the keys, and the rounds at which their chunks were found.
+    """Read the keys' optimizer state and update counts from the servers into a `Checkpoint`.
+
+    The arrays of a row-sparse key are fetched only as they are read.
 
     Args:
-        values: also read the values, and all other arrays that the servers hold.
-        all_live: no worker is out, so all have stopped pushing, and there is no round to wait for.
+        values: Also read the values, and all other arrays that the servers hold.
+        all_live: Whether no worker is gone. All have then stopped pushing, so there is no round to wait for.
+
+    Returns:
+        The checkpoint, and for each key the set of rounds at which its chunks were found.
     """
     checkpoint = Checkpoint()
     rounds = {}
@@ -55,6 +60,7 @@ def read_states(
                 for state, frames in states
             ]
             arrays = joined(key.template.shape, chunks)
+
         if arrays:
             checkpoint.arrays[key.key] = arrays
         checkpoint.steps[key.key] = max(state.step for state, _ in states)
@@ -65,9 +71,14 @@ def read_states(
 def _read_keys(
     calls: Calls, keys: Sequence[DistKey], values: bool, timeout: float
 ) -> Iterator[tuple[DistKey, list[Answer]]]:
-    """Yield each key with the states of its chunks. Requests run ahead, so a key does not cost a round trip."""
+    """Yield each key with the servers' answers for its chunks. Requests run ahead, to save round trips.
+
+    With a `timeout`, the servers wait that many seconds for this worker's round to complete. If it does not, the
+    remaining keys are read as they are.
+    """
 
     def request(key: DistKey, chunk: int) -> Request:
+        """Return the `ReadState` request for one chunk of a key."""
         message = ReadState(
             sequence=0,
             rank=key.rank,
@@ -89,15 +100,19 @@ def _read_keys(
     except OperationTimeoutError:
         if not timeout:
             raise
-        # Another rank has not come as far as this one, and will not: take what there is.
+
+        # Another rank has not come as far as this one, and never will. Read the state as it is.
         yield from _read_keys(calls, keys[done:], values, 0.0)
 
 
 class KeyState(NamedTuple):
-    """A key's state for the servers, which get those `arrays` that belong there; see `WriteState`.
+    """The state of one key that is to be written to the servers with `WriteState`.
 
-    An optimizer that gets no state starts afresh. Without a step the value alone is set, and nothing else changes.
-    `step` counts the optimizer's updates, and `round_offset` the rounds of the training before this job's first.
+    Attributes:
+        arrays: The key's arrays by name. Only those that belong on the servers are sent. An optimizer that gets no
+            state starts from scratch.
+        step: The number of the optimizer's updates. With None, only the value is set, and nothing else changes.
+        round_offset: The number of rounds that the training had before this job.
     """
 
     key: DistKey
@@ -107,13 +122,18 @@ class KeyState(NamedTuple):
 
 
 def write_states(calls: Calls, keys: Sequence[DistKey], states: Iterable[KeyState]) -> None:
-    """Write the states of some of the `keys`. They are taken one by one, so they may be made as they are needed."""
+    """Send `states`, which belong to some of the `keys`, to the servers chunk by chunk, and wait for the answers.
+
+    The states are consumed one by one, so they may be made as they are needed.
+    """
 
     def requests() -> Iterator[Request]:
+        """Yield a `WriteState` request for each chunk of each dense key. Row-sparse keys are written directly."""
         for key, arrays, step, round_offset in states:
             if isinstance(key, RowKey):
                 write_table(calls, key, arrays, step, round_offset)
                 continue
+
             flats = {name: array.reshape(-1) for name, array in arrays.items() if name.startswith(ON_SERVERS)}
             for chunk in key.chunks:
                 message = WriteState(
@@ -133,7 +153,7 @@ def write_states(calls: Calls, keys: Sequence[DistKey], states: Iterable[KeyStat
 
 
 def set_values(calls: Calls, values: Sequence[tuple[DistKey, Any]], reset_optimizer: bool) -> None:
-    """Replace the values of keys on the servers."""
+    """Replace the values of keys on the servers. With `reset_optimizer`, also reset their optimizer state."""
     keys = [key for key, _ in values]
     step = 0 if reset_optimizer else None
     states = (

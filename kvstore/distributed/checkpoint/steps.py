@@ -23,7 +23,11 @@ log = logging.getLogger("kvstore")
 
 
 class DistStepCheckpoints(StepCheckpoints):
-    """Owns the pending checkpoint. Announcements name a step here: it is the one count that all fragments share."""
+    """Lets `LocalSteps` drive the periodic checkpoints of a distributed store, and owns the pending copy.
+
+    Announcements name a step here, because that is the one count that all fragments share. `StepCheckpoints` documents
+    the protocol.
+    """
 
     enabled = True
 
@@ -49,6 +53,10 @@ class DistStepCheckpoints(StepCheckpoints):
         self._global_weights: GlobalWeights = dict
 
     def take_over(self, global_weights: GlobalWeights = dict) -> None:
+        """Make checkpoints follow this object's calls instead of the store's pushes, and drop any earlier copy.
+
+        `global_weights` returns the servers' values, for a local copy of their part.
+        """
         self._global_weights = global_weights
         if self._writer.local_copy is not None:
             self._writer.local_copy.begin_run()
@@ -58,19 +66,26 @@ class DistStepCheckpoints(StepCheckpoints):
         self.note_finished(False)
 
     def release(self) -> None:
+        """Make checkpoints follow the store's pushes again, and drop any copy."""
         self._global_weights = dict
         self._writer.follows_pushes = True
         self._writer.latest = None
         self.discard()
 
     def announce(self, keys: Collection[Key], step: int, rounds_ahead: int) -> None:
+        """Before a round of `keys`, announce a checkpoint at `step` if one is due `rounds_ahead` rounds later.
+
+        If the store's round does not advance, log a warning instead. After a fatal SIGTERM, this never returns.
+        """
         if not (keys and self._writer.enabled):
             return
+
         self._advance(Event.ANNOUNCE)
         self._writer.stop_if_ending()
         with self._locked():
             if self._writer.local_copy is not None:
                 self._writer.local_copy.learn_optimizer()
+
             current = self._round()
             following = max(self._worker.keys[key].rounds_in_all for key in keys) + 1
             if current == self._last_round and following <= current:
@@ -80,6 +95,10 @@ class DistStepCheckpoints(StepCheckpoints):
             self._writer.announce_if_due(max(current, following) + rounds_ahead, step)
 
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
+        """Copy the state at `step`: for the announced checkpoint, or otherwise to keep in reserve.
+
+        `more` returns further arrays for this worker's own state.
+        """
         # This reads no codec state and sends nothing. The store's lock would wait until the round is encoded.
         writer = self._writer
         number = self._round()
@@ -88,29 +107,35 @@ class DistStepCheckpoints(StepCheckpoints):
         # A round names a checkpoint's files, so it must not have a second one.
         if self._copy is None and (writer.latest is None or writer.latest.number != number):
             self._copy = writer.copy_for_reserve(number, user_state)
+
         self._advance(Event.DISCARD if self._copy is None else Event.COPY)
         if self._copy is not None and self._copy.own is not None:
             self._copy.own |= more()
 
     def copy_again(self, names: Collection[str] | None = None) -> None:
+        """Serialize this worker's registered entries into the pending copy again: all, or those in `names`."""
         if self._copy is not None:
             self._writer.copy_own(self._copy, names)
 
     def amend(self, user_state: UserState) -> None:
+        """Set these entries in the user state of the pending copy, if there is one."""
         if self._copy is not None:
             self._copy.user_state |= user_state
 
     def has_result(self) -> None:
+        """Record that the round's result has arrived, and settle the copy at once if no state is registered."""
         self._advance(Event.RESULT)
         if not self._worker.registry.in_use:
             self.settle()
 
     def settle(self) -> None:
+        """Put the complete copy in reserve, so that SIGTERM can write it. Before `has_result`, do nothing."""
         if self._pending.allows(Event.SETTLE):
-            # One that is due on disk still waits for `write`, since the framework or `finish` may correct it.
+            # A copy that is due on disk still waits for `write`, since the framework or `finish` may correct it.
             self._hand_over(Event.SETTLE, in_reserve=True)
 
     def write(self) -> None:
+        """Hand the pending copy to the writer, which writes it if it is due and otherwise keeps it in reserve."""
         if self._copy is None:
             return
         if self._pending.state is State.SETTLED and self._copy.in_reserve:
@@ -119,6 +144,10 @@ class DistStepCheckpoints(StepCheckpoints):
             self._hand_over(Event.WRITE, self._copy.in_reserve)
 
     def discard(self, own_only: bool = False) -> None:
+        """Drop the pending copy, or with `own_only` just this worker's own state in it.
+
+        A previous copy that shares its memory loses its own state too.
+        """
         if self._copy is not None:
             self._copy.distrust()
         if not own_only:
@@ -128,6 +157,10 @@ class DistStepCheckpoints(StepCheckpoints):
             self._copy.own = None
 
     def note_finished(self, finished: bool) -> None:
+        """Record whether the training would be complete if the program ended now.
+
+        If so, a successful exit removes the local files and marks the checkpoints as finished.
+        """
         if finished:
             self._advance(Event.FINISH)
         if self._at_exit is not None:
@@ -139,30 +172,38 @@ class DistStepCheckpoints(StepCheckpoints):
 
     @contextlib.contextmanager
     def final_upload(self) -> Iterator[FinalUpload]:
+        """Hold the store's lock, and yield the `FinalUpload` that sends the model for `gradkv export`."""
         with self._locked():
             yield self._final
 
     def _advance(self, event: Event) -> None:
+        """Apply `event` to the pending checkpoint's state, and drop the copy if it can no longer be written."""
         self._pending.advance(event)
         self.has_copy = self._pending.allows(Event.WRITE)
         if not self.has_copy:
             self._copy = None
 
     def _hand_over(self, event: Event, in_reserve: bool) -> None:
+        """Pass the pending copy to the writer, with a local copy of the servers' part if needed, then apply `event`."""
         assert self._copy is not None
         try:
             if self._writer.local_copy is not None:
                 self._copy.servers_part = self._writer.local_copy.of(self._global_weights(), self._copy.user_state)
             with self._locked():
                 self._writer.write(self._copy, in_reserve)
-        finally:  # not before, or SIGTERM would stop waiting and write the previous checkpoint
+        finally:
+            # Advance only now, or SIGTERM would stop waiting and write the previous checkpoint.
             self._advance(event)
 
     def _round(self) -> int:
+        """Return the store's round: the highest of all keys, including the rounds before this job."""
         return max(self._worker.rounds().values())
 
     def _warn_of_constant_round(self) -> None:
-        """The round names a checkpoint's files, so it has one checkpoint at most."""
+        """Warn once that no checkpoints are written, because the store's round does not advance.
+
+        The round names a checkpoint's files, so each round has at most one checkpoint.
+        """
         if not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -172,5 +213,6 @@ class DistStepCheckpoints(StepCheckpoints):
 
 
 def _conclude_unless_failed(files: OwnFiles, failed: bool) -> None:
+    """At exit, mark the training as finished and remove its local files, unless the program has `failed`."""
     if not failed:
         files.conclude()

@@ -1,9 +1,9 @@
-"""The checkpoint that a worker has written when it gets SIGTERM.
+"""Writes a checkpoint when a worker gets SIGTERM.
 
 Under `LocalSteps`, workers and servers keep a copy of the last completed round, whether or not it is due on disk.
-Writing that needs neither the rest of the round nor the training thread, and all workers resume at the same step. A
-worker that has pushed the next round writes that one too, if it completes in time. One that has not does not push it
-any more, so the job has no later round than the one that all have written.
+Writing that copy needs neither the rest of the round nor the training thread, and all workers resume at the same step.
+A worker that has pushed the next round writes that one too, if it completes in time. A worker that has not pushed it no
+longer does, so the job has no later round than the one that all have written.
 
 A store that pushes in every step cannot afford such copies. It asks for a checkpoint, which follows the next step.
 """
@@ -30,7 +30,10 @@ log = logging.getLogger("kvstore")
 
 
 class StopCheckpoint:
-    """`save` runs beside the training thread, and takes no lock of the store: that thread may hold it for good."""
+    """One worker's SIGTERM handler, which has the latest periodic checkpoint written.
+
+    `save` runs beside the training thread. It takes no lock of the store, because that thread may never release it.
+    """
 
     def __init__(self, writer: PeriodicWriter, calls: Calls, member: Member) -> None:
         self._writer = writer
@@ -38,16 +41,22 @@ class StopCheckpoint:
         self._member = member
 
     def save(self, stop: Stop) -> None:
+        """Write the checkpoint in reserve, wait briefly for a newer one and write that too, and log the outcome.
+
+        This returns when this worker's files are written, or after a timeout.
+        """
         writer = self._writer
         in_a_hurry.set()
         deadline = time.monotonic() + PATIENCE
 
         def wait_while(condition: Callable[[], bool]) -> None:
+            """Poll until `condition` is false, the deadline passes, the program ends, or the worker leaves the job."""
             while condition() and time.monotonic() < deadline:
                 if stop.has_program_ended or self._member.state is not MemberState.ACTIVE:
                     return
                 time.sleep(POLL)
 
+        # Write the latest copy at once. Then wait for the pending one, or ask for one after the next step.
         first = writer.latest
         first_request = None if first is None else self._write(first)
         if not writer.follows_pushes:
@@ -64,21 +73,27 @@ class StopCheckpoint:
             self._report(last, request)
         writer.join(self._member.config.timeout)
         if not stop.is_fatal:
-            in_a_hurry.clear()  # the program may train on
+            in_a_hurry.clear()  # The program may continue training.
 
     def _write(self, taken: Taken) -> Handle:
+        """Start writing this worker's files, ask the servers to write theirs, and return that request's handle."""
         taken.start()
         return self._ask(taken.number)
 
     def _ask(self, number: int | None) -> Handle:
+        """Send `WriteSnapshot` for round `number` to all servers, and return its handle.
+
+        None asks for a new checkpoint as soon as possible.
+        """
         message = WriteSnapshot(sequence=0, rank=self._member.rank or 0, round=number)
         return self._calls.start("the checkpoint on SIGTERM", to_all_servers(len(self._member.servers), message))
 
     def _report(self, taken: Taken, request: Handle) -> None:
-        """Wait for the servers' files and this worker's."""
+        """Wait for the servers' files and this worker's, and log whether the checkpoint is complete."""
         name = self._member.name
         timeout = self._member.config.timeout
         problem = ""
+
         try:
             request.wait(timeout)
         except KVStoreError as error:
@@ -87,6 +102,7 @@ class StopCheckpoint:
                 problem = str(error)
         if not taken.join(timeout):
             problem = "its own file is not written"
+
         if problem:
             log.warning("%s got SIGTERM, but the checkpoint of round %d is incomplete: %s", name, taken.number, problem)
         else:

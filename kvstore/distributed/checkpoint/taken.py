@@ -12,10 +12,13 @@ log = logging.getLogger("kvstore")
 
 
 class Taken:
-    """This worker's files of the checkpoint of round `number`. They are in memory until any thread calls `start`."""
+    """The task that writes this worker's files of the checkpoint of round `number`.
+
+    The files stay in memory until any thread calls `start`.
+    """
 
     def __init__(self, number: int, write: Callable[[], None] | None) -> None:
-        """`write` is None if it has no files."""
+        """`write` writes the files. It is None if this worker has none."""
         self.number = number
         self.is_being_written = False
         self._write = write
@@ -24,16 +27,17 @@ class Taken:
         self._has_succeeded = write is None
 
     def start(self) -> None:
-        """Write them in a thread that the program's end waits for. Only the first call counts."""
+        """Start writing the files, in a thread that the program's exit waits for. Only the first call has an effect."""
         with self._guard:
             write = self._write
             self._write = None
             if write is None:
                 return
             self.is_being_written = True
+
         try:
             threading.Thread(target=self._run, args=(write,), daemon=False).start()
-        except RuntimeError:  # the interpreter is shutting down
+        except RuntimeError:  # The interpreter is shutting down.
             self._run(write)
 
     def join(self, timeout: float | None = None) -> bool:
@@ -43,6 +47,7 @@ class Taken:
         return self._has_succeeded
 
     def _run(self, write: Callable[[], None]) -> None:
+        """Call `write`, log a KVStoreError instead of raising it, and signal the end to `join`."""
         try:
             write()
             self._has_succeeded = True
@@ -54,4 +59,5 @@ class Taken:
 
 
 def warn_of_failure(number: int, error: KVStoreError) -> None:
+    """Log that the checkpoint of round `number` is incomplete or skipped because of `error`."""
     log.warning("the checkpoint of round %d is incomplete, or is skipped: %s", number, error)

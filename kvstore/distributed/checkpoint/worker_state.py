@@ -1,4 +1,4 @@
-"""What the checkpoint code needs to know of one worker, and the codec state that this worker saves."""
+"""`WorkerState`, the checkpoint code's view of one worker, and the codec state that this worker saves."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvstore.shared_types import Key
 from kvstore.values.state import CODEC, RESIDUAL, SERVER_INCREMENTS, Arrays
 
 WORKERS = "workers"
-"""In `Checkpoint.extra`, where the file holds sums of increments: how many workers they came from."""
+"""The field of `Checkpoint.extra` that says how many workers the file's sums of increments came from."""
 
 
 @dataclass(frozen=True)
@@ -37,21 +37,24 @@ class WorkerState:
 
     @property
     def all_live(self) -> bool:
+        """Whether all ranks of the job take part."""
         return len(self.live) == self.num_workers
 
     def rounds(self) -> dict[Key, int]:
+        """Return each key's number of rounds, including those before this job."""
         return {key.key: key.rounds_in_all for key in self.keys.values()}
 
     def codec_states(self, increments: bool) -> dict[Key, Arrays]:
-        """Return `codec_state` of each key that has any."""
+        """Return the `codec_state` of each key that has any."""
         return {key.key: arrays for key in self.keys.values() if (arrays := codec_state(key, increments))}
 
 
 def codec_state(key: DistKey, increments: bool) -> Arrays:
-    """Return the key's residual and codec state; that of a codec which sends increments only with `increments`.
+    """Return a key's residual and codec state, under the names that they have in a checkpoint.
 
-    Such a codec (ef21) pushes the change of a gradient, and the servers keep the sum of these. That sum is valid only
-    together with the codec's state on every rank, so a checkpoint has both or neither.
+    The state of a codec that sends increments is included only with `increments`. Such a codec (`ef21`) pushes the
+    change of a gradient, and the servers keep the sum of these changes. That sum is valid only together with the
+    codec's state on every rank, so a checkpoint has both or neither.
     """
     return {
         name if name == RESIDUAL else CODEC + name: array
@@ -61,7 +64,7 @@ def codec_state(key: DistKey, increments: bool) -> Arrays:
 
 
 def is_increment_state(name: str) -> bool:
-    """Whether this array of `KeyEncoder.state` belongs to a codec that sends increments."""
+    """Return whether the array `name` of `KeyEncoder.state` belongs to a codec that sends increments."""
     if not name.startswith("state/"):
         return False
     try:
@@ -71,5 +74,5 @@ def is_increment_state(name: str) -> bool:
 
 
 def has_increments(names: Iterable[str]) -> bool:
-    """Whether these arrays of a key include the servers' sum of increments."""
+    """Return whether these names of a key's arrays include the servers' sum of increments."""
     return any(name.startswith(SERVER_INCREMENTS) for name in names)

@@ -2,10 +2,10 @@
 
 Each worker listens on a name in Linux's abstract namespace, made of the job and its rank. It then dials the ranks that
 `Group.find_hosts` places on its machine. Containers may share a machine's name but not that namespace, so a rank that
-does not answer counts as one of another machine. Only processes of the same user are accepted.
+does not answer counts as being on another machine. Only processes of the same user are accepted.
 
-A worker may be lost after some of its peers have dialed it. So all workers then report whom they have reached, and a
-machine consists of the workers that all of its workers have reached.
+A worker may be lost after some of its peers have dialed it. So all workers then report which ranks they have reached,
+and a machine consists of the workers that all of its workers have reached.
 """
 
 from __future__ import annotations
@@ -30,11 +30,14 @@ from kvstore.shared_types import Failure, Key
 from kvstore.values.dtypes import NDArray, as_bytes_view
 
 _NUMBER = struct.Struct("<I")
-_CREDENTIALS = struct.Struct("iII")  # struct ucred of unix(7): process, user, group
+_CREDENTIALS = struct.Struct("iII")  # struct ucred of unix(7): process, user, group.
 _BUFFER_BYTES = 4 << 20
+"""The send buffer size that is requested for each connection."""
 
 
 class _Header(msgspec.Struct, array_like=True):
+    """The header of a message between peers. `nbytes` is the size of the data that follows, or None for no data."""
+
     key: Key
     round: int
     nbytes: int | None
@@ -42,16 +45,17 @@ class _Header(msgspec.Struct, array_like=True):
 
 
 class Message(NamedTuple):
-    """The bytes of a gradient or a result. `data` is None if the sender has none, and `failure` may say why."""
+    """The bytes of a gradient or a result from a peer. `data` is None if it has none, and `failure` may say why."""
 
     data: NDArray | None = None
     failure: Failure | None = None
 
 
 class Peers:
-    """The connections to the other workers of this machine. Thread-safe; `send` and `take` never block.
+    """One worker's connections to the other workers of its machine, with an inbox by peer, key and round.
 
-    Each connection has one direction and one thread, so a worker receives while it computes.
+    It is thread-safe, and `send` and `take` never block. Each connection has one direction and one thread, so a worker
+    receives while it computes.
     """
 
     def __init__(self, rank: int, outgoing: dict[int, socket.socket], incoming: dict[int, socket.socket]) -> None:
@@ -59,26 +63,31 @@ class Peers:
         self.others = sorted(outgoing)
         self._outgoing = outgoing
         self._incoming = incoming
+
         self._changed = threading.Condition()
         self.changes = 0
-        """Counts arrivals, departures and calls of `notify`."""
+        """A counter of arrivals, completed sends, departures and calls of `notify`, which `wait` watches."""
         self._inbox: defaultdict[tuple[int, Key], dict[int, Message]] = defaultdict(dict)
         self._ended: set[int] = set()
         self._unsent: Counter[int] = Counter()
         self._queues: dict[int, SimpleQueue[tuple[_Header, NDArray | None] | None]] = {}
+
         for peer in outgoing:
             self._queues[peer] = SimpleQueue()
             for serve in (self._write, self._read):
                 threading.Thread(target=serve, args=(peer,), name=f"gradkv peer {peer}", daemon=True).start()
 
     def send(self, peer: int, key: Key, round: int, array: NDArray | None, failure: Failure | None = None) -> None:
-        """Queue a contiguous array, which must not change until it is sent. It is dropped if the peer has exited."""
+        """Queue a contiguous array for `peer`, or with None a message without data, such as a `failure`.
+
+        The array must not change until it is sent. It is dropped if the peer has exited.
+        """
         with self._changed:
             self._unsent[peer] += 1
         self._queues[peer].put((_Header(key, round, None if array is None else array.nbytes, failure), array))
 
     def has(self, peer: int, key: Key, round: int) -> bool:
-        """Whether this message has arrived, or never will."""
+        """Return whether the peer's message for this key and round has arrived, or never will."""
         with self._changed:
             return round in self._inbox[peer, key] or peer in self._ended
 
@@ -88,7 +97,10 @@ class Peers:
             return set(self._ended)
 
     def take(self, peer: int, key: Key, round: int) -> Message:
-        """Return a message, and drop those of earlier rounds. It is empty if it has not arrived."""
+        """Remove and return the peer's message for this key and round, and drop those of earlier rounds.
+
+        The message is empty if it has not arrived.
+        """
         with self._changed:
             rounds = self._inbox[peer, key]
             self._inbox[peer, key] = {number: message for number, message in rounds.items() if number > round}
@@ -100,34 +112,36 @@ class Peers:
             return set(+self._unsent)
 
     def notify(self) -> None:
+        """Increment `changes`, and wake all threads in `wait`."""
         with self._changed:
             self.changes += 1
             self._changed.notify_all()
 
     def wait(self, changes: int, timeout: float) -> None:
-        """Wait until `changes` is no longer current, for at most `timeout` seconds."""
+        """Block until `self.changes` differs from `changes`, for at most `timeout` seconds."""
         with self._changed:
             self._changed.wait_for(lambda: self.changes != changes, timeout)
 
     def disconnect(self, peers: Iterable[int]) -> None:
-        """End the connections to these peers. What they have sent is still received."""
+        """Shut down the connections to these peers. Data that they have already sent is still received."""
         for peer in self._outgoing.keys() & peers:
             for connection in (self._outgoing[peer], self._incoming[peer]):
-                with contextlib.suppress(OSError):  # its thread has closed it
+                with contextlib.suppress(OSError):  # Its thread has already closed it.
                     connection.shutdown(socket.SHUT_RDWR)
 
     def close(self, process: int) -> None:
-        """End all threads, unless this is a forked child of `process`: it shares the sockets."""
+        """Disconnect all peers and end the threads, but only in `process`: a forked child shares the sockets."""
         if os.getpid() == process:
             self.disconnect(self.ranks)
             for queue in self._queues.values():
                 queue.put(None)
 
     def _write(self, peer: int) -> None:
+        """Run the thread that sends the queued messages to `peer`, until `close`. Socket errors are ignored."""
         with self._outgoing[peer] as connection:
             while (item := self._queues[peer].get()) is not None:
                 header = msgspec.msgpack.encode(item[0])
-                with contextlib.suppress(OSError):  # the peer has exited, which the store reports
+                with contextlib.suppress(OSError):  # The peer has exited, which the store reports.
                     connection.sendall(_NUMBER.pack(len(header)) + header, socket.MSG_NOSIGNAL)
                     if item[1] is not None:
                         connection.sendall(as_bytes_view(item[1]), socket.MSG_NOSIGNAL)
@@ -137,6 +151,7 @@ class Peers:
                     self.notify()
 
     def _read(self, peer: int) -> None:
+        """Run the thread that receives messages from `peer`. When the connection ends, mark the peer as ended."""
         try:
             with self._incoming[peer] as connection, contextlib.suppress(OSError):
                 while True:
@@ -147,6 +162,7 @@ class Peers:
                 self.notify()
 
     def _read_message(self, peer: int, connection: socket.socket) -> None:
+        """Block until one message of `peer` is read, put it in the inbox, and wake the waiting threads."""
         header = msgspec.msgpack.decode(_received(connection, _received_number(connection)).data, type=_Header)
         data = None if header.nbytes is None else _received(connection, header.nbytes)
         with self._changed:
@@ -155,23 +171,25 @@ class Peers:
 
 
 class Topic:
-    """Small messages of the type `kind`, which each worker sends to all of its peers, and which arrive in order."""
+    """An ordered channel for small messages of the type `kind`, which each worker sends to all of its peers."""
 
     def __init__(self, peers: Peers, name: str, kind: Any) -> None:
         self._peers = peers
-        self._key = f"\0{name}"  # like no key of a parameter
+        self._key = f"\0{name}"  # No parameter has such a key.
         self._decoder = msgspec.msgpack.Decoder(kind)
         self._sent = 0
         self._received: Counter[int] = Counter()
         self._next: dict[int, NDArray] = {}
 
     def send(self, message: Any) -> None:
+        """Encode `message`, and queue it for every peer."""
         data = np.frombuffer(msgspec.msgpack.encode(message), np.uint8)
         for peer in self._peers.others:
             self._peers.send(peer, self._key, self._sent, data)
         self._sent += 1
 
     def has_next(self, peer: int) -> bool:
+        """Return whether the peer's next message has arrived. If so, it is held for `receive`."""
         if peer not in self._next:
             data = self._peers.take(peer, self._key, self._received[peer]).data
             if data is None:
@@ -186,15 +204,17 @@ class Topic:
 
 
 def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | None:
-    """Connect the workers of the job that pass the same `machine`. Return None if that is this one alone, or all.
+    """Connect this worker to the workers of the job that pass the same `machine`, and return the connections.
 
-    Every worker calls it. Raises as `Group.all_gather`, and JoinError if the sockets fail.
+    Return None if this worker is alone on its machine, if all workers are on it, or if the system is not Linux. Every
+    worker must call this. It raises the errors of `Group.all_gather`, and JoinError if the sockets fail.
     """
     rank = group.rank
-    if not hasattr(socket, "SO_PEERCRED"):  # abstract names, too, exist only on Linux
-        group.find_hosts(machine)  # the other workers wait for these calls
+    if not hasattr(socket, "SO_PEERCRED"):  # Abstract names, too, exist only on Linux.
+        group.find_hosts(machine)  # The other workers wait for these calls.
         _agree_on_peers(group, [])
         return None
+
     prefix = f"\0gradkv-{hashlib.sha256(job.encode()).hexdigest()[:32]}-"
     with socket.socket(socket.AF_UNIX) as listener, contextlib.ExitStack() as unless_used:
         listener.settimeout(timeout)
@@ -204,6 +224,7 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | Non
             # This waits for all workers, so they all listen before one dials.
             hosts = group.find_hosts(machine)
             local_ranks = next(ranks for ranks in hosts if rank in ranks)
+
             outgoing: dict[int, socket.socket] = {}
             for peer in local_ranks:
                 if peer == rank:
@@ -211,16 +232,18 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | Non
                 dialed = _dial(f"{prefix}{peer}", rank, timeout)
                 if dialed is not None:
                     outgoing[peer] = unless_used.enter_context(dialed)
+
+            # Agree on the machine's members, and accept their connections.
             peers, live_workers = _agree_on_peers(group, outgoing)
             incoming: dict[int, socket.socket] = {}
-            while peers - incoming.keys():  # they have all dialed by now
+            while peers - incoming.keys():  # They have all dialed by now.
                 connection = unless_used.enter_context(listener.accept()[0])
-                with contextlib.suppress(ConnectionError):  # a worker that was lost while it dialed
+                with contextlib.suppress(ConnectionError):  # A worker may have been lost while it dialed.
                     if _is_own_user(connection):
                         connection.settimeout(timeout)
                         incoming[_received_number(connection)] = connection
                         connection.settimeout(None)
-        except KVStoreError:  # some are OSErrors too
+        except KVStoreError:  # Some of these are OSErrors too.
             raise
         except OSError as error:
             raise JoinError(
@@ -228,6 +251,7 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | Non
                 "each worker exchanges its own gradients with the servers",
                 rank=rank,
             ) from error
+
         if len(peers) in (0, live_workers - 1):
             return None
         for connections in (outgoing, incoming):
@@ -238,7 +262,10 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | Non
 
 
 def _agree_on_peers(group: Group, reached: Iterable[int]) -> tuple[set[int], int]:
-    """Return the other workers of this machine, given those that this one has dialed, and the job's live workers."""
+    """Return this machine's other workers, and the number of live workers in the job. This is a collective.
+
+    `reached` has the ranks that this worker has dialed. A rank counts only if all of these have reached it too.
+    """
     own = {group.rank, *reached}
     reached_by = group.all_gather(sorted(own), "the workers of each machine", set[int])
     members = own & reached_by.keys()
@@ -249,7 +276,7 @@ def _agree_on_peers(group: Group, reached: Iterable[int]) -> tuple[set[int], int
 
 
 def _dial(address: str, rank: int, timeout: float) -> socket.socket | None:
-    """Return a connection, or None if no process of this user listens there."""
+    """Connect to `address` and send this worker's `rank`. Return None if no process of this user listens there."""
     with contextlib.ExitStack() as unless_used:
         connection = unless_used.enter_context(socket.socket(socket.AF_UNIX))
         connection.settimeout(timeout)
@@ -267,16 +294,18 @@ def _dial(address: str, rank: int, timeout: float) -> socket.socket | None:
 
 
 def _is_own_user(connection: socket.socket) -> bool:
+    """Return whether the process at the other end of a Unix socket runs as this process's user."""
     _, user, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     return bool(user == os.geteuid())
 
 
 def _received_number(connection: socket.socket) -> int:
+    """Read one little-endian 32-bit unsigned integer from the connection."""
     return int(_NUMBER.unpack(_received(connection, _NUMBER.size).data)[0])
 
 
 def _received(connection: socket.socket, nbytes: int) -> NDArray:
-    """Read so many bytes. Raises OSError if the connection ends first."""
+    """Read exactly `nbytes` bytes into a new uint8 array. Raise OSError if the connection ends first."""
     data = np.empty(nbytes, np.uint8)
     filled = 0
     while filled < nbytes:

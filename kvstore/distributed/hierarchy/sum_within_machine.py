@@ -60,12 +60,15 @@ from kvstore.values.machine_sum import MachineSum
 log = logging.getLogger("kvstore")
 
 POLL_SECONDS = 0.2
-"""How often a waiting caller checks deadlines and the job's membership."""
+"""The interval at which a waiting caller checks deadlines and the job's membership."""
 
 Place: TypeAlias = Callable[[Key, NDArray], Any]
-"""Returns a machine's sum on the device that is to encode it."""
+"""A function that returns a machine's sum on the device that is to encode it."""
 Steps: TypeAlias = Generator[set[int], None, None]
-"""Yields whenever it has to wait: for these peers, or with an empty set for the store, which has its own deadlines."""
+"""A generator of a reduction's steps, which yields whenever it has to wait.
+
+It yields the ranks of the awaited peers, or an empty set if it waits for the store, which has its own deadlines.
+"""
 
 
 def find_peers(store: DistStore, machine: str) -> Peers | None:
@@ -83,7 +86,7 @@ def find_peers(store: DistStore, machine: str) -> Peers | None:
 
 
 def _warn_if_machine_is_shared(store: DistStore) -> None:
-    """Warn if a worker that has joined the running job adds to the traffic of its machine."""
+    """Warn if this late joiner shares its host with some but not all workers, and so adds to its traffic."""
     hosts = store.hosts_of_workers()
     neighbors = [rank for rank, host in hosts.items() if host == hosts.get(store.rank)]
     if 1 < len(neighbors) < len(hosts):
@@ -95,13 +98,17 @@ def _warn_if_machine_is_shared(store: DistStore) -> None:
 
 
 class Hierarchy:
-    """One worker's part in the all-reduces of its machine. All its workers make the same calls for each key."""
+    """One worker's part in the all-reduces that first sum within its machine, and then through the servers.
+
+    All workers of the machine must make the same calls for each key.
+    """
 
     def __init__(self, store: DistStore, peers: Peers) -> None:
         self._store: DistStore = weakref.proxy(store)
         self._rank = store.rank
         self._peers = peers
         weakref.finalize(store, peers.close, os.getpid()).atexit = False
+
         self._others = peers.others
         self._owners: dict[Key, int] = {}
         self._owned_elements = dict.fromkeys(peers.ranks, 0)
@@ -111,17 +118,21 @@ class Hierarchy:
         self._has_warned = False
 
     def assign(self, sizes: Mapping[Key, int]) -> None:
-        """Give each new key to the worker that owns the fewest elements so far."""
+        """Give each new key in `sizes` (elements by key) to the worker that owns the fewest elements so far."""
         for key, elements in sizes.items():
             if key not in self._owners:
                 owner = self._owners[key] = min(self._owned_elements, key=self._owned_elements.__getitem__)
                 self._owned_elements[owner] += elements
 
     def covers(self, key: Key) -> bool:
-        """Whether a key has a live owner. Not under a codec such as ef21, whose state on the servers is per worker."""
+        """Return whether `key` is summed within the machine, which needs a live owner and a suitable codec.
+
+        A codec such as `ef21` is not suitable, because its state on the servers is per worker. That is logged once.
+        """
         gone = self._peers.ended()
         if key not in self._owners or self._owners[key] in gone:
             return False
+
         params = self._store.compression_of(key)
         if params is not None and codec_class(params.type).accumulates:
             self._warn_once(
@@ -134,11 +145,14 @@ class Hierarchy:
         return True
 
     def all_reduce(self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place) -> Handle:
-        """Like `pushpull_async`. Values of keys that it `covers`, and all outs, must be in host memory."""
+        """Start summing `values` over all workers into `outs`, like `pushpull_async`, and return the handle.
+
+        The values of keys that `covers` accepts, and all outs, must be in host memory.
+        """
         return self._start(partial(self._reduce, values, outs, priority, place))
 
     def leave_out(self, keys: Iterable[Key]) -> None:
-        """End the owners' wait for this worker, which has aborted the next round of these keys."""
+        """Tell the owners of `keys` not to wait for this worker, which has aborted the next round of these keys."""
         with self._lock:
             for key in filter(self.covers, keys):
                 self._rounds[key] += 1
@@ -146,17 +160,22 @@ class Hierarchy:
                     self._peers.send(self._owners[key], key, self._rounds[key], None)
 
     def advance(self) -> None:
-        """Take all steps that need no waiting."""
+        """Run each unfinished reduction until it has to wait, and forget those that are done."""
         with held(), self._lock:
             for reduction in self._running:
                 reduction.resume()
             self._running = [reduction for reduction in self._running if not reduction.done()]
 
     def run(self, reduction: Reduction, timeout: float | None) -> None:
-        """Advance all reductions until this one is done, for at most `timeout` seconds. Ctrl-C ends only a wait."""
+        """Advance all reductions until `reduction` is done, for at most `timeout` seconds.
+
+        The reduction fails if a peer keeps it waiting beyond the store's deadline. Ctrl-C interrupts only the waits
+        between steps.
+        """
         started = time.monotonic()
         store = self._store
         end = math.inf if timeout is None else started + timeout
+
         with held():
             while True:
                 changes = self._peers.changes
@@ -165,6 +184,7 @@ class Hierarchy:
                 now = time.monotonic()
                 if reduction.done() or now >= end:
                     return
+
                 since = max(started, reduction.awaited_since)
                 if reduction.awaited and now > store.deadline_of_wait(since):
                     self.cancel(reduction, self._timed_out(reduction.awaited, now - since))
@@ -173,12 +193,13 @@ class Hierarchy:
                     self._peers.wait(changes, min(POLL_SECONDS, end - now))
 
     def cancel(self, reduction: Reduction, error: KVStoreError) -> None:
-        """End a reduction with this error. It no longer writes to the caller's arrays afterwards."""
+        """Fail `reduction` with `error`. Afterwards it no longer writes to the caller's arrays."""
         with held(), self._lock:
             reduction.steps.close()
             reduction.fail(error)
 
     def _start(self, steps: Callable[[list[Handle]], Steps]) -> Reduction:
+        """Create a reduction from the generator function `steps`, run its first steps, and return it."""
         reduction = Reduction(self)
         reduction.steps = steps(reduction.parts)
         with held(), self._lock:
@@ -187,16 +208,17 @@ class Hierarchy:
         return reduction
 
     def _advance_while_waiting(self) -> None:
+        """Advance the reductions for a caller that is blocked in `run`. This is a hook for subclasses."""
         self.advance()
 
     def _warn_once(self, text: str, gone: set[int]) -> None:
-        """Of the machine's ranks that are not `gone`, only the lowest warns."""
+        """Log `text` if this is the first warning, and this is the machine's lowest rank that is not `gone`."""
         if not self._has_warned and self._rank == min(set(self._peers.ranks) - gone):
             self._has_warned = True
             log.warning("%s", text)
 
     def _warn_of_lost_owners(self, gone: set[int]) -> None:
-        """Warn after a round without these peers, if several workers of the machine now send the same keys."""
+        """Warn once if peers are `gone` and several workers remain, since these then send the same keys."""
         if gone and len(self._peers.ranks) - len(gone) > 1:
             self._warn_once(
                 f"worker {min(gone)} is gone, so the other workers of its machine each send their own gradients of the "
@@ -205,6 +227,7 @@ class Hierarchy:
             )
 
     def _timed_out(self, awaited: set[int], seconds: float) -> OperationTimeoutError:
+        """Return the error for a wait of `seconds` for the `awaited` ranks of this machine."""
         return OperationTimeoutError(
             f"rank {self._rank} waited {seconds:.1f} s for rank {', '.join(map(str, sorted(awaited)))} of its machine "
             "to exchange gradients: all workers must run the same number of steps (KVSTORE_TIMEOUT sets the limit, "
@@ -215,10 +238,13 @@ class Hierarchy:
     def _pushpull(
         self, parts: list[Handle], priority: int, pushed: Mapping[Key, Any], targets: list[Any] | None
     ) -> Handle:
-        """Start a call of the store, and add it to `parts`."""
+        """Start the store's `pushpull` of `pushed` into `targets`, add its handle to `parts`, and return it.
+
+        An error fails the handle instead of being raised.
+        """
         try:
             part = self._store.pushpull_async([*pushed], [*pushed.values()], targets, priority)
-        except Exception as error:  # raised at the end, since the peers need the other steps
+        except Exception as error:  # It is raised at the end, since the peers need the other steps.
             part = Handle("pushpull")
             part.fail(error)
         part.add_done_callback(lambda _: self._peers.notify())
@@ -226,38 +252,51 @@ class Hierarchy:
         return part
 
     def _pull(self, parts: list[Handle], priority: int, targets: Mapping[Key, Any]) -> Steps:
-        """Pull results that no owner passes on. The servers still have them: the next round waits for this worker."""
+        """Pull results that no owner passes on into `targets`, and yield until they have arrived.
+
+        The servers still have these results, because the next round waits for this worker.
+        """
         pull = self._store.pull_async([*targets], [*targets.values()], priority)
         pull.add_done_callback(lambda _: self._peers.notify())
         parts.append(pull)
         yield from until_done([pull])
 
     def _leave_out_unsummed(self, owned: Iterable[Key]) -> None:
-        """Abort the round of keys that this worker will not push, so that the other workers need not wait."""
-        with contextlib.suppress(KVStoreError, ReferenceError):  # the store is closed, or freed
+        """Abort the round of `owned` keys that this worker will not push, so that the others need not wait."""
+        with contextlib.suppress(KVStoreError, ReferenceError):  # The store may be closed or freed.
             self._store.leave_out([*owned], "was interrupted while it summed the gradients of its machine")
 
     def _reduce(
         self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place, parts: list[Handle]
     ) -> Steps:
-        """The steps of one call. `parts` collects the calls of the store that it makes."""
+        """Run the steps of one `all_reduce`, and write the sums to `outs`. `parts` collects the store's handles.
+
+        Keys that a peer owns are sent to that peer, and pushed empty. Keys that this worker owns are summed and pushed.
+        Keys that are not covered go directly to the servers.
+        """
         start = partial(self._pushpull, parts, priority)
-        gone = self._peers.ended()  # now, since a peer may finish the training before this call ends
+
+        # Look now, since a peer may finish the training before this call ends.
+        gone = self._peers.ended()
         arrays = {key: host_view(value, key) for key, value in values.items() if self.covers(key)}
         self._store.fingerprint_gradients(arrays)
         self._rounds.update(arrays.keys())
         rounds = {key: self._rounds[key] for key in arrays}
+
         owned = {key: array for key, array in arrays.items() if self._owners[key] == self._rank}
         foreign = {key: MachineSum(array, 0) for key, array in arrays.items() if key not in owned}
         totals: dict[Key, NDArray] = {}
+
         try:
             if foreign:
                 start(foreign, None)
             for key, empty in foreign.items():
                 self._peers.send(self._owners[key], key, rounds[key], with_residual(empty.array, empty.residual))
+
             direct = {key: value for key, value in values.items() if key not in arrays}
             if direct:
                 start(direct, [outs[key] for key in direct])
+
             if owned:
                 yield from self._reduce_owned(owned, rounds, totals, start, place)
             yield from until_done(parts)
@@ -266,10 +305,13 @@ class Hierarchy:
             for part in parts:
                 part.give_up()
             raise
+
         for key, total in totals.items():
             write_into(outs[key], total, key)
         self._warn_of_lost_owners(gone)
-        while peers := self._peers.sending_to():  # the process may exit next
+
+        # Wait until the peers' data is sent, because the process may exit next.
+        while peers := self._peers.sending_to():
             yield peers
 
     def _reduce_owned(
@@ -280,17 +322,23 @@ class Hierarchy:
         start: Callable[[Mapping[Key, Any], list[Any] | None], Handle],
         place: Place,
     ) -> Steps:
-        """Sum these keys, exchange them with the servers into `totals`, and queue the results for the peers."""
+        """Sum the peers' gradients of the `owned` keys, exchange the sums with the servers, and pass the results on.
+
+        The results are also stored in `totals`. If the generator is closed while it waits for the peers, the round of
+        these keys is aborted.
+        """
         try:
             yield from self._until_received([(peer, key, rounds[key]) for key in owned for peer in self._others])
         except GeneratorExit:
             self._leave_out_unsummed(owned)
             raise
+
         pushed = {key: self._sum(key, rounds[key], array) for key, array in owned.items()}
         totals |= {key: total.array for key, total in pushed.items()}
         passed_on = threading.Event()
 
         def pass_on(handle: Handle) -> None:
+            """Queue the round's results, or its error, for every peer. This usually runs in the store's thread."""
             error = _error_of(handle)
             for key, total in totals.items():
                 for peer in self._others:
@@ -312,8 +360,12 @@ class Hierarchy:
     def _results(
         self, foreign: Mapping[Key, NDArray], rounds: Mapping[Key, int], priority: int, parts: list[Handle]
     ) -> Generator[set[int], None, dict[Key, NDArray]]:
-        """Return the results of complete rounds from the keys' owners, or from the servers if an owner is gone."""
+        """Wait for the results of the `foreign` keys from their owners, and return them by key.
+
+        An owner's error is raised. If an owner is gone, the result is pulled from the servers.
+        """
         yield from self._until_received([(self._owners[key], key, rounds[key]) for key in foreign])
+
         results: dict[Key, NDArray] = {}
         pulled: dict[Key, NDArray] = {}
         for key, gradient in foreign.items():
@@ -324,32 +376,42 @@ class Hierarchy:
                 pulled[key] = np.empty(gradient.shape, gradient.dtype)
             else:
                 results[key] = data.view(gradient.dtype)
+
         if pulled:
             yield from self._pull(parts, priority, pulled)
         return results | pulled
 
     def _until_received(self, messages: list[tuple[int, Key, int]]) -> Steps:
+        """Yield the peers that are still awaited, until each (peer, key, round) has arrived or never will."""
         while messages := [message for message in messages if not self._peers.has(*message)]:
             yield {peer for peer, _, _ in messages}
 
     def _sum(self, key: Key, round: int, own: NDArray) -> MachineSum:
-        """Return the machine's sum in a new array.
+        """Add this worker's gradient and its peers' in rank order, and return the sum in a new array.
 
-        It lacks the gradient of a peer that has aborted the round or exited. The servers decide whether that round
-        counts, and else report the cause.
+        The sum lacks the gradient of a peer that has aborted the round or exited. The servers decide whether that round
+        counts, and otherwise report the cause.
         """
         gradients = {self._rank: own.reshape(-1)}
         for peer in self._others:
             data = self._peers.take(peer, key, round).data
             if data is not None:
                 gradients[peer] = data.view(own.dtype)
-        with np.errstate(all="ignore"):  # infinity and NaN are the store's to judge
+
+        # The store checks for infinity and NaN.
+        with np.errstate(all="ignore"):
             total = sum_in_order([gradients[rank] for rank in sorted(gradients)], own.dtype)
             return MachineSum(total.astype(own.dtype, copy=False).reshape(own.shape), len(gradients))
 
 
 class Reduction(Handle):
-    """The handle of `Hierarchy.all_reduce`. It completes only while some caller waits, or calls `advance`."""
+    """The handle of one `Hierarchy.all_reduce`. It makes progress only while a caller waits, or calls `advance`.
+
+    Attributes:
+        steps: The generator that does the work.
+        parts: The handles of the store's calls that it has made.
+        awaited: The peers that it is waiting for, since the monotonic time `awaited_since`.
+    """
 
     steps: Steps
 
@@ -362,25 +424,32 @@ class Reduction(Handle):
         self.awaited_since = 0.0
 
     def resume(self) -> None:
-        """Take the next steps, if it is not done."""
+        """Run the steps until they have to wait. Resolve or fail this handle if they end."""
         if self.done():
             return
         try:
             awaited = next(self.steps)
         except StopIteration:
             self.resolve(None)
-        except Exception as error:  # it surfaces in `wait`
+        except Exception as error:  # `wait` raises it.
             self.fail(error)
         else:
             if awaited != self.awaited:
-                self.awaited, self.awaited_since = awaited, time.monotonic()
+                self.awaited = awaited
+                self.awaited_since = time.monotonic()
 
     def join(self, timeout: float | None = None) -> bool:
+        """Advance the reductions until this one is done or `timeout` seconds pass, and return whether it is done."""
         if not self.done():
             self._hierarchy.run(self, timeout)
         return self.done()
 
     def wait(self, timeout: float | str | timedelta | None = None) -> Any:
+        """Advance the reductions until this one is done, and return None or raise its error.
+
+        After `timeout`, raise OperationTimeoutError and leave it running. An interrupt cancels it, unless it was
+        claimed.
+        """
         seconds = convert_timeout(timeout, "wait")
         started = time.perf_counter()
         try:
@@ -388,8 +457,10 @@ class Reduction(Handle):
         except BaseException:
             self.give_up()
             raise
+
         if self.parts and (count_wait := self.parts[-1].on_waited) is not None:
             count_wait(time.perf_counter() - started)
+
         if not self.done():
             raise OperationTimeoutError(
                 f"{self.what} did not complete within {seconds} s; it is still running, and you can wait again "
@@ -398,15 +469,20 @@ class Reduction(Handle):
         return self._outcome()
 
     def claim(self) -> None:
+        """Keep the reduction running even if a wait for it is interrupted: `give_up` then does nothing."""
         self._claimed = True
 
     def give_up(self) -> None:
+        """Cancel the reduction with an error, unless it was claimed."""
         if not self._claimed:
             self._hierarchy.cancel(self, KVStoreError(f"{self.what} was interrupted"))
 
 
 def with_residual(gradient: NDArray, residual: NDArray | None) -> NDArray:
-    """Add the error feedback that this worker has from a checkpoint in which keys had other owners, or none."""
+    """Return `gradient` plus `residual`, flat and saturated to its dtype, or `gradient` itself without a residual.
+
+    A worker has such a residual from a checkpoint in which keys had other owners, or none.
+    """
     if residual is None:
         return gradient
     total: NDArray = saturated(gradient.reshape(-1) + residual, gradient.dtype)
@@ -414,6 +490,7 @@ def with_residual(gradient: NDArray, residual: NDArray | None) -> NDArray:
 
 
 def _error_of(handle: Handle) -> Exception | None:
+    """Return the error of a finished handle, or None if it has succeeded."""
     try:
         handle._outcome()
     except Exception as error:
@@ -422,7 +499,10 @@ def _error_of(handle: Handle) -> Exception | None:
 
 
 def until_done(parts: list[Handle]) -> Steps:
-    """Wait for calls of the store. Raise an error that ends the job if there is one, else that of an aborted round."""
+    """Yield until all of the store's calls in `parts` are done, and then raise an error if any has failed.
+
+    An error that ends the job takes precedence over the error of an aborted round.
+    """
     while not all(part.done() for part in parts):
         yield set()
     if failed := [part for part in parts if not part.succeeded()]:

@@ -14,7 +14,11 @@ from kvstore.values.rows import check_compression, rows_per_frame, width_of
 
 
 class RowKey(DistKey):
-    """A key with one chunk per server, or a single one if it is `on_one_server`. Its encoder never encodes."""
+    """A worker's record of a row-sparse key, whose rows are dealt in turn to one chunk on each server.
+
+    With `on_one_server` it has a single chunk. Its encoder never encodes. `width` is the number of elements in a row,
+    and `frame_rows` the number of rows that fit into a frame.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -25,35 +29,46 @@ class RowKey(DistKey):
         self.place(self.first, self.on_one_server)
 
     def place(self, first: int, on_one_server: bool) -> None:
+        """Record the key's placement, and recompute its chunks: one for each server, or a single one."""
         super().place(first, on_one_server)
         self.chunks = range(1 if on_one_server else self.num_servers)
         ends = itertools.accumulate((self.rows_in(chunk) * self.width for chunk in self.chunks), initial=0)
-        self._parts = list(itertools.starmap(slice, itertools.pairwise(ends)))  # only their sizes have a meaning
+        self._parts = list(itertools.starmap(slice, itertools.pairwise(ends)))  # Only their sizes have a meaning.
 
     def follow(self, policy: CompressionPolicy | None) -> None:
-        """Raise ParameterError if the setting would compress this key."""
+        """Raise ParameterError if `policy` would compress this key. Its receiver never changes."""
         check_compression(policy, self.key, self.template)
 
     @property
     def raw_pulled_bytes(self) -> int:
+        """The bytes that were actually pulled, since rows are never compressed."""
         return self.counters.pulled_bytes
 
     def rows_in(self, chunk: int) -> int:
+        """Return the number of rows that a chunk holds."""
         return len(range(chunk, self.template.shape[0], len(self.chunks)))
 
     def ranges(self, chunk: int, most: int = 0) -> list[tuple[int, int]]:
-        """Split a chunk's rows into (start, count) of at most `most` rows, by default a frame's; at least one."""
+        """Split a chunk's rows into (start, count) ranges of at most `most` rows, by default `frame_rows`.
+
+        There is always at least one range, which may be empty.
+        """
         rows = self.rows_in(chunk)
         most = most or self.frame_rows
         return [(start, min(most, rows - start)) for start in range(0, max(rows, 1), most)]
 
     def split(self, ids: NDArray) -> list[list[tuple[Selection, NDArray]]]:
-        """Return for each chunk at least one piece: positions in the ascending `ids`, and row numbers in the chunk."""
+        """Divide the ascending row `ids` by chunk, and then into pieces of at most one frame.
+
+        Each chunk gets at least one piece, which may be empty. A piece is a pair: the rows' positions in `ids`, and
+        their row numbers within the chunk.
+        """
         most = self.frame_rows
         count = len(self.chunks)
         if count == 1:
             spans = [slice(start, start + most) for start in range(0, max(ids.size, 1), most)]
             return [[(span, ids[span]) for span in spans]]
+
         numbers, chunks = np.divmod(ids, count)
         found: list[list[tuple[Selection, NDArray]]] = []
         for chunk in self.chunks:

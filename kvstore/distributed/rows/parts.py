@@ -31,13 +31,17 @@ _NOTHING = np.empty(0, np.uint8)
 
 
 class RowPush(KeyPush):
-    """The rows of a row-sparse key, in pieces of at most one frame."""
+    """The push of some rows of a row-sparse key, uncompressed and in pieces of at most one frame."""
 
     def __init__(self, key: RowKey, rows: Rows) -> None:
         self._pieces = key.split(rows.ids)
         super().__init__(key, sum(map(len, self._pieces)), rows.values)
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
+        """Yield a `Push` for each piece of each chunk, and update the key's statistics.
+
+        A `TouchedRows` destination keeps the pushed frames, because the server may omit these rows from its answer.
+        """
         key = self.key
         key.encoder.sent.count_raw(self.flat.size, self.round)
         for chunk, pieces in enumerate(self._pieces):
@@ -47,6 +51,7 @@ class RowPush(KeyPush):
                 key.counters.raw_bytes += len(frame)
                 key.counters.sent_bytes += len(frame)
                 key.sent_as["none"] += len(frame)
+
                 if isinstance(destination, TouchedRows):
                     destination.pushed[chunk].append(frame)
                 meta: dict[str, Any] = {"piece": piece, "pieces": len(pieces)} if len(pieces) > 1 else {}
@@ -55,16 +60,18 @@ class RowPush(KeyPush):
 
 
 class _RowPull(Pull):
-    """A pull of `count` known rows, which go to these `positions` of `target` (rows, width)."""
+    """A pull of `count` known rows, which are written to `positions` of `target`, an array of shape (rows, width)."""
 
     positions: Selection = field(default_factory=lambda: slice(0, 0))
     count: int = 0
 
     @property
     def size(self) -> int:
+        """The bytes of the rows, plus four bytes for each row number."""
         return self.count * (4 + int(self.target.shape[1]) * self.target.itemsize)
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
+        """Write the received rows to their positions. Raise ProtocolError first if their number is wrong."""
         self.counters.pulled_bytes += frame_bytes(frame)
         values = from_bytes(frame, self.target.dtype)
         width = self.target.shape[1]
@@ -75,28 +82,33 @@ class _RowPull(Pull):
 
 
 class _TouchedPull(Pull):
-    """A pull of the rows that a round has updated. Only the server knows how many `pieces` its answer has."""
+    """A pull of the rows that a round has updated. Only the server knows how many `pieces` its answer has.
+
+    `omits_own` says that the server has left out the rows whose result equals this worker's push.
+    """
 
     pieces: dict[Any, bytes] = field(default_factory=dict)
     omits_own: bool = False
 
     def gather(self, value: ValueEntry, frame: Frame) -> bool:
+        """Store one piece of the answer, and return whether all pieces have arrived."""
         self.omits_own = bool(value.meta.get(OMITS_OWN))
         self.pieces[value.meta.get("piece")] = bytes(frame)
         return len(self.pieces) == value.meta.get("pieces")
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
+        """Count the bytes of the gathered pieces. `TouchedRows.finish` decodes them."""
         self.counters.pulled_bytes += sum(map(len, self.pieces.values()))
 
 
 def _query(key: RowKey, chunk: int, **fields: Any) -> dict[str, Any]:
-    """Return the arguments that all pulls of rows have."""
+    """Return the `server`, `entry` and `counters` arguments of a pull whose `RowQuery` has these `fields`."""
     entry = structs.replace(key.pull_entry(chunk), rows=RowQuery(next(key.serials), **fields))
     return {"server": key.server(chunk), "entry": entry, "counters": key.counters}
 
 
 class RowDestination(Destination):
-    """Where a pull of a row-sparse key goes. This one pulls the whole value, and its subclasses some rows."""
+    """The buffer that receives the whole value of a row-sparse key. Its subclasses pull only some rows."""
 
     key: RowKey
 
@@ -105,6 +117,7 @@ class RowDestination(Destination):
         return sum(len(self.key.ranges(chunk)) for chunk in self.key.chunks)
 
     def pulls(self, priority: int) -> Sequence[Pull]:
+        """Return a pull for each frame-sized range of rows of each chunk."""
         key = self.key
         table = self.flat.reshape(-1, self.key.width)
         return [
@@ -121,7 +134,10 @@ class RowDestination(Destination):
 
 
 class ChosenRows(RowDestination):
-    """The rows with these ascending, unique `ids`. Never the destination of a `pushpull`."""
+    """The destination of a `row_sparse_pull` of the rows with these ascending, unique `ids`.
+
+    It is never the destination of a `pushpull`.
+    """
 
     def __init__(self, key: RowKey, outs: Sequence[Any], ids: NDArray) -> None:
         self.key = key
@@ -132,6 +148,7 @@ class ChosenRows(RowDestination):
         self._pieces = key.split(ids)
 
     def pulls(self, priority: int) -> Sequence[Pull]:
+        """Return a pull for each piece of the chosen rows, which carries their row numbers."""
         return [
             _RowPull(
                 **_query(self.key, chunk, by_ids=True),
@@ -146,14 +163,15 @@ class ChosenRows(RowDestination):
         ]
 
     def finish(self, writes: Writes) -> Any:
+        """Count the pull, and return the received rows in the caller's form, written to `outs` if given."""
         self.key.counters.pulls += 1
         return pulled_rows(self.key.template, self._rows, self.outs, self.key.key)
 
 
 class TouchedRows(RowDestination):
-    """The rows that the round of this worker's latest push has updated.
+    """The destination of a `pushpull` that returns the rows which its round has updated.
 
-    A server may omit the rows whose result is what this worker pushed. Those come from the frames in `pushed`.
+    A server may omit the rows whose result equals this worker's push. Those rows come from the frames in `pushed`.
     """
 
     def __init__(self, key: RowKey) -> None:
@@ -169,6 +187,7 @@ class TouchedRows(RowDestination):
         return len(self.key.chunks)
 
     def pulls(self, priority: int) -> Sequence[Pull]:
+        """Return one pull for each chunk, which asks for all rows that the round has updated."""
         self._pulls = [
             _TouchedPull(**_query(self.key, chunk, touched=True), target=_NOTHING, priority=priority)
             for chunk in self.key.chunks
@@ -176,6 +195,7 @@ class TouchedRows(RowDestination):
         return self._pulls
 
     def finish(self, writes: Writes) -> Any:
+        """Decode the received rows, add the omitted ones from this worker's push, and return them sorted by id."""
         key = self.key
         key.counters.pulls += 1
         pieces = [
@@ -185,14 +205,20 @@ class TouchedRows(RowDestination):
         ]
         self._pulls = []
         self.pushed = []
+
+        # A server's row comes before the pushed one with the same id, and so replaces it.
         ids = np.concatenate([rows.ids * len(key.chunks) + chunk for chunk, rows in pieces])
-        ids, firsts = np.unique(ids, return_index=True)  # a server's row comes before the pushed one, and replaces it
+        ids, firsts = np.unique(ids, return_index=True)
         values = np.concatenate([rows.values for _, rows in pieces])
         return pulled_rows(key.template, Rows(ids, values.take(firsts, axis=0)), (), key.key)
 
 
 def destination_of(key: DistKey, outs: Sequence[Any], pushed: Sequence[Any] | None = None) -> Destination:
-    """Return where a `pull` goes, or a `pushpull` whose values, as the caller gave them, are `pushed`."""
+    """Return the right kind of destination for the pull of `key` into `outs`.
+
+    For a `pushpull`, `pushed` has the caller's values. An empty `MachineSum` receives nothing, and a push of rows may
+    receive only the updated rows.
+    """
     if pushed and isinstance(pushed[0], MachineSum) and not pushed[0].workers:
         return NoDestination(key)
     if not isinstance(key, RowKey):

@@ -25,7 +25,10 @@ from kvstore.values.streamed import PIECE, Streamed, dealt, row_range
 
 
 def write_value(calls: Calls, key: RowKey, value: Rows | SeededTable | Streamed | NDArray) -> None:
-    """Give a key that is all zeros on the servers its initial value."""
+    """Send the initial value of a row-sparse key to the servers, where the key is still all zeros.
+
+    The value is some listed rows, a table that the servers generate from a seed, or a whole array.
+    """
     if isinstance(value, Rows):
         requests = _listed(key, value)
     else:
@@ -34,7 +37,10 @@ def write_value(calls: Calls, key: RowKey, value: Rows | SeededTable | Streamed 
 
 
 def write_table(calls: Calls, key: RowKey, arrays: Arrays, step: int | None, earlier: int | None) -> None:
-    """`write_key` for a row-sparse key."""
+    """Send a row-sparse key's value and optimizer state to the servers, as `write_states` does for dense keys.
+
+    Unless `step` is None, the update count, the round offset `earlier` and the names of the state are set first.
+    """
     what = f"writing the state of key {key.key!r}"
     state = {name: array for name, array in arrays.items() if name.startswith(OPTIMIZER)}
     if step is not None:
@@ -57,12 +63,14 @@ def write_table(calls: Calls, key: RowKey, arrays: Arrays, step: int | None, ear
 
 
 def _write(key: RowKey, chunk: int, rows: int, frames: Sequence[Frame], **fields: Any) -> Request:
+    """Return the `WriteRows` request that writes `rows` rows of a chunk, with further `fields` of that message."""
     message = WriteRows(sequence=0, rank=key.rank, key=key.key, chunk=chunk, count=rows, **fields)
     size = rows * key.width * key.dtype.itemsize
     return Request(server_address(key.server(chunk)), message, frames, size=size)
 
 
 def _listed(key: RowKey, rows: Rows) -> Iterator[Request]:
+    """Yield the requests that write the given rows by their ids, one for each non-empty piece."""
     for chunk, pieces in enumerate(key.split(rows.ids)):
         for positions, numbers in pieces:
             if numbers.size:
@@ -71,9 +79,13 @@ def _listed(key: RowKey, rows: Rows) -> Iterator[Request]:
 
 
 def _seeded(key: RowKey, table: SeededTable) -> Iterator[Request]:
-    """Let the servers generate their rows side by side, in short steps between which they answer other requests."""
+    """Yield the requests that make the servers generate a seeded table's rows. Zeros need none.
+
+    The servers work side by side, in short steps between which they answer other requests.
+    """
     if table.distribution == "zeros":
         return
+
     seed = Seed(table.distribution, table.scale, table.seed)
     most = max(1, PIECE // (key.width * len(key.chunks)))
     for spans in itertools.zip_longest(*(key.ranges(chunk, most) for chunk in key.chunks)):
@@ -83,6 +95,7 @@ def _seeded(key: RowKey, table: SeededTable) -> Iterator[Request]:
 
 
 def _whole(key: RowKey, name: str, array: NDArray | Streamed) -> Iterator[Request]:
+    """Yield the requests that write all rows of `array` as the key's array `name`, a frame for each chunk in turn."""
     total = key.template.shape[0]
     stride = key.frame_rows * len(key.chunks)
     for start in range(0, total, stride):
@@ -93,7 +106,7 @@ def _whole(key: RowKey, name: str, array: NDArray | Streamed) -> Iterator[Reques
 
 
 def streamed_arrays(calls: Calls, key: RowKey, states: Sequence[State]) -> dict[str, Any]:
-    """Return the arrays that the chunks' `states` name. They are fetched from the servers as they are read."""
+    """Return the arrays that the chunks' `states` name, as `Streamed` objects that fetch rows as they are read."""
     dtypes = {name: dtype for state in states for name, dtype in zip(state.names, state.dtypes, strict=True)}
     arrays = {}
     for name, text in dtypes.items():
@@ -106,6 +119,10 @@ def streamed_arrays(calls: Calls, key: RowKey, states: Sequence[State]) -> dict[
 
 
 def _read(calls: Calls, key: RowKey, name: str, dtype: DType, chunks: Sequence[int], start: int, stop: int) -> NDArray:
+    """Fetch the rows from `start` to `stop` of the key's array `name`, and return them with shape (rows, width).
+
+    Only `chunks` have this array. The rows of the other chunks are zeros.
+    """
     rows = np.zeros((stop - start, key.width), dtype)
     requests = []
     targets = []
@@ -118,6 +135,7 @@ def _read(calls: Calls, key: RowKey, name: str, dtype: DType, chunks: Sequence[i
             )
             requests.append(Request(server_address(key.server(chunk)), message))
             targets.append(target)
+
     answers = calls.run_in_waves(f"reading the state of key {key.key!r}", requests)
     for target, (_, (frame,)) in zip(targets, answers, strict=True):
         target[...] = from_bytes(frame, dtype).reshape(target.shape)
@@ -125,7 +143,7 @@ def _read(calls: Calls, key: RowKey, name: str, dtype: DType, chunks: Sequence[i
 
 
 def own_optimizer(calls: Calls, key: RowKey) -> OptimizerSpec | None:
-    """Return the optimizer that was set for this key, with the learning rate in force."""
+    """Fetch the optimizer that was set for this key, with its current learning rate, or None if it has none."""
     message = ReadState(sequence=0, rank=key.rank, key=key.key, chunk=0, values=False)
     ((state, _),) = calls.run(f"optimizer of key {key.key!r}", [Request(server_address(key.server(0)), message)])
     return None if state.optimizer is None else spec_from_json(state.optimizer)
