@@ -1,7 +1,8 @@
-"""Temporary files, in which a file is written before it gets its name. A writer that is killed leaves one behind.
+"""Manages *drafts*: the temporary files in which a file is written before it is renamed to its final name.
 
-A writer holds a lock on its draft, so the next writer in the folder can tell which drafts are abandoned. Some network
-file systems do not show a lock to other hosts. So the name says which host wrote it, and others go by its age.
+A writer that is killed leaves a draft behind. A writer holds a lock on its draft, so the next writer in the folder can
+tell which drafts are abandoned. Some network file systems do not show a lock to other hosts. So the name says which
+host wrote the draft, and other hosts judge by its age.
 
 A mounted bucket takes only sequential writes to a new file, which is opened once and is complete when it is closed.
 """
@@ -24,31 +25,34 @@ from typing import BinaryIO
 from kvstore.checkpoint.mounts import mount_of
 
 DRAFT = ".gradkv-*.tmp"
+"""The glob pattern of drafts' names."""
 ABANDONED_AFTER = 3600.0
-"""Seconds without a write after which the draft of another host is removed."""
+"""How many seconds without a write make another host's draft count as abandoned, so that it is removed."""
 UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
-"""The errors of a file system without renaming."""
+"""The error numbers by which a file system says that it cannot rename files."""
 PLACEHOLDER = ".gradkv-keep"
-"""In a bucket, a directory ceases to exist with its last file."""
+"""The name of a small file that keeps a directory alive: in a bucket, one disappears with its last file."""
 _ANY_WRITER = DRAFT.replace("*", "[0-9a-f]" * 8 + "*")
 
 
 @contextmanager
 def new_draft(folder: Path) -> Iterator[tuple[Path, BinaryIO]]:
-    """Open a new draft, and remove it at the end of the block unless it was renamed. Raises OSError.
+    """Create a locked draft in `folder`, and yield its path and its open file. Abandoned drafts are removed first.
 
-    Close the file before renaming it. It stays locked until the end of the block.
+    The draft is removed at the end of the block, unless it was renamed. Close the file before renaming it. It stays
+    locked until the end of the block. Raises `OSError`.
     """
     _remove_abandoned(folder)
+
     while True:
         draft = _new_name(folder)
         try:
             with ExitStack() as stack:
                 file = stack.enter_context(draft.open("xb"))
                 if _is_held_by_another(file) or not draft.exists():
-                    continue  # before it was locked, another writer took it for abandoned
-                if sys.platform != "win32":  # an open file cannot be renamed there
-                    stack.callback(os.close, os.dup(file.fileno()))  # this one keeps the lock
+                    continue  # Another writer took the draft for abandoned before it was locked.
+                if sys.platform != "win32":  # An open file cannot be renamed on Windows.
+                    stack.callback(os.close, os.dup(file.fileno()))  # The duplicate descriptor keeps the lock.
                 yield draft, file
                 return
         finally:
@@ -58,14 +62,19 @@ def new_draft(folder: Path) -> Iterator[tuple[Path, BinaryIO]]:
 
 @lru_cache(maxsize=64)
 def can_rename(folder: Path) -> bool:
-    """Mountpoint for S3 cannot. Raises OSError, and then the next call tries again."""
+    """Return whether files in `folder` can be renamed, which Mountpoint for S3 cannot do. The result is cached.
+
+    This renames a probe file. In a bucket, it also leaves a placeholder file. After an `OSError`, the next call tries
+    again.
+    """
     old = _new_name(folder)
     new = _new_name(folder)
+
     try:
         _write_small(old)
         renames = _renames(old, new)
         if not renames or mount_of(folder).is_remote_fuse:
-            with suppress(OSError):  # it exists
+            with suppress(OSError):  # It may exist already.
                 _write_small(folder / PLACEHOLDER)
         return renames
     finally:
@@ -75,10 +84,15 @@ def can_rename(folder: Path) -> bool:
 
 
 def _renames(old: Path, new: Path) -> bool:
+    """Rename `old` to `new`, and return False if the file system does not support renaming.
+
+    A missing file counts as success. Other errors are raised.
+    """
     try:
         old.rename(new)
     except FileNotFoundError:
-        pass  # another writer took it for abandoned, which none does so soon on a bucket
+        # Another writer took the probe for abandoned. In a bucket, none would do that so soon.
+        pass
     except OSError as error:
         if error.errno not in UNSUPPORTED:
             raise
@@ -87,7 +101,7 @@ def _renames(old: Path, new: Path) -> bool:
 
 
 def try_folder(folder: Path) -> None:
-    """Write, read and delete a file, as a job does with its checkpoints. Raises OSError."""
+    """Test `folder` by writing, reading and deleting a file, as a job does with checkpoints. Raises `OSError`."""
     can_rename(folder)
     probe = _new_name(folder)
     _write_small(probe)
@@ -96,24 +110,33 @@ def try_folder(folder: Path) -> None:
 
 
 def _write_small(path: Path) -> None:
-    """Mountpoint uploads an empty file in the background, and until then can neither rename nor delete it."""
+    """Create a new file with a few bytes in it.
+
+    It is not empty, because Mountpoint uploads an empty file in the background, and until then can neither rename nor
+    delete it.
+    """
     with path.open("xb") as file:
         file.write(b"gradkv\n")
 
 
 def _new_name(folder: Path) -> Path:
+    """Return a new draft path in `folder`, made of this host's tag and a random part."""
     return folder / DRAFT.replace("*", f"{_host()}-{secrets.token_hex(8)}")
 
 
 def _host() -> str:
+    """Return this host's tag in draft names: the CRC-32 of its name, as 8 hex digits."""
     return f"{zlib.crc32(socket.gethostname().encode()):08x}"
 
 
 def _is_held_by_another(file: BinaryIO) -> bool | None:
-    """Try to lock the file until it is closed. Return None if the file system has no locks."""
+    """Try to lock `file` until it is closed, and return whether another holder has the lock.
+
+    False means that the caller now holds it. None means that the platform or the file system has no locks.
+    """
     if sys.platform == "win32":
         return None
-    import fcntl  # Windows has none, and imports this file for the DDP hook
+    import fcntl  # Windows lacks this module, but imports this file for the DDP hook.
 
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -125,9 +148,13 @@ def _is_held_by_another(file: BinaryIO) -> bool | None:
 
 
 def _remove_abandoned(folder: Path) -> None:
+    """Remove the drafts in `folder` that no writer is using, and ignore errors.
+
+    On a remote FUSE mount, only a draft's age decides. Elsewhere, its lock is tested too.
+    """
     for draft in folder.glob(_ANY_WRITER):
         with suppress(OSError):
-            if mount_of(folder).is_remote_fuse:  # opening a draft a second time would make its writer fail
+            if mount_of(folder).is_remote_fuse:  # Opening a draft a second time would make its writer fail.
                 if time.time() - draft.stat().st_mtime > ABANDONED_AFTER:
                     draft.unlink()
             else:
@@ -135,11 +162,13 @@ def _remove_abandoned(folder: Path) -> None:
 
 
 def _remove_unless_held(draft: Path) -> None:
+    """Remove `draft` if it is old or from this host, and is not locked. Without locks, only if it is old."""
     with draft.open("r+b") as file:
         is_old = time.time() - os.fstat(file.fileno()).st_mtime > ABANDONED_AFTER
         is_of_this_host = draft.match(DRAFT.replace("*", f"{_host()}-*"))
         if not (is_old or is_of_this_host):
             return
+
         is_held = _is_held_by_another(file)
         if is_held is False or (is_held is None and is_old):
             draft.unlink()

@@ -1,7 +1,7 @@
-"""The format of the final model, which a job writes to DIR/gradkv-final, and `gradkv export` reads.
+"""The format of the final model, which a job writes to DIR/gradkv-final, and which `gradkv export` reads.
 
-A worker describes each file of the model as a sequence of pieces. The servers hold the trained tensors already, so
-only the other pieces are sent. The export then needs no knowledge of the model's library.
+A worker describes each file of the model as a sequence of pieces. The servers already hold the trained tensors, so only
+the other pieces are sent. The export then needs no knowledge of the model's library.
 
 A job stores its model twice. The *floor* has the weights of the last round and the configuration, and is stored as soon
 as that round is merged. The *final files* are those that the library or the script saves. They replace the floor only
@@ -15,7 +15,7 @@ once all of them have arrived.
 
 ID is a hash of the job and of the trained tensors, so a best model does not overwrite the floor's tensors.
 
-That is version 3. Version 2 has a file block-SHA256 for each piece, and one manifest without a number.
+This describes version 3. Version 2 has a file block-SHA256 for each piece, and one manifest without a number.
 `kvstore.compat.final_weights` reads version 1.
 """
 
@@ -38,9 +38,9 @@ from kvstore.shared_types import Key
 
 FOLDER = "gradkv-final"
 TRAINED = "trained.safetensors"
-"""The file for tensors that are loaded into a model which the user builds."""
+"""The name of the exported file with the tensors that are loaded into a model which the user builds."""
 PACK_BYTES = 2**28
-"""The largest pack. The first server holds one in memory, and a bucket gets four files for each GB."""
+"""The maximum size of a pack. The first server holds one in memory, and a bucket gets four files per GB."""
 
 Digest = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 _RelativePath = Annotated[str, msgspec.Meta(pattern=r"^(?!(.*/)?\.\.(/|\Z))[^/\0\n][^\0\n]*\Z")]
@@ -48,7 +48,7 @@ _MANIFEST = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.manifest(?:-([0-9]{
 
 
 class Slice(msgspec.Struct, array_like=True):
-    """A range of the bytes of a key's value."""
+    """A piece of a model's file that is a byte range of a key's value, which the servers already hold."""
 
     key: Key
     start: int
@@ -57,7 +57,7 @@ class Slice(msgspec.Struct, array_like=True):
 
 @dataclass(frozen=True)
 class Block:
-    """A range of the bytes of a pack. The pack without a name is `Manifest.inline`."""
+    """A piece of a model's file that is a byte range of a pack. An empty pack name refers to `Manifest.inline`."""
 
     pack: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,32}\Z")]
     start: Annotated[int, msgspec.Meta(ge=0)]
@@ -65,7 +65,10 @@ class Block:
 
 
 class File(msgspec.Struct):
-    """A file of the model. In version 2, a piece that is a digest names a file block-SHA256."""
+    """One file of the model: its relative path, its SHA-256 digest, and the pieces that make it up, in order.
+
+    In version 2, a piece that is a digest names a file block-SHA256.
+    """
 
     path: _RelativePath
     digest: Digest
@@ -73,13 +76,13 @@ class File(msgspec.Struct):
 
 
 class Manifest(msgspec.Struct):
-    """Lists the files of the model.
+    """The list of the files of a stored model.
 
     Attributes:
-        source: tells the user what has saved the files.
-        problem: why they are not the model that the script has; empty if nothing is known to have gone wrong.
-        is_floor: whether they are the floor, and not the final files.
-        inline: small pieces, such as the configuration. So most floors consist of this file and the trained tensors.
+        source: Tells the user what has saved the files.
+        problem: Why the files are not the model that the script has. It is empty if no problem is known.
+        is_floor: Whether the files are the floor, and not the final files.
+        inline: Small pieces, such as the configuration. So most floors consist of this file and the trained tensors.
     """
 
     version: Literal[2, 3]
@@ -94,11 +97,12 @@ class Manifest(msgspec.Struct):
         return {piece.pack for file in self.files for piece in file.pieces if isinstance(piece, Block) and piece.pack}
 
     def encode(self) -> bytes:
+        """Return the manifest as zlib-compressed JSON."""
         return zlib.compress(msgspec.json.encode(self))
 
     @classmethod
     def decode(cls, data: bytes) -> Manifest:
-        """Raises CheckpointError."""
+        """Parse a manifest from zlib-compressed JSON. Raise `CheckpointError` if it is malformed."""
         try:
             return msgspec.json.decode(zlib.decompress(data), type=cls)
         except (zlib.error, msgspec.DecodeError) as error:
@@ -106,9 +110,10 @@ class Manifest(msgspec.Struct):
 
 
 def latest_model(folder: Path) -> tuple[PeriodicCheckpoint, Manifest] | None:
-    """Return the trained tensors and the manifest of the last model that is stored whole; None if there is none.
+    """Return the checkpoint of the trained tensors and the manifest of the latest completely stored model.
 
-    If the tensors have no readable manifest, the result has one without files, which says so in its `problem`.
+    The result is None if `folder` has no complete set of tensors. If the tensors have no readable manifest, the result
+    has a manifest without files, whose `problem` says why.
     """
     whole = {(one.round, one.job): one for one in complete(parts_in(folder))} if folder.is_dir() else {}
     problem = "no worker has finished sending the model's files"
@@ -128,7 +133,10 @@ def pack_path(folder: Path, name: str) -> Path:
 
 
 def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[HeldChunk], job: str) -> None:
-    """Write one server's part of the trained tensors, unless it has stored the same ones. Raises CheckpointError."""
+    """Write one server's `part` of the trained tensors, unless that file exists.
+
+    Earlier models are removed if this completes the model. Raises `CheckpointError`.
+    """
     with _writing(final.folder):
         if not final.part(part).exists():
             write_checkpoint(final.part(part), part_of(job, chunks, {}, {}, ()))
@@ -136,17 +144,20 @@ def write_values(final: PeriodicCheckpoint, part: int, chunks: Sequence[HeldChun
 
 
 def write_pack(folder: Path, name: str, blocks: Iterable[bytes]) -> None:
-    """Write blocks into one file. Raises CheckpointError."""
+    """Write `blocks` one after another into the pack `name` in `folder`. Raises `CheckpointError`."""
     with _writing(folder), replaced(pack_path(folder, name)) as file:
         file.writelines(blocks)
 
 
 def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
-    """Make these files the job's model, and remove the model that they replace. Raises CheckpointError."""
+    """Write `manifest` as the latest one, and remove the model that it replaces once all tensors are stored.
+
+    A floor's manifest first removes the manifests of other models. Raises `CheckpointError`.
+    """
     with _writing(final.folder):
         earlier = _manifests(final.folder)
         if manifest.is_floor:
-            # Training has gone on since those were written. If the disk is full, none may pass for this model.
+            # Training has continued since those were written. If the disk is full, none may pass for this model.
             for _, name, path in earlier:
                 if name != (final.round, final.job):
                     path.unlink(missing_ok=True)
@@ -159,35 +170,42 @@ def write_manifest(final: PeriodicCheckpoint, manifest: Manifest) -> None:
 
 
 def write_problem(folder: Path, problem: str) -> None:
-    """Record why the stored model is not the script's, and remove what a failed upload has left.
+    """Record in the latest manifest why the stored model is not the script's, and clean up after a failed upload.
 
-    Raises CheckpointError.
+    Nothing is recorded if no model with files is stored. Raises `CheckpointError`.
     """
     with _writing(folder):
         found = latest_model(folder)
         if found is None or not found[1].files:
             return
+
         final, manifest = found
         manifest.problem = problem
-        _remove_unused(final, manifest)  # first, since that upload may have filled the disk
+
+        # Clean up first, since the failed upload may have filled the disk.
+        _remove_unused(final, manifest)
         write_manifest(final, manifest)
 
 
 def _manifests(folder: Path) -> list[tuple[int, tuple[int, str], Path]]:
-    """Return the number, the round and ID, and the path of each manifest, the latest first."""
+    """List the manifests in `folder`, the latest first, each as `(number, (round, ID), path)`."""
     names = ((_MANIFEST.fullmatch(path.name), path) for path in folder.glob("round-*.manifest*"))
     found = [(int(name[3] or 0), (int(name[1]), name[2]), path) for name, path in names if name]
     return sorted(found, reverse=True)
 
 
 def _remove_replaced(final: PeriodicCheckpoint) -> None:
-    """Remove earlier models if `final` is whole now. Any server may be the last one to write a file of it."""
+    """Remove earlier models if `final` is now complete and the latest. Any server may write its last file."""
     found = latest_model(final.folder)
     if found is not None and found[0] == final and found[1].files:
         _remove_unused(*found)
 
 
 def _remove_unused(final: PeriodicCheckpoint, manifest: Manifest) -> None:
+    """Delete the files that the model `final` does not use: older manifests, other tensors, and unused packs.
+
+    The packs are kept if `manifest` is a floor without a problem.
+    """
     unused = [path for _, _, path in _manifests(final.folder)[1:]]
     unused += [other.part(part) for other, parts in parts_in(final.folder).items() if other != final for part in parts]
 
@@ -203,6 +221,7 @@ def _remove_unused(final: PeriodicCheckpoint, manifest: Manifest) -> None:
 
 @contextmanager
 def _writing(folder: Path) -> Iterator[None]:
+    """Create `folder` if needed, and turn an `OSError` in the block into a `CheckpointError`."""
     try:
         folder.mkdir(exist_ok=True)
         yield

@@ -1,1 +1,1 @@
-"""Who is in a job with servers: ranks, heartbeats, barriers, agreements."""
+"""The scheduler, which tracks the members of a job: ranks, heartbeats, barriers and all-gathers."""

@@ -1,4 +1,7 @@
-"""Decides when waiting calls get more time: data has moved, or other workers are busy. See `runtime/peer_wait.py`."""
+"""Decides when waiting calls get more time, because a transfer has progressed or other workers are busy.
+
+See `runtime/peer_wait.py` for the workers' side.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,14 @@ from kvstore.network.messages.membership import Activity
 from kvstore.server.scheduler.roster import Slot
 
 MISSED_HEARTBEATS = 3
+"""After how many heartbeat intervals of silence from any worker the deadlines are no longer extended."""
 
 
 class ProgressNotices:
-    """Limits the rate of the notices that extend all deadlines. `pending`: one that has not been passed on yet."""
+    """A rate limiter for the `Progress` notices, which extend the deadlines of all waiting calls.
+
+    `pending` is a received notice that has not been forwarded yet.
+    """
 
     def __init__(self, config: Config) -> None:
         self.pending: Progress | None = None
@@ -22,7 +29,10 @@ class ProgressNotices:
         self._sent_at = -math.inf
 
     def take(self, workers: Sequence[Slot], now: float) -> Progress | None:
-        """Return the notice to send to all processes now, if one is due."""
+        """Return the pending notice or a notice about busy workers, to send to all processes now.
+
+        Return None if there is neither, or if the previous notice was sent less than the notice's interval ago.
+        """
         notice = self.pending or busy_notice(workers, self._config, now)
         if notice is None or now < self._sent_at + notice.every:
             return None
@@ -32,23 +42,25 @@ class ProgressNotices:
 
 
 def busy_notice(workers: Sequence[Slot], config: Config, now: float) -> Progress | None:
-    """Return the notice that extends all deadlines, if these active workers should get one.
+    """Return a `Progress` notice that lists the busy workers, if some `workers` are busy and all others wait.
 
-    There is none, so that calls fail after the ordinary timeout, if all workers wait (a deadlock), if one has stopped
-    sending heartbeats, or if one has reached its limit.
+    Otherwise return None, so that calls fail after the ordinary timeout. That is the case if all workers wait (a
+    deadlock), if one has stopped sending heartbeats, or if one has reached its time limit.
     """
     if {worker.activity for worker in workers} != {Activity.BUSY, Activity.WAITING}:
         return None
     if any(now - worker.last_seen > MISSED_HEARTBEATS * config.heartbeat for worker in workers):
         return None
+
     busy = sorted(worker.rank for worker in workers if worker.activity is Activity.BUSY)
     return Progress(every=config.heartbeat, busy=busy)
 
 
 def has_given_up(worker: Slot, workers: Sequence[Slot], config: Config) -> bool:
-    """Return whether an exception has ended this worker's training, while another worker waits to train on.
+    """Return whether an exception has ended the training of `worker`, while another worker waits to continue.
 
-    A script may catch the exception and finish, so it gets `dead_after`. If all have raised, they may train again.
+    A script may catch the exception and finish, so the worker gets `dead_after` seconds first. If all workers have
+    raised an exception, they may train again.
     """
     if (worker.since_exception or 0.0) < config.dead_after or worker.activity is not Activity.BUSY:
         return False

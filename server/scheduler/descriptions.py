@@ -1,4 +1,4 @@
-"""The job's description as the scheduler keeps it, for the workers that come later. Pure, but for its log."""
+"""Keeps the job's description on the scheduler, so that workers that join later can be compared with it."""
 
 from __future__ import annotations
 
@@ -13,29 +13,40 @@ from kvstore.network.messages import AllGather
 log = logging.getLogger("kvstore.server")
 
 SUBJECTS = {subject.topic: subject for subject in Subject}
+"""The subjects of a job's description, by the topic of their all-gather."""
 _LONGEST_LINE = 2000
+"""The maximum length, in characters, of a logged report of differences."""
 
 
 class Descriptions:
-    """A script may train several models in turn, so each subject has a list of parts."""
+    """The recorded parts of the job's description, by subject.
+
+    A script may train several models in turn, so each subject has a list of parts.
+    """
 
     def __init__(self) -> None:
         self._parts: dict[str, list[Part]] = {topic: [] for topic in SUBJECTS}
 
     def record(self, request: AllGather) -> None:
-        """Keep the part of a worker that began the job, unless another's is there for this turn."""
+        """Record the part in the request of a worker that began the job, unless one is recorded for this turn."""
         if request.turn > len(self._parts[request.topic]):
             self._parts[request.topic].append(part_of(request))
 
     def compare(self, request: AllGather) -> Part | None:
-        """Return the job's part, if it has one yet. A difference is logged, since `launch` shows no remote output."""
+        """Return the recorded part that matches the request's, or else the latest part, or None if there is none.
+
+        A mismatch is logged here, since `launch` does not show the output of remote workers.
+        """
         own = part_of(request)
         parts = self._parts[request.topic]
-        for part in parts:  # a joiner repeats its script's start, so any of them is right for it
+
+        # A joiner repeats the start of its script, so any recorded part is right for it.
+        for part in parts:
             if not differences(own, part):
                 return part
         if not parts:
             return None
+
         subject = SUBJECTS[request.topic]
         text = report(subject, f"worker {request.rank}", own, "the job", parts[-1])
         verdict = "It trains with its own" if own.accepts or subject is Subject.OPTIMIZER else "It is refused"
@@ -44,7 +55,7 @@ class Descriptions:
 
 
 def part_of(request: AllGather) -> Part:
-    """Raises ProtocolError."""
+    """Decode the part of a job description from an all-gather's value. Raise `ProtocolError` if it is invalid."""
     try:
         return msgspec.json.decode(request.value, type=Part)
     except msgspec.DecodeError as error:

@@ -1,4 +1,4 @@
-"""When a job is over, and for how long it waits for more workers. Pure; it only reads the roster."""
+"""Decides when a job is over, and how long it waits for more workers. It reads the roster, but never changes it."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ from kvstore.terminal import inform
 log = logging.getLogger("kvstore.server")
 
 LINGER = 5.0
-"""Seconds the scheduler stays for servers that have not left after the job is over."""
+"""How many seconds the scheduler waits for servers that have not left after the job is over."""
 EXPLAIN_SHORTAGE = 2.0
-"""Seconds after which a lack of workers is logged. By then the launcher has said whether it ends the job."""
+"""How many seconds a shortage of workers lasts before it is logged.
+
+By then, the launcher has said whether it ends the job.
+"""
 
 
 class Ending:
-    """The rules for the end of a job that has started."""
+    """Decides from the slot table when a started job is over, whether it has failed, and when the scheduler exits."""
 
     def __init__(self, policy: Policy, table: SlotTable) -> None:
         self._policy = policy
@@ -30,15 +33,19 @@ class Ending:
         self._extended_at = -math.inf
 
     def awaited(self, starting: Collection[int], quorum: int) -> list[int]:
-        """Return the `starting` workers, if rounds lack their `quorum` and will have it with them; else none."""
+        """Return the free ranks among `starting`, if the job lacks `quorum` live workers but will have it with them.
+
+        The result is empty otherwise, and also if the job replaces no workers, or is elastic and has finished training.
+        """
         if not self._policy.replaces_workers or (self._policy.is_elastic and self._finished_workers()):
             return []
+
         coming = [rank for rank, slot in self._table.workers.items() if slot.is_free and rank in starting]
         live = len(self._table.live_workers())
         return coming if live < quorum <= live + len(coming) else []
 
     def extend(self, now: float) -> None:
-        """Give the wait for a joiner or a replacement its timeout again."""
+        """Restart, at `now`, the timeout of the wait for a joiner or a replacement."""
         self._extended_at = now
 
     @property
@@ -47,30 +54,46 @@ class Ending:
         return not self._table.live_workers() and not self._workers_may_come()
 
     def exit_at(self) -> float:
-        """Return when the scheduler ends, unless the roster changes before."""
+        """Return the time at which the scheduler exits unless the roster changes, or infinity if there is none yet.
+
+        With no process left, it waits only for lost gossip workers to return. With only servers left, it waits `LINGER`
+        seconds if the job is over, and otherwise `return_timeout` for a replacement.
+        """
         if self._table.live_workers():
             return math.inf
+
         last_change = max(slot.changed_at for slot in self._table.slots())
         if not self._table.live():
             returns = [slot.last_seen + self._policy.return_timeout for slot in self._may_return()]
             return max([last_change, *returns])
+
         if self.job_is_over:
             return last_change + LINGER
         if self.waits_for_joiners:
-            return math.inf  # `check_minimum` has the deadline
+            return math.inf  # `check_minimum` has the deadline.
         return max(last_change, self._extended_at) + self._policy.return_timeout
 
     def failure(self) -> str:
-        """Once the job is over, return why it has failed, or '' if it has not."""
+        """Return why a job that is over has failed, naming the lost processes, or '' if it has not failed.
+
+        Servers that were lost after the last worker ended do not count. Nor do lost workers, if the job tolerates their
+        loss and some worker has finished.
+        """
         workers = self._table.workers.values()
         ended_at = max((slot.changed_at for slot in workers), default=0.0)
         suspects = [slot for slot in self._table.servers.values() if slot.changed_at <= ended_at]
         if not (self._policy.tolerates_loss and self._finished_workers()):
             suspects += workers
+
         lost = sorted((slot for slot in suspects if slot.state is SlotState.LOST), key=lambda slot: slot.changed_at)
         return f"the job has failed: it lost {', '.join(f'{slot.role} {slot.rank}' for slot in lost)}" if lost else ""
 
     def _workers_may_come(self) -> bool:
+        """Return whether more workers may still arrive: replacements, joiners, or lost gossip workers that return.
+
+        A job that replaces workers expects them if a slot is marked as being replaced, or if all servers are live and
+        no worker has finished.
+        """
         if not self._policy.replaces_workers:
             return bool(self._may_return())
         if any(slot.replaced for slot in self._table.slots()):
@@ -79,18 +102,20 @@ class Ending:
         return has_servers and not self._finished_workers()
 
     def _may_return(self) -> list[Slot]:
-        """Return the lost gossip workers that were not seen to exit."""
+        """Return the slots of the lost gossip workers that were not seen to exit, and so may return."""
         if not self._policy.lost_may_return:
             return []
         return [slot for slot in self._table.slots() if slot.state is SlotState.LOST and slot.exit_code is None]
 
     def _finished_workers(self) -> list[Slot]:
+        """Return the slots of the workers that have left the job by closing their stores."""
         return [slot for slot in self._table.workers.values() if slot.state is SlotState.LEFT]
 
     # --- elastic jobs ----------------------------------------------------------------------------------------------
 
     @property
     def _is_below_minimum(self) -> bool:
+        """Whether this is an elastic job with fewer than `min_workers` live workers."""
         # No worker is expected to join a fixed job, so there the workers' own timeouts limit the wait.
         return self._policy.is_elastic and len(self._table.live_workers()) < self._policy.min_workers
 
@@ -100,31 +125,41 @@ class Ending:
         return self._is_below_minimum and not self._finished_workers()
 
     def early_leavers(self) -> list[Slot]:
-        """Return the workers that closed their stores, while others have gone on to later rounds."""
+        """Return the workers of an elastic job that closed their stores, while others continued to later rounds."""
         if not self._policy.is_elastic:
             return []
         latest = max((_round_of(slot) for slot in self._table.live_workers() if slot.has_entered), default=0)
         return [slot for slot in self._finished_workers() if _round_of(slot) < latest]
 
     def stranded_joiners(self) -> list[Slot]:
-        """Return the joiners that are left when the training has finished, if they are too few to run a round."""
+        """Return the joiners that remain after training has finished, if they are too few to run a round.
+
+        The result is empty as long as an original worker, or a joiner that has pushed, is live.
+        """
         if not self._is_below_minimum or not self._finished_workers():
             return []
+
         workers = self._table.live_workers()
         if any(slot.has_entered or slot.incarnation == 0 for slot in workers):
-            return []  # they are about to finish too
+            return []  # They are about to finish too.
         return workers
 
     def check_minimum(self, now: float, is_quiet: bool) -> str:
-        """Log when the wait for joiners begins and ends. Once it has timed out, return why the job fails; else ''."""
+        """Track the wait for joiners in a job that is below `min_workers`. Return why the job fails, or ''.
+
+        The job fails once the wait has lasted `join_timeout`. The start of the wait is logged unless `is_quiet`, and
+        then so is its end.
+        """
         minimum = self._policy.min_workers
         timeout = self._policy.join_timeout
+
         if not self.waits_for_joiners:
             if self._has_explained and not self._is_below_minimum:
                 inform("the job has its minimum of workers again (--min-workers %d)", minimum)
             self._short_since = math.inf
             self._has_explained = False
             return ""
+
         shortage = (
             f"the job has {len(self._table.live_workers())} of the {minimum} workers that it needs (--min-workers)"
         )
@@ -132,12 +167,14 @@ class Ending:
         if now >= self._short_since + EXPLAIN_SHORTAGE and not (self._has_explained or is_quiet):
             self._has_explained = True
             log.warning("%s; rounds wait up to %g s for a joiner (KVSTORE_JOIN_TIMEOUT)", shortage, timeout)
+
         if now < self._short_since + timeout:
             return ""
         return f"{shortage}, and none joined within {timeout:g} s (KVSTORE_JOIN_TIMEOUT sets the limit)"
 
 
 def _round_of(slot: Slot) -> int:
+    """Return the last round that a slot's worker has reported, or 0 if it has sent no report."""
     if slot.report is None:
         return 0
     return slot.report.round

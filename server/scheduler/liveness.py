@@ -1,4 +1,4 @@
-"""Finds the members of a running job that are dead. Pure; `process.py` explains the test for one process."""
+"""Finds the dead members of a running job. `process.py` explains the test for a single process."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.server.scheduler.roster import Slot
 
 
 class FailureDetector:
-    """Applies the limit on silence, and raises it when the scheduler itself seems to be cut off."""
+    """Declares members dead after too long a silence, with a longer limit if the scheduler itself seems cut off."""
 
     def __init__(self, config: Config, policy: Policy) -> None:
         self._config = config
@@ -21,11 +21,17 @@ class FailureDetector:
         self._cut_off_at = -math.inf
 
     def find_dead(self, live: list[Slot], now: float) -> list[Slot]:
-        # When all fall silent together, the scheduler's own link is the likely cause. If rounds continue without the
-        # scheduler, it then waits as long as the others wait for it, and leaves them time to connect again afterwards.
+        """Return the slots among `live` whose processes count as dead at `now`.
+
+        The limit on silence is `return_timeout` instead of the usual one if all processes have recently fallen silent
+        together, in a job that replaces workers.
+        """
+        # When all processes fall silent together, the scheduler's own link is the likely cause. If rounds continue
+        # without the scheduler, it then waits as long as the others wait for it, and leaves them time to reconnect.
         half = self._config.dead_after / 2
         if self._policy.replaces_workers and all(now - slot.last_seen > half for slot in live):
             self._cut_off_at = now
+
         if now - self._cut_off_at < half:
             limit = self._policy.return_timeout
         else:
@@ -43,5 +49,6 @@ class FailureDetector:
             )
         else:
             reason = f"its launcher saw it exit with code {slot.exit_code}"
+
         text = f"this process was removed from the job: {slot.role} {slot.rank} was declared dead because {reason}"
         return PeerLostError(text, role=str(slot.role), rank=slot.rank, age=slot.silence)

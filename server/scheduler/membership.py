@@ -1,12 +1,13 @@
-"""The scheduler's state machine: it turns messages and timeouts into events of the roster, and announces the result.
+"""The scheduler's state machine, which turns messages and timeouts into roster events and announces the result.
 
 Each process sends `Register` until it is answered. `admission` checks the request, and `rendezvous` holds the process
 until the job can start. `Start` then gives each process its slot in the `roster`, and the servers' addresses. From then
-on workers talk to the servers directly, and come back here only for barriers and all-gathers (`collective`).
+on, workers talk to the servers directly, and need the scheduler only for barriers and all-gathers (`collective`).
 
-Every process sends a `Beat` in every heartbeat, and is answered with the roster. A process goes out in one of three
-ways: it sends `Leave`, it or its launcher sends `Exited`, or `liveness` finds it dead. All three lead to `remove`.
-`policy` says whether the job continues, `ending` when it is over, and `restart` how a new scheduler takes over.
+Every process sends a `Beat` once per heartbeat interval, and is answered with the roster. A process goes out of the job
+in one of three ways: it sends `Leave`, it or its launcher sends `Exited`, or `liveness` finds it dead. All three lead
+to `remove`. `policy` says whether the job continues, `ending` when it is over, and `restart` how a new scheduler takes
+over.
 """
 
 from __future__ import annotations
@@ -40,12 +41,16 @@ log = logging.getLogger("kvstore.server")
 
 
 class Membership:
-    """The scheduler of one job. The coordinator of a gossip job extends its public methods.
+    """The state machine of one job's scheduler: admits processes, tracks their heartbeats, and serves collectives.
+
+    The coordinator of a gossip job is a subclass, which extends the public methods.
 
     Attributes:
-        finished: the scheduler should exit.
-        restart_reason: why the launcher has to restart the whole job; else empty.
-        launcher: the latest heartbeat of `gradkv launch`; None under other launchers.
+        job: The job's id.
+        started: Whether the rendezvous is over.
+        finished: Whether the scheduler should exit.
+        restart_reason: Why the launcher has to restart the whole job, or '' if it does not.
+        launcher: The latest heartbeat of `gradkv launch`, or None under other launchers.
     """
 
     def __init__(self, config: Config, job: str, table: SlotTable | None = None) -> None:
@@ -54,25 +59,31 @@ class Membership:
         self.policy = Policy.of(config)
         self.table = table or SlotTable.vacant(config.num_workers, config.num_servers)
         self.rendezvous = Rendezvous(config, self.policy)
+
         self.started = False
         self.finished = False
         self.restart_reason = ""
         self.launcher: messages.LauncherHeartbeat | None = None
+
         self._slow_start = SlowStart()
         self._ending = Ending(self.policy, self.table)
         self._detector = FailureDetector(config, self.policy)
         self._progress = ProgressNotices(config)
         self._collective = Collective(config.num_workers)
         self._identical = IdenticalWorkers()
+
         self._workers_hold_model = False
         self._ends_by_refusal = False
         self._deferred: list[tuple[str, Barrier | AllGather | Exited]] = []
-        """Messages that reached a restarted scheduler before it knew the process which they concern."""
+        """Messages that reached a restarted scheduler before it knew the process that they concern."""
         self._waiting_text = ""
         self._waiting_sent_at = -math.inf
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
-        """See `StateMachine`. A refused process gets `Failed`; a message out of place raises ProtocolError."""
+        """Dispatch one message from a process, the launcher or a status client, and return the messages to send.
+
+        A refused registration is answered with `Failed`. A message that is out of place raises `ProtocolError`.
+        """
         match message:
             case messages.AskStatus():
                 return [Send(sender, self.status(message.sequence, now))]
@@ -100,7 +111,7 @@ class Membership:
                 raise ProtocolError(f"the scheduler does not accept messages of type {type(message).__name__}")
 
     def unreachable(self, to: str, now: float) -> Iterable[Action]:
-        """Note that a process cannot be reached; `tick` draws the conclusion."""
+        """Mark the process at node `to` as unreachable. A later `tick` decides whether it is dead."""
         process = self.rendezvous.processes.get(to)
         slot = self.table.of_node(to)
         if slot is not None:
@@ -110,20 +121,30 @@ class Membership:
         return []
 
     def tick(self, now: float) -> Iterable[Action]:
+        """Run the timers of the rendezvous or of the running job, and return the messages to send.
+
+        This also probes silent processes, and tells waiting processes what the job waits for.
+        """
         self._slow_start.follow(self._awaited_commands(), now)
         if self.started:
             actions = self._tick_running(now)
         else:
             actions = self._tick_rendezvous(now)
+
         for process in self._connected():
             if process.needs_probe(now, self.config.heartbeat):
                 actions.append(Send(process.node, messages.Probe()))
         return actions + self._send_waiting(now)
 
     def abandon(self, reason: str) -> list[Action]:
-        """Announce that the scheduler ends before the job does; else processes would learn it after `dead_after`."""
+        """Return the `Failed` messages that tell the processes that the scheduler exits before the job has finished.
+
+        Otherwise they would learn this only after `dead_after`. Servers are not told if `gradkv launch` is about to
+        stop them.
+        """
         text = f"the scheduler exited before the job finished: {reason}"
         error = PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=0.0, is_final=int(bool(self.restart_reason)))
+
         receivers = self._connected()
         if self.launcher is not None and (self.launcher.is_ending or self.restart_reason):
             # The launcher stops the servers, whose complaints would bury the cause.
@@ -132,7 +153,11 @@ class Membership:
 
     @property
     def launcher_explains_end(self) -> bool:
-        """Whether `gradkv launch` says why the job ends. A refused worker's report may overtake its heartbeat."""
+        """Whether `gradkv launch` will say why the job ends, so that the scheduler need not log it.
+
+        That is the case if the launcher is ending the job, or if a refused worker has ended it. That worker's report
+        may overtake the launcher's heartbeat.
+        """
         return self.launcher is not None and (self.launcher.is_ending or self._ends_by_refusal)
 
     @property
@@ -142,7 +167,7 @@ class Membership:
 
     @property
     def is_needed(self) -> bool:
-        """Whether a worker is in the job and still connected, or the servers are about to leave a job that is over."""
+        """Whether to keep serving after a signal: a live worker is still connected, or the servers are about to leave."""
         if not self.started:
             return False
         if self._ending.job_is_over:
@@ -150,6 +175,7 @@ class Membership:
         return any(slot.process is None or slot.process.reachable for slot in self.table.live_workers())
 
     def status(self, sequence: int, now: float) -> messages.Status:
+        """Build the reply to `AskStatus`, with one row for each slot or, before the start, for each waiting process."""
         if self.started:
             processes = [slot.status(now) for slot in self.table.slots()]
         else:
@@ -165,18 +191,21 @@ class Membership:
         )
 
     def roster(self) -> messages.Roster:
+        """Build the `Roster` message: the slots that are not live, the replacements, and whether the job is over."""
         table = self.table
         return messages.Roster(
             gone=table.gone(), replacements=table.replacements(), job_is_over=self._ending.job_is_over
         )
 
     def _connected(self) -> list[Process]:
+        """Return the processes that wait for the start, and those of the active slots."""
         members = [slot.process for slot in self.table.active() if slot.process is not None]
         return [*self.rendezvous.processes.values(), *members]
 
     # --- joining ---------------------------------------------------------------------------------------------------
 
     def _awaited_commands(self) -> list[int]:
+        """Return the ranks whose commands the launcher reports as still starting, if the job is waiting for them."""
         if self.launcher is None or not self.launcher.starting:
             return []
         if self.started:
@@ -184,13 +213,18 @@ class Membership:
         return self.rendezvous.awaited(set(self.launcher.starting))
 
     def _register(self, sender: str, register: Register, now: float) -> list[Action]:
-        """Handle a first or repeated `Register`. Raises the error by which the sender is refused."""
+        """Handle a first or repeated `Register`, and return the messages to send. A refusal is raised as an error.
+
+        A known process gets `Start` again, and a member of the job reconnects to a restarted scheduler. A new process
+        is checked, and then admitted to the running job or added to the rendezvous.
+        """
         process = Process(sender, register, last_seen=now)
         slot = self.table.of_node(sender)
         if slot is not None:
             return self.register_again(slot, process, now)
         if register.job and self.policy.scheduler_restarts:
             return self._reconnect(process, now)
+
         if sender not in self.rendezvous.processes:
             self.check(register)
         if self.started:
@@ -199,9 +233,10 @@ class Membership:
         return self._start_if_complete(now)
 
     def check(self, register: Register) -> None:
-        """Raise an error if a process that is not known under its node id may not join."""
+        """Raise `JoinError` or `MismatchError` if a new process has the wrong settings, or the job has no room for it."""
         if register.settings:
             raise JoinError("this job has servers: for 'dist_gossip', launch it with gradkv launch --gossip")
+
         admission.check_settings(self.config, register)
         if self.started:
             admission.check_after_start(self.config, self.policy, self.table, register)
@@ -209,7 +244,8 @@ class Membership:
             admission.check_before_start(self.config, self.rendezvous.of_role(register.role), register)
 
     def _tick_rendezvous(self, now: float) -> list[Action]:
-        # Dropping a waiting process costs nothing: if it lives, its next Register brings it back.
+        """Drop the unreachable processes from the rendezvous, and start the job if it is complete."""
+        # Dropping a waiting process costs nothing: if it is alive, its next `Register` brings it back.
         for process in self._connected():
             if process.is_dead(now, silence_limit=0.0):
                 del self.rendezvous.processes[process.node]
@@ -221,44 +257,64 @@ class Membership:
         return self.start_job(now)
 
     def start_job(self, now: float) -> list[Action]:
+        """End the rendezvous: put each waiting process into its slot, and return their `Start` messages."""
         for slot in self.table.slots():
-            slot.changed_at = now  # the status shows for how long a slot has been vacant
+            slot.changed_at = now  # The status shows for how long a slot has been vacant.
         for process, rank in self.rendezvous.assignments():
             self.table.occupy(self.table.of_role(process.register.role)[rank], Event.ADMIT, process, now)
+
         self.rendezvous.processes.clear()
         self._deferred.clear()
         self.started = True
+
         actions = self.update_collectives()
         for slot in self.table.active():
             actions += self.send_start(slot, now)
         return actions
 
     def admit(self, process: Process, now: float) -> list[Action]:
-        """Give a new worker a slot in the running job, or say why it has to wait."""
+        """Put a new worker into a free slot of the running job and send it `Start`, or tell it why it has to wait."""
         slot = admission.free_slot(self.policy, self.table, process.register)
         if isinstance(slot, messages.Waiting):
             return [Send(process.node, slot)]
+
         self.table.occupy(slot, Event.REPLACE, process, now)
         return self.send_start(slot, now) + self.update_collectives()
 
     def register_again(self, slot: Slot, process: Process, now: float) -> list[Action]:
-        """Answer a process that has a slot already. Its `Start` was lost, or it had lost the scheduler."""
+        """Send `Start` again to a process that already has `slot`, because it missed it or had lost the scheduler.
+
+        Raises `PeerLostError` if the process has been removed from the job. A process that has left gets no answer.
+        """
         if slot.is_free:
             raise self._detector.removal_error(slot)
         if slot.state is SlotState.LEFT:
-            return []  # the message was in flight when the process left
+            return []  # The message was in flight when the process left.
         slot.note_heartbeat(now)
         return self.send_start(slot, now)
 
     def _reconnect(self, process: Process, now: float) -> list[Action]:
+        """Give a process of the running job its slot back after a restart of the scheduler, and send it `Start`.
+
+        The first such process makes the scheduler restore all slots. The deferred messages of this process, and all
+        deferred exits, are then handled.
+
+        Raises:
+            PeerLostError: The process belongs to another job, or was lost or replaced meanwhile.
+        """
         if process.register.job != self.job:
             raise restart.not_a_member(process.register)
+
         if not self.started:
             self.started = True
-            self.rendezvous.processes.clear()  # they took the job for a new one, and now have to wait for a free slot
+
+            # These processes took the job for a new one, and now have to wait for a free slot.
+            self.rendezvous.processes.clear()
             restart.restore(self.table, now)
+
         slot = restart.reconnect(self.table, process, now)
         actions = self.send_start(slot, now) + self.update_collectives()
+
         deferred = self._deferred
         self._deferred = []
         for sender, message in deferred:
@@ -269,6 +325,7 @@ class Membership:
         return actions
 
     def send_start(self, slot: Slot, now: float) -> list[Action]:
+        """Return the `Start` message for the process in `slot`, with its rank, the servers' addresses and the roster."""
         start = messages.Start(
             job=self.job,
             rank=slot.rank,
@@ -280,18 +337,24 @@ class Membership:
         return [Send(slot.node, start)]
 
     def waiting(self) -> tuple[str, list[str]]:
-        """Return what the job waits for, as a text for people, and the nodes that should show it."""
+        """Return a text for users that says what the job waits for before it starts, and the nodes to send it to."""
         if self.started:
             return "", []
         text = self._slow_start.text if self._slow_start.awaited else self.rendezvous.waiting_text()
         return text, list(self.rendezvous.processes)
 
     def _send_waiting(self, now: float) -> list[Action]:
-        # Only at a tick: if it were sent at every arrival, a job of n processes would start with n * n messages.
+        """Return `Waiting` messages for the waiting processes, if the text has changed or a heartbeat is due.
+
+        This is called only at a tick. If the messages were sent at every arrival, a job of n processes would start with
+        n * n messages.
+        """
         text, nodes = self.waiting()
+
         # The same text is repeated, since it is the only heartbeat that waiting processes get from the scheduler.
         if not text or (text == self._waiting_text and now - self._waiting_sent_at < self.config.heartbeat):
             return []
+
         self._waiting_text = text
         self._waiting_sent_at = now
         return [Send(node, messages.Waiting(text=text, extends=bool(self._slow_start.awaited))) for node in nodes]
@@ -299,10 +362,12 @@ class Membership:
     # --- running ---------------------------------------------------------------------------------------------------
 
     def member(self, sender: str, message: Message, now: float) -> Slot | KVStoreError:
-        """Return the slot of a message's sender, or why the sender has none. The message counts as a heartbeat.
+        """Return the slot of a message's sender, and count the message as a heartbeat.
+
+        If the sender is unknown or has been removed from the job, return the `PeerLostError` to send to it instead.
 
         Raises:
-            ProtocolError: the message is out of place, or speaks for another worker.
+            ProtocolError: The sender has left and may not send this message, or the message speaks for another worker.
         """
         slot = self.table.of_node(sender)
         if slot is None:
@@ -310,39 +375,57 @@ class Membership:
             return PeerLostError(f"{text} during the job", role=str(Role.SCHEDULER), rank=0, age=0.0)
         if slot.is_free:
             return self._detector.removal_error(slot)
+
         kind = type(message).__name__
         if not slot.is_live and not isinstance(message, Beat | Leave):
             raise ProtocolError(f"{slot.describe()} is {slot.state} and may not send {kind}")
         rank = getattr(message, "rank", None)
         if rank is not None and (slot.role, slot.rank) != (Role.WORKER, rank):
             raise ProtocolError(f"{slot.describe()} sent {kind} on behalf of worker {rank}")
+
         slot.note_heartbeat(now)
         return slot
 
     def _receive_from_member(
         self, sender: str, message: Beat | Leave | Barrier | AllGather, now: float
     ) -> list[Action]:
+        """Handle a heartbeat, a departure or a collective call, and return the messages to send.
+
+        A sender without a live slot gets an error. If it may still reconnect to a restarted scheduler, its collective
+        call is deferred until then.
+        """
         slot = self.member(sender, message, now)
         if isinstance(slot, KVStoreError):
             may_reconnect = self.policy.scheduler_restarts and self.table.of_node(sender) is None
             if may_reconnect and isinstance(message, Barrier | AllGather):
                 self._deferred.append((sender, message))
-                return [failed(sender, slot)]  # without the sequence number, so that the call itself waits on
+
+                # The error has no sequence number, so that the call itself keeps waiting.
+                return [failed(sender, slot)]
             return [failed(sender, slot, getattr(message, "sequence", None))]
+
         if isinstance(message, Barrier | AllGather):
             return self.call(slot, message, now)
+
         slot.report = message.report or slot.report
         if message.fingerprints:
             self._identical.add(slot.rank, message.fingerprints, now)
             self._warn_of_identical(now)
+
         if isinstance(message, Beat):
             return self.beat(slot, message, now)
         acknowledged = Send(sender, messages.Ack(sequences=[message.sequence]))
         return [acknowledged, *self.remove([slot], Event.LEAVE, now)]
 
     def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
+        """Record a heartbeat's activity, step and first push, and reply with the roster.
+
+        The heartbeat may settle collective calls. A worker whose training has ended with an exception, while others
+        wait for it, is dismissed as lost instead.
+        """
         slot.activity = message.activity
         slot.since_exception = message.since_exception
+
         if slot.since_exception and slot.is_live and has_given_up(slot, self.table.live_workers(), self.config):
             slot.failed = True
             text = (
@@ -352,6 +435,7 @@ class Membership:
             )
             log.warning("%s", text)
             return self._dismiss([slot], Event.LOSE, text, now)
+
         self._workers_hold_model |= message.holds_model
         actions: list[Action] = []
         if message.trains and not slot.has_entered:
@@ -359,9 +443,15 @@ class Membership:
             actions += self.update_collectives()
         if message.step is not None:
             actions += self._answer(self._collective.note_step(slot.rank, message.step))
+
         return [Send(slot.node, self.roster()), *actions]
 
     def _tick_running(self, now: float) -> list[Action]:
+        """Run the timers of a running job, and return the messages to send.
+
+        This enforces the minimum of workers, removes dead processes, sends progress notices, times out collective
+        calls, and sets `finished` when the scheduler should exit.
+        """
         actions = self._keep_minimum(now)
         actions += self.remove(self._detector.find_dead(self.table.live(), now), Event.LOSE, now)
         actions += self._send_progress(now)
@@ -371,36 +461,42 @@ class Membership:
         return actions
 
     def _warn_of_identical(self, now: float) -> None:
+        """Log a warning if the fingerprints of live workers show that they train on identical batches."""
         if text := self._identical.warning([slot.rank for slot in self.table.live_workers()], now):
             log.warning("%s", text)
 
     def _send_progress(self, now: float) -> list[Action]:
+        """If a progress notice is due, extend the scheduler's own deadlines and send it to all active processes."""
         notice = self._progress.take(self.table.live_workers(), now)
         if notice is None:
             return []
+
         if self.launcher is not None and self.config.num_servers and notice.busy:
             has_pushed = any(self.table.workers[rank].has_entered for rank in notice.busy)
             notice = structs.replace(notice, starting=not has_pushed)
+
         self.extend_deadlines(now)
         return [Send(slot.node, notice) for slot in self.table.active()]
 
     def extend_deadlines(self, now: float) -> None:
-        """Give the calls that wait here their timeouts again."""
+        """Restart the timeouts of the barriers and all-gathers that are waiting."""
         self._collective.extend(now)
 
     # --- barriers and all-gathers ----------------------------------------------------------------------------------
 
     def call(self, slot: Slot, message: Barrier | AllGather, now: float) -> list[Action]:
+        """Register a barrier or an all-gather by the worker in `slot`, and return the replies that are due."""
         return self._answer(self._collective.call(message, now, slot.incarnation))
 
     def update_collectives(self) -> list[Action]:
-        """Let the collectives follow a change of the roster, and answer the calls that it settles."""
+        """Update the collectives' participants after a roster change, and answer the calls that this settles."""
         return self._answer(self._collective.follow(self.participants()))
 
     def participants(self) -> Participants:
         return Participants.of(self.table.workers.values(), self.policy.tolerates_loss)
 
     def _answer(self, answers: Iterable[Answer]) -> list[Action]:
+        """Address the collectives' `answers` to the workers' nodes, skipping the workers that are not active."""
         actions: list[Action] = []
         for rank, message, frames in answers:
             slot = self.table.workers[rank]
@@ -411,7 +507,12 @@ class Membership:
     # --- leaving ---------------------------------------------------------------------------------------------------
 
     def exited(self, sender: str, message: Exited, now: float) -> list[Action]:
-        """Note that a process has ended, or that a worker leaves an elastic job."""
+        """Handle a report that a process has exited or that a worker leaves an elastic job. Return the messages.
+
+        Before the start, the process is dropped from the rendezvous. Afterwards, its slot is marked as lost or vacant.
+        If a replacement worker would lack the model, because only the workers hold it, the whole job is restarted
+        instead.
+        """
         if not self.started:
             if self.policy.scheduler_restarts:
                 self._deferred.append((sender, message))
@@ -419,13 +520,16 @@ class Membership:
                 if process.register.rank == message.rank:
                     del self.rendezvous.processes[process.node]
             return []
+
         if message.replaced and message.role is Role.WORKER and self._workers_hold_model:
             return self._restart_job(f"replacement worker {message.rank} can get the model only from a checkpoint")
+
         slot = self.table.named_by(sender, message)
         if slot is None:
             return []
         if message.vacates:
             return self.remove([slot], Event.VACATE, now)
+
         if slot.is_live:
             slot.exit_code = message.code
             slot.replaced = message.replaced
@@ -434,27 +538,37 @@ class Membership:
             actions = self.remove([slot], Event.LOSE, now)
             self._ends_by_refusal |= message.refused and self.finished
             return actions
-        if message.replaced:  # the process is out already, but its replacement is news
+
+        # The process is already out, but the others have not heard of its replacement.
+        if message.replaced:
             slot.replaced = True
             return self._broadcast_roster()
         return []
 
     def remove(self, slots: Sequence[Slot], event: Event, now: float) -> list[Action]:
-        """Apply an event by which processes go out, unless they are out already, and announce it."""
+        """Take the live ones of `slots` out of the job with `event`, announce that, and update the collectives.
+
+        If the original worker 0 is gone before its first push, in a job that replaces workers, the job is restarted
+        instead. This may set `finished`.
+        """
         removed = [slot for slot in slots if slot.is_live]
         if not removed:
             return []
+
         for slot in removed:
             self.table.apply(slot, event, now)
+
         # The original worker 0, unlike a replacement, gives the job its initial values and settings.
         first = self.table.workers[0]
         is_needed = first.incarnation == 0 and not first.has_entered
         if self.policy.replaces_workers and first in removed and first.is_free and is_needed:
             return self._restart_job("worker 0 ended before the first round")
+
         self.finished |= now >= self._ending.exit_at()
         return self.announce(removed) + self.update_collectives()
 
     def announce(self, removed: Sequence[Slot]) -> list[Action]:
+        """Return the messages that announce the `removed` slots: the new roster, for every active process."""
         return self._broadcast_roster()
 
     def _broadcast_roster(self) -> list[Action]:
@@ -462,18 +576,26 @@ class Membership:
         return [Send(slot.node, roster) for slot in self.table.active()]
 
     def _restart_job(self, reason: str) -> list[Action]:
+        """Make the scheduler exit and ask the launcher to restart the whole job for `reason`. No messages are sent."""
         self.finished = True
         self.restart_reason = reason
         return []
 
     def _keep_minimum(self, now: float) -> list[Action]:
-        """Free the slots of early leavers. Below the minimum, extend all deadlines until the wait times out."""
+        """Enforce the job's minimum of workers, and return the messages to send.
+
+        This frees the slots of early leavers, and dismisses stranded joiners. While the job waits for joiners or for
+        starting commands, all deadlines are extended. If the wait for joiners times out, all workers are dismissed and
+        the job ends.
+        """
         actions: list[Action] = []
         for slot in self._ending.early_leavers():
             self.table.apply(slot, Event.VACATE, now)
             actions += self._broadcast_roster()
+
         stranded = self._ending.stranded_joiners()
         actions += self._dismiss(stranded, Event.VACATE, "the training finished before this worker entered it", now)
+
         if self._slow_start.awaited:
             self._ending.extend(now)
         failure = self._ending.check_minimum(now, is_quiet=self.launcher_explains_end)
@@ -486,9 +608,11 @@ class Membership:
         return actions
 
     def _dismiss(self, workers: Sequence[Slot], event: Event, reason: str, now: float) -> list[Action]:
+        """Remove `workers` from the job with `event`, and send each of them a `JoinError` with `reason`."""
         errors = [failed(slot.node, JoinError(reason)) for slot in workers if slot.process is not None]
         return [*errors, *self.remove(workers, event, now)]
 
 
 def failed(to: str, error: KVStoreError, sequence: int | None = None) -> Send:
+    """Build a `Failed` message with `error` for the node `to`, optionally as the reply to request `sequence`."""
     return Send(to, messages.Failed(sequence=sequence, failure=Failure.of(error)))

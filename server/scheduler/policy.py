@@ -1,4 +1,4 @@
-"""The parameters in which kinds of jobs differ. The rules that read them are the same for all jobs."""
+"""The parameters in which fixed, elastic and gossip jobs differ. The rules that read them are the same for all."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ from kvstore.runtime.member import silence_limit
 
 @dataclass(frozen=True)
 class Policy:
-    """A job's size, and what follows when it loses a process. In a fixed job, the three sizes are equal.
+    """A job's size limits, and how it reacts to the loss of a process. In a fixed job, the three sizes are equal.
 
     Attributes:
-        min_workers: the fewest workers with which the job starts, and below which an elastic job waits for joiners.
-        initial_workers: how many workers the start expects.
-        max_workers: the number of worker slots. A gossip job adds further slots after its start.
-        is_elastic: workers join and leave on purpose (`--max-workers`), even if the minimum equals the maximum.
-        tolerates_loss: the job continues without a lost worker. Otherwise every call that needs the worker fails.
-        lost_may_return: a lost worker keeps its slot and may register again, so new workers get new slots (gossip).
-        scheduler_restarts: a restarted scheduler rebuilds its roster from the processes (`restart.py`).
-        return_timeout: seconds for which the job waits for a process that may return, or for a replacement.
-        join_timeout: seconds for which an elastic job waits below its minimum.
+        min_workers: The fewest workers with which the job starts, and below which an elastic job waits for joiners.
+        initial_workers: The number of workers that the start expects.
+        max_workers: The number of worker slots. A gossip job adds further slots after its start.
+        is_elastic: Whether workers join and leave on purpose (`--max-workers`), even if the minimum equals the maximum.
+        tolerates_loss: Whether the job continues without a lost worker. Otherwise every call that needs it fails.
+        lost_may_return: Whether a lost worker keeps its slot and may register again, so that new workers get new slots.
+            This holds for gossip.
+        scheduler_restarts: Whether a restarted scheduler rebuilds its roster from the processes (`restart.py`).
+        return_timeout: How many seconds the job waits for a process that may return, or for a replacement.
+        join_timeout: How many seconds an elastic job waits below its minimum.
     """
 
     min_workers: int
@@ -36,14 +37,17 @@ class Policy:
 
     @classmethod
     def of(cls, config: Config) -> Policy:
+        """Derive the policy from the job's settings. A job without servers is a gossip job."""
         is_gossip = config.num_servers == 0
         is_elastic = config.max_workers > 0 and not is_gossip
         replaces_workers = config.min_workers > 0 and not is_gossip
+
         # In a fixed job, `config.min_workers` is only the quorum of a round: all workers must be there at the start.
         min_workers = initial_workers = config.num_workers
         if is_elastic:
             min_workers = config.min_workers
             initial_workers = config.initial_workers or config.num_workers
+
         return cls(
             min_workers=min_workers,
             initial_workers=initial_workers,

@@ -1,4 +1,4 @@
-"""A process that has registered with the scheduler: who it is, and whether it is alive.
+"""A process that has registered with the scheduler: its identity, and the test of whether it is alive.
 
 A process counts as dead when it has been silent for too long *and* no message can be sent to it. Silence alone proves
 nothing: code that holds the GIL keeps a process from sending heartbeats, while ZeroMQ's own threads keep its connection
@@ -16,7 +16,7 @@ from kvstore.network.messages import Register
 
 @dataclass(frozen=True)
 class Identity:
-    """How people and launchers know a process. `wanted_rank`: the rank that it asked for, if any."""
+    """The details by which users and launchers know a process. `wanted_rank` is the rank it requested, if any."""
 
     wanted_rank: int | None = None
     endpoint: str = ""
@@ -37,11 +37,12 @@ class Identity:
 
 @dataclass(eq=False)
 class Process:
-    """One connected process. Times are the scheduler's own seconds.
+    """The scheduler's record of one connected process. Times are in seconds on the scheduler's clock.
 
     Attributes:
-        node: the id under which the transport knows it.
-        reachable: False once a message could not be sent; any heartbeat makes it True again.
+        node: The id by which the transport knows the process.
+        register: The message with which it registered.
+        reachable: False once a message could not be sent. Any heartbeat makes it True again.
     """
 
     node: str
@@ -55,10 +56,14 @@ class Process:
         self.reachable = True
 
     def is_dead(self, now: float, silence_limit: float) -> bool:
+        """Return whether the process is unreachable, and has also been silent for more than `silence_limit` seconds."""
         return not self.reachable and now - self.last_seen > silence_limit
 
     def needs_probe(self, now: float, heartbeat: float) -> bool:
-        """Return whether it was silent for two beats, so that a message should be tried; once per `heartbeat`."""
+        """Return whether to send a `Probe` now, and if so, record that one is sent.
+
+        A reachable process is probed after two `heartbeat` intervals of silence, and at most once per interval.
+        """
         due = self.reachable and now - self.last_seen > 2 * heartbeat and now - self.probed_at >= heartbeat
         if due:
             self.probed_at = now

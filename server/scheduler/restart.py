@@ -1,4 +1,4 @@
-"""How a restarted scheduler of a job with servers rebuilds its roster. Pure.
+"""Rebuilds the roster of a job with servers after its scheduler has been restarted.
 
 The scheduler keeps no file. Its successor knows no process, and says so to each one that sends a heartbeat. The process
 then registers again, with the job's id, its own slot and its copy of the roster. The first such registration shows that
@@ -16,37 +16,45 @@ from kvstore.shared_types import Role
 
 
 def restore(table: SlotTable, now: float) -> None:
-    """Presume that every slot has a process that trains, until a reconnecting process knows better."""
+    """Mark every slot as reconnecting, and every worker as training, until a reconnecting process corrects that."""
     for slot in table.slots():
         table.apply(slot, Event.RESTORE, now)
         slot.has_entered = slot.role is Role.WORKER
 
 
 def reconnect(table: SlotTable, process: Process, now: float) -> Slot:
-    """Give a process of this job the slot that it had under the last scheduler.
+    """Put a process back into the slot that it had under the previous scheduler, and return that slot.
+
+    The table is first updated from the process's copy of the roster.
 
     Raises:
-        PeerLostError: the process was lost or replaced meanwhile.
+        PeerLostError: The process was lost or replaced meanwhile.
     """
     register = process.register
     _learn_from(table, register, now)
+
     slot = None
     if register.rank is not None:
         slot = table.of_role(register.role).get(register.rank)
     if slot is None or slot.state is not SlotState.RECONNECTING or register.incarnation < slot.incarnation:
         raise not_a_member(register)
+
     table.occupy(slot, Event.RECONNECT, process, now)
     slot.has_entered = register.trains
     return slot
 
 
 def not_a_member(register: Register) -> PeerLostError:
+    """Build the `PeerLostError` for a reconnecting process that no longer has a slot in this job."""
     text = f"{register.role} {register.rank} of job {register.job!r} was declared lost, or was replaced"
     return PeerLostError(text, role=str(register.role), rank=register.rank or 0, age=0.0)
 
 
 def _learn_from(table: SlotTable, register: Register, now: float) -> None:
-    """Update the slots whose workers have not reconnected. Copies differ in age, so the highest incarnation wins."""
+    """Update the slots of the workers that have not reconnected from the roster copy in `register`.
+
+    The processes' copies differ in age, so the highest incarnation wins.
+    """
     unconfirmed = {rank: slot for rank, slot in table.workers.items() if slot.process is None}
     for gone in register.roster.gone:
         slot = unconfirmed.get(gone.rank)
@@ -55,7 +63,7 @@ def _learn_from(table: SlotTable, register: Register, now: float) -> None:
         slot.incarnation = gone.incarnation
         if gone.vacant and slot.is_live:
             table.apply(slot, Event.VACATE, now)
-        elif not gone.lost and slot.is_live:  # it has finished, and will never register again
+        elif not gone.lost and slot.is_live:  # It has finished, and will never register again.
             table.apply(slot, Event.LEAVE, now)
 
     live = {worker.rank: worker.incarnation for worker in register.roster.replacements}
@@ -66,5 +74,5 @@ def _learn_from(table: SlotTable, register: Register, now: float) -> None:
         if slot is None or incarnation <= slot.incarnation:
             continue
         slot.incarnation = incarnation
-        if slot.state is SlotState.VACANT:  # an older copy had missed this joiner
+        if slot.state is SlotState.VACANT:  # An older copy had missed this joiner.
             table.apply(slot, Event.RESTORE, now)

@@ -1,8 +1,8 @@
-"""The roster: the scheduler's table of slots, and every way in which a slot can change. Pure.
+"""The roster: the scheduler's table of slots, and every way in which a slot can change.
 
-A slot is a role and a rank. It exists whether or not a process holds it, and begins vacant. `TRANSITIONS` lists what
-can happen to it, and `SlotTable.apply` is the only code that changes its state. Other modules decide *when* an event
-happens. Every other process keeps a copy of the table (`kvstore/runtime/roster.py`).
+A slot is a role and a rank. It exists whether or not a process holds it, and begins vacant. `TRANSITIONS` lists the
+events that can happen to it, and `SlotTable.apply` is the only code that changes its state. Other modules decide *when*
+an event happens. Every other process keeps a copy of the table (`kvstore/runtime/roster.py`).
 """
 
 from __future__ import annotations
@@ -21,33 +21,33 @@ from kvstore.values.throughput import Throughput, fastest
 
 
 class Event(Enum):
-    """What can happen to a slot."""
+    """An event that changes the state of a slot, as `TRANSITIONS` specifies."""
 
-    ADMIT = auto()  # its first process takes it: at the start, or as a new worker of a gossip job
-    REPLACE = auto()  # a new worker takes it while the job runs, as the next incarnation
-    LEAVE = auto()  # its process has finished
-    LOSE = auto()  # its process exited, or is silent and unreachable
-    VACATE = auto()  # its worker leaves an elastic job before the end
-    RESTORE = auto()  # a restarted scheduler learns that some process holds it
-    RECONNECT = auto()  # that process registers again
-    RETURN = auto()  # a gossip worker registers again. It has a model of its own, so it may do so even after a loss
+    ADMIT = auto()  # Its first process takes it: at the start, or as a new worker of a gossip job.
+    REPLACE = auto()  # A new worker takes it while the job runs, as the next incarnation.
+    LEAVE = auto()  # Its process has finished.
+    LOSE = auto()  # Its process has exited, or is silent and unreachable.
+    VACATE = auto()  # Its worker leaves an elastic job before the end.
+    RESTORE = auto()  # A restarted scheduler learns that some process holds it.
+    RECONNECT = auto()  # That process registers again.
+    RETURN = auto()  # A gossip worker registers again. It has its own model, so it may do so even after a loss.
 
 
 TRANSITIONS: dict[tuple[SlotState, Event], SlotState] = {
     (SlotState.VACANT, Event.ADMIT): SlotState.ACTIVE,
     (SlotState.VACANT, Event.REPLACE): SlotState.ACTIVE,
     (SlotState.VACANT, Event.RESTORE): SlotState.RECONNECTING,
-    (SlotState.VACANT, Event.RETURN): SlotState.ACTIVE,  # it is missing from the journal
+    (SlotState.VACANT, Event.RETURN): SlotState.ACTIVE,  # The worker is missing from the journal.
     (SlotState.ACTIVE, Event.LEAVE): SlotState.LEFT,
     (SlotState.ACTIVE, Event.LOSE): SlotState.LOST,
     (SlotState.ACTIVE, Event.VACATE): SlotState.VACANT,
-    (SlotState.ACTIVE, Event.RETURN): SlotState.ACTIVE,  # it had lost the coordinator
+    (SlotState.ACTIVE, Event.RETURN): SlotState.ACTIVE,  # The worker had lost the coordinator.
     (SlotState.RECONNECTING, Event.RECONNECT): SlotState.ACTIVE,
     (SlotState.RECONNECTING, Event.RETURN): SlotState.ACTIVE,
-    (SlotState.RECONNECTING, Event.LEAVE): SlotState.LEFT,  # a gossip worker's model turns out to differ
+    (SlotState.RECONNECTING, Event.LEAVE): SlotState.LEFT,  # A gossip worker's model turns out to differ.
     (SlotState.RECONNECTING, Event.LOSE): SlotState.LOST,
     (SlotState.RECONNECTING, Event.VACATE): SlotState.VACANT,
-    (SlotState.LEFT, Event.VACATE): SlotState.VACANT,  # the others train on, so it had not finished
+    (SlotState.LEFT, Event.VACATE): SlotState.VACANT,  # The others continue training, so it had not finished.
     (SlotState.LOST, Event.REPLACE): SlotState.ACTIVE,
     (SlotState.LOST, Event.RETURN): SlotState.ACTIVE,
 }
@@ -59,18 +59,20 @@ class TransitionError(RuntimeError):
 
 @dataclass(eq=False)
 class Slot:
-    """One row of the table. Its fields describe the latest process, and stay when that process is out.
+    """One role and rank in the roster. Its fields describe the latest process, and remain after that is gone.
 
     Attributes:
-        changed_at: when the state last changed.
-        incarnation: how many processes had the slot before.
+        changed_at: The time of the last change of state.
+        incarnation: How many processes held the slot before.
         process: None until a process has registered for the slot with this scheduler.
-        has_entered: the worker has pushed, so it takes part in rounds.
-        report, activity, since_exception: from its last heartbeat.
-        earlier_samples: those that the slot's earlier processes trained on.
-        silence: for how many seconds it had been silent when it was lost.
-        exit_code: known if the process or its launcher reported the exit. failed: the process itself did.
-        replaced: its launcher is starting a replacement.
+        has_entered: Whether the worker has pushed, and so takes part in rounds.
+        report, activity, since_exception: The values in the last heartbeat.
+        earlier_samples: The number of samples on which the slot's earlier processes trained.
+        earlier_throughput: The best throughput of those processes.
+        silence: For how many seconds the process had been silent when it was lost.
+        exit_code: The exit code, if the process or its launcher has reported it.
+        failed: Whether the process itself has reported its failure.
+        replaced: Whether its launcher is starting a replacement.
     """
 
     role: Role
@@ -93,35 +95,39 @@ class Slot:
 
     @property
     def is_live(self) -> bool:
-        """Whether others may wait for its process."""
+        """Whether the slot is active or reconnecting, so that other processes may wait for it."""
         return self.state in (SlotState.ACTIVE, SlotState.RECONNECTING)
 
     @property
     def is_free(self) -> bool:
-        """Whether it has neither a live process nor one that finished, so that a new worker could take it."""
+        """Whether the slot is vacant or lost, so that a new worker could take it. A finished slot is not free."""
         return (self.state, Event.REPLACE) in TRANSITIONS
 
     @property
     def node(self) -> str:
+        """The transport's id of the slot's process, which must have registered with this scheduler."""
         assert self.process is not None, f"{self.role} {self.rank} has no connection"
         return self.process.node
 
     @property
     def endpoint(self) -> str:
+        """The address at which the slot's process listens, or '' if it has none or it is unknown."""
         return (self.identity or Identity()).endpoint
 
     @property
     def samples(self) -> int:
+        """The number of samples on which all processes of this slot have trained together."""
         return self.earlier_samples + (self.report.samples if self.report else 0)
 
     @property
     def last_seen(self) -> float:
+        """The time of the last heartbeat or, if no process has registered, the last change minus any silence."""
         if self.process is None:
             return self.changed_at - self.silence
         return self.process.last_seen
 
     def was_requested_as(self, rank: int | None) -> bool:
-        """Return whether its process asked for this rank; None stands for any rank."""
+        """Return whether the slot's process requested `rank`. None matches a process that requested no rank."""
         return self.identity is not None and self.identity.wanted_rank == rank
 
     def note_heartbeat(self, now: float) -> None:
@@ -129,6 +135,10 @@ class Slot:
             self.process.note_heartbeat(now)
 
     def is_dead(self, now: float, silence_limit: float) -> bool:
+        """Return whether the process is unreachable and has been silent for more than `silence_limit` seconds.
+
+        If no process has registered with this scheduler, silence alone decides.
+        """
         if self.process is None:
             return now - self.last_seen > silence_limit
         return self.process.is_dead(now, silence_limit)
@@ -146,16 +156,18 @@ class Slot:
         )
 
     def describe(self) -> str:
-        """Return 'worker 1 (host a, pid 7)', with the state if the process is out."""
+        """Describe the slot as in 'worker 1 (host a, pid 7)', with its state if it is not live."""
         details = str(self.identity or Identity())
         if not self.is_live:
             details += f"; {self.state}"
         return f"{self.role} {self.rank} ({details})"
 
     def status(self, now: float) -> ProcessStatus:
+        """Return the slot's row for a `Status` message. A reconnecting slot is shown as active."""
         state = self.state
         if state is SlotState.RECONNECTING:
-            state = SlotState.ACTIVE  # the process is presumed to train on
+            state = SlotState.ACTIVE  # The process is presumed to be still training.
+
         identity = self.identity or Identity()
         age = max(0.0, now - self.last_seen)
         return ProcessStatus(
@@ -175,15 +187,16 @@ class Slot:
 
 @dataclass(eq=False)
 class SlotTable:
-    """All slots of a job, by role and rank."""
+    """The scheduler's roster: all slots of a job, by role and rank."""
 
     workers: Mapping[int, Slot]
     servers: Mapping[int, Slot]
     _by_node: dict[str, Slot] = field(default_factory=dict)
-    """An index of the slots that have a process, in the order of registration."""
+    """The slots that have a process, by its node id, in the order of registration."""
 
     @classmethod
     def vacant(cls, num_workers: int, num_servers: int) -> SlotTable:
+        """Create a table whose worker and server slots are all vacant."""
         workers = {rank: Slot(Role.WORKER, rank) for rank in range(num_workers)}
         servers = {rank: Slot(Role.SERVER, rank) for rank in range(num_servers)}
         return cls(workers, servers)
@@ -191,14 +204,20 @@ class SlotTable:
     # --- changes ---------------------------------------------------------------------------------------------------
 
     def apply(self, slot: Slot, event: Event, now: float) -> None:
-        """Move a slot to its next state. Raises TransitionError if there is none."""
+        """Move `slot` to the state that follows `event`, and record the time and, for a loss, the silence.
+
+        A slot that becomes live forgets its exit code. Raises `TransitionError` if the event is not allowed in the
+        slot's state.
+        """
         state = TRANSITIONS.get((slot.state, event))
         if state is None:
             raise TransitionError(f"{slot.role} {slot.rank} is {slot.state}, and cannot take the event {event.name}")
+
         if state is SlotState.LOST:
             slot.silence = max(0.0, now - slot.last_seen)
         else:
             slot.silence = 0.0
+
         slot.state = state
         slot.changed_at = now
         if slot.is_live:
@@ -206,15 +225,21 @@ class SlotTable:
             slot.replaced = False
 
     def occupy(self, slot: Slot, event: Event, process: Process, now: float) -> None:
-        """Apply an event by which a process takes the slot."""
+        """Apply `event` to `slot`, and make `process` its holder.
+
+        With `REPLACE`, the incarnation advances, and the previous process's state is reset. Its samples and throughput
+        are kept as the slot's earlier ones.
+        """
         self.apply(slot, event, now)
         if slot.process is not None:
             del self._by_node[slot.node]
         slot.process = process
         self._by_node[process.node] = slot
-        # A process that registers again names the rank that it has, but its launcher knows it by its first request.
+
+        # A process that registers again names the rank that it holds, but its launcher knows it by its first request.
         if slot.identity is None or event is Event.REPLACE:
             slot.identity = Identity.of(process.register)
+
         if event is Event.REPLACE:
             slot.incarnation += 1
             slot.has_entered = False
@@ -234,12 +259,16 @@ class SlotTable:
         return self._by_node.get(node)
 
     def named_by(self, sender: str, report: Exited) -> Slot | None:
-        """Return the slot of the process whose exit is reported; None if it is unknown, or has been replaced."""
+        """Return the slot of the process whose exit `report` announces, or None if it is unknown or was replaced.
+
+        `sender` is either that process itself or its launcher.
+        """
         slots = self.of_role(report.role)
         slot = slots.get(report.rank)
         if slot is not None and slot is self.of_node(sender):
             return slot
-        # A launcher knows a process by the rank that it asked for. In a gossip job, it may have got a higher one.
+
+        # A launcher knows a process by the rank that it requested. In a gossip job, it may have got a higher one.
         requested = [other for other in slots.values() if other.is_live and other.was_requested_as(report.rank)]
         slot = max(requested, key=lambda other: other.rank, default=slot)
         if slot is not None and report.incarnation is not None and report.incarnation < slot.incarnation:
@@ -260,9 +289,11 @@ class SlotTable:
         return [slot for slot in self._by_node.values() if slot.state is SlotState.ACTIVE]
 
     def gone(self) -> list[Gone]:
+        """Return a `Gone` entry for each slot that is not live."""
         return [slot.gone() for slot in self.slots() if not slot.is_live]
 
     def replacements(self) -> list[Replacement]:
+        """Return a `Replacement` entry for each active slot whose process is not its first."""
         return [
             Replacement(slot.rank, slot.incarnation, slot.has_entered) for slot in self.active() if slot.incarnation
         ]

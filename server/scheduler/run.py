@@ -1,4 +1,4 @@
-"""The scheduler's process: a state machine behind a socket, until the job is over or a signal ends it."""
+"""Runs the scheduler process: serves its state machine on a socket until the job is over or a signal ends it."""
 
 from __future__ import annotations
 
@@ -39,21 +39,26 @@ def run_scheduler(
     *,
     is_supervised: bool = False,
 ) -> int:
-    """Serve one job; blocks until it is over. Belongs to the main thread, whose signals end it: see `grace`.
+    """Run the scheduler of one job until the job is over, and return the process's exit code.
+
+    Call this on the main thread, because signals stop the scheduler, after a grace period (see `server/grace.py`).
 
     Args:
-        config: a job without servers is a gossip job.
-        ready: called once with the real endpoint, 'tcp://HOST:PORT', when processes may connect.
-        journal: the file from which a restarted scheduler resumes a gossip job; removed when the job is over.
-        is_supervised: a launcher reports a job that fails, and ends one that does not start (else see `start_watch`).
+        config: The job's settings. A job without servers is a gossip job.
+        ready: Called once with the bound endpoint, 'tcp://HOST:PORT', when processes may connect.
+        journal: The file from which a restarted scheduler resumes a gossip job. It is removed when the job is over.
+        observer: Is offered the job's status after every step, for the dashboard.
+        is_supervised: Whether a launcher reports a job that fails, and ends one that does not start. Otherwise, see
+            `start_watch`.
 
     Returns:
-        0 when the job is over, MUST_RESTART when all of it must be restarted, 128 + n when signal n ended it early.
+        0 if the job is over, `MUST_RESTART` if all of it must be restarted, and 128 + n if signal n ended it early.
         Without a launcher, a job that has failed gives 1.
 
     Raises:
-        ConfigError: the address cannot be listened on. CheckpointError: the file is not the journal of this job.
-        JoinError: the job has not started, and its other processes have given up.
+        ConfigError: The scheduler cannot listen on the address.
+        CheckpointError: The file is not the journal of this job.
+        JoinError: The job has not started, and its other processes have given up.
     """
     observer = observer or Observer()
     scheduler, file = _membership(config, journal)
@@ -61,6 +66,7 @@ def run_scheduler(
     watch = StartWatch(scheduler.policy.join_timeout, time.monotonic())
 
     def after_step() -> None:
+        """After each step of the loop, watch an unsupervised start, update the journal, and inform the observer."""
         if not (is_supervised or scheduler.started):
             watch.follow(len(scheduler.rendezvous.processes), scheduler.rendezvous.waiting_text(), time.monotonic())
         if file is not None:
@@ -73,23 +79,29 @@ def run_scheduler(
             _log.info("the scheduler of job %s is listening at %s", scheduler.job, endpoint)
             ready(endpoint)
             observer.start()
+
+            # Serve until the job ends or a signal arrives, and then through the grace period.
             loop = Loop.for_job(config, scheduler, transport, scheduler.job)
             loop.after_refusals = release_memory
             loop.run(lambda: bool(caught or watch.failure), after_step)
             if watch.failure:
                 raise JoinError(watch.failure, role=str(Role.SCHEDULER), rank=0)
+
             grace = GracePeriod(config.signal_grace, "the scheduler")
             loop.run(lambda: grace.is_over(caught, scheduler.is_needed, time.monotonic()), after_step)
+
             if scheduler.restart_reason:
                 reason = scheduler.restart_reason
-                if scheduler.launcher is None:  # `gradkv launch` knows more, and says what follows
+                if scheduler.launcher is None:  # `gradkv launch` knows more, and says what follows.
                     reason += ", so the job must restart"
                 if not scheduler.launcher_explains_end:
                     _log.error(reason)
-                loop.perform(scheduler.abandon(reason))  # the others' launcher may not see that this process ended
+                loop.perform(scheduler.abandon(reason))  # The others' launcher may not see that this process ended.
                 return MUST_RESTART
+
             if scheduler.finished:
-                loop.send(Send(STARTER, scheduler.status(LAST, time.monotonic())))  # names the lost workers
+                # The final status names the lost workers.
+                loop.send(Send(STARTER, scheduler.status(LAST, time.monotonic())))
                 if file is not None:
                     file.remove()
                 if scheduler.failure and not is_supervised:
@@ -99,6 +111,7 @@ def run_scheduler(
                     )
                     return 1
                 return 0
+
             loop.perform(scheduler.abandon(f"it was terminated by {cause(caught).name}"))
             return STOPPED + cause(caught)
     finally:
@@ -107,15 +120,20 @@ def run_scheduler(
 
 
 def _membership(config: Config, journal: Path | None) -> tuple[Membership, JournalFile | None]:
-    """Return the state machine for this kind of job, and the journal that is to be kept."""
+    """Create the state machine for this kind of job, and the journal file to keep up to date, if any.
+
+    A job without servers gets a gossip `Coordinator`, which resumes from `journal` if that file has a record.
+    """
     job = config.job or secrets.token_hex(8)
     if config.num_servers:
         return Membership(config, job), None
-    from kvstore.server.gossip.coordinator import Coordinator  # needs NumPy
+
+    from kvstore.server.gossip.coordinator import Coordinator  # It needs NumPy.
     from kvstore.server.gossip.journal import JournalFile, read_journal
 
     if journal is None:
         return Coordinator(config, job), None
+
     known = read_journal(journal, config.job)
     scheduler = Coordinator(config, known.job if known else job)
     if known is not None:
@@ -125,7 +143,7 @@ def _membership(config: Config, journal: Path | None) -> tuple[Membership, Journ
 
 
 def _bind(transport: Transport, config: Config) -> str:
-    """Listen on every endpoint, all with the port of the first; return the first."""
+    """Listen on all configured addresses, each with the port of the first, and return the first endpoint."""
     first, *more = bind_endpoints(config)
     endpoint = transport.bind(first)
     for address in more:

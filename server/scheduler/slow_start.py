@@ -1,7 +1,7 @@
-"""A slow start is no failure: no timeout runs while the workers that a job lacks are starting. Pure, but for its log.
+"""Tracks a slow start, which is not a failure: no timeout runs while the workers that a job lacks are starting.
 
 A command may download and tokenize for an hour before it registers. `gradkv launch` says in its heartbeats which
-commands are at that point. If they are too few to end a wait, a machine has not come, and the timeout applies.
+commands are at that point. If they are too few to end a wait, a machine is missing, and the timeout applies.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from kvstore.errors import listed_ranks
 from kvstore.runtime.peer_wait import LONGEST_LOG_PAUSE
 from kvstore.terminal import inform
 
-FIRST_LOG = 20.0  # seconds; importing a framework takes less
+FIRST_LOG = 20.0
+"""How many seconds a wait lasts before it is first logged. Importing a framework takes less."""
 
 
 class SlowStart:
-    """`awaited`: the starting workers for which the job waits now."""
+    """Tracks and logs a job's wait for workers whose commands are still starting. `awaited` has their ranks."""
 
     def __init__(self) -> None:
         self.awaited: Sequence[int] = ()
@@ -25,14 +26,20 @@ class SlowStart:
 
     @property
     def text(self) -> str:
+        """A phrase for users that names the workers whose commands are still starting."""
         if len(self.awaited) == 1:
             return f"the command of worker {self.awaited[0]} is still starting"
         return f"the commands of workers {listed_ranks(self.awaited)} are still starting"
 
     def follow(self, awaited: Sequence[int], now: float) -> None:
+        """Record the ranks that the job now waits for.
+
+        Log the wait after `FIRST_LOG` seconds, and then periodically.
+        """
         if not self.awaited:
             self._since = now
             self._log_at = now + FIRST_LOG
+
         self.awaited = awaited
         if awaited and now >= self._log_at:
             self._log_at = now + LONGEST_LOG_PAUSE

@@ -1,7 +1,7 @@
-"""The wait of a scheduler that no launcher supervises, until its job starts. Pure, but for its log.
+"""Watches the wait for the start of a job whose scheduler no launcher supervises.
 
-It may be started hours before the others, so no deadline runs until one of them has come. Those that wait have their
-own timeouts. Once all of them have gone, they get the same timeout to be started again.
+Such a scheduler may be started hours before the other processes, so no deadline runs until one of them has registered.
+Waiting processes have their own timeouts. Once all of them have gone, they get the same timeout to be started again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ log = logging.getLogger("kvstore.server")
 
 
 class StartWatch:
-    """`failure` says why the scheduler should exit; it is empty until then."""
+    """Logs a long wait for a job's start, and gives up `timeout` seconds after all waiting processes have gone.
+
+    `failure` then says why the scheduler should exit. It is empty until then.
+    """
 
     def __init__(self, timeout: float, now: float) -> None:
         self.failure = ""
@@ -24,11 +27,14 @@ class StartWatch:
         self._since = now
         self._log_at = now + FIRST_LOG
         self._deadline = math.inf
-        self._most = 0
-        self._missing = ""  # when the most processes were there
+        self._most = 0  # The most processes that were registered at one time.
+        self._missing = ""  # The text that named the missing processes at that time.
 
     def follow(self, registered: int, missing: str, now: float) -> None:
-        """Take the number of processes that wait for the start, and the text that names the others."""
+        """Update the watch with the number of `registered` processes, and the text that names the `missing` ones.
+
+        This logs the wait periodically. If all processes have gone, it starts or checks the deadline for their return.
+        """
         if registered:
             self._deadline = math.inf
             if registered >= self._most:
@@ -37,12 +43,14 @@ class StartWatch:
         elif self._most:
             self._follow_deserted(now)
             return
+
         if now >= self._log_at:
             self._log_at = now + LONGEST_LOG_PAUSE
             limit = "" if registered else ". There is no time limit until the first process registers"
             log.warning("the job has not started after %.0f s: %s%s", now - self._since, missing, limit)
 
     def _follow_deserted(self, now: float) -> None:
+        """Start the deadline once all waiting processes have gone, and set `failure` when it has passed."""
         text = f"all processes have gone before the job started ({self._missing})"
         if self._deadline == math.inf:
             self._deadline = now + self._timeout

@@ -305,7 +305,7 @@ class SyncUpdates(Updates):
         return max(number, self.stored.latest_round)
 
     def rounds_until(self, chunk: StoredChunk, number: int) -> int:
-        """Return how many more rounds the chunk must apply to reach round `number`. It is negative if it is past it."""
+        """Return how many more rounds the chunk must apply to reach round `number`; negative if it is past it."""
         return number - chunk.done[JOINT]
 
     def why_never(self, chunk: StoredChunk) -> KVStoreError | None:

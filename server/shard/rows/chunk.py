@@ -1,4 +1,4 @@
-"""A server's part of a row-sparse key, and the sum of one round of it. Pure."""
+"""A server's part of a row-sparse key, and the aggregate that sums one round of it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ from kvstore.values.state import OPTIMIZER, VALUE
 
 
 class RowRound(Aggregate):
-    """The pushes of one round. A push may come in several pieces, and counts once all of them are here."""
+    """The pushes of one round of a row-sparse chunk. A push may arrive in pieces, and counts once all have arrived.
+
+    `pushes` has the complete pushes by rank.
+    """
 
     def __init__(self, table: Table) -> None:
         super().__init__(table.template.dtype)
@@ -44,16 +47,22 @@ class RowRound(Aggregate):
         self._pieces: dict[int, dict[int, Rows]] = {}
 
     def add_piece(self, rank: int, entry: PushEntry, frame: Frame) -> Rows:
-        """Check and keep one piece of a push, and return it. Raises PayloadError."""
+        """Validate and store one piece of a push by `rank`, and return its rows. The last piece completes the push.
+
+        Raises:
+            PayloadError: The push is not row-sparse, or its piece number or its rows are invalid.
+        """
         piece = entry.meta.get("piece", 0)
         count = entry.meta.get("pieces", 1)
         if entry.codec != ROWS or entry.whole:
             raise PayloadError(f"key {entry.key!r} is row-sparse, but was pushed as {entry.codec!r}", key=entry.key)
         if not (isinstance(piece, int) and isinstance(count, int) and 0 <= piece < count):
             raise PayloadError(f"key {entry.key!r}: a push has no piece {piece!r} of {count!r}", key=entry.key)
+
         ids, values = rows_from_frame(frame, self._template, self._rows)
         pieces = self._pieces.setdefault(rank, {})
         rows = pieces[piece] = Rows(ids, values.astype(accumulator(values.dtype)))
+
         if len(pieces) >= count:
             ordered = [found for _, found in sorted(self._pieces.pop(rank).items())]
             self.pushes[rank] = rows if count == 1 else _concatenated(ordered)
@@ -65,14 +74,18 @@ class RowRound(Aggregate):
         self._pieces.pop(rank, None)
 
     def finish(self, writable: bool = True) -> Array:
-        """Return the sums (len(ids), width), taken in rank order."""
+        """Sum the pushes in rank order, set `ids` to their rows, and return the sums with shape `(len(ids), width)`.
+
+        The result may always be written, so `writable` is ignored.
+        """
         self.ids, total = summed([self.pushes[rank] for rank in sorted(self.pushes)], self._template)
         if len(self.pushes) == 1:
-            self.pushes = {}  # the sum is that push's array, and the caller may overwrite it
+            self.pushes = {}  # The sum is that push's array, and the caller may overwrite it.
         return total
 
 
 def _concatenated(pieces: list[Rows]) -> Rows:
+    """Join the pieces of one push. Raise `PayloadError` unless the row numbers ascend strictly across them."""
     ids = np.concatenate([piece.ids for piece in pieces])
     if not (ids[1:] > ids[:-1]).all():
         raise PayloadError("row numbers must be ascending and unique across the pieces of a push")
@@ -80,36 +93,54 @@ def _concatenated(pieces: list[Rows]) -> Rows:
 
 
 class RowChunk(StoredChunk):
-    """The rows of a key that this server holds. They are in `table`; `master` and `value` only give their extent."""
+    """The rows of a row-sparse key that one server holds.
+
+    The data is in `table`. The inherited `master` and `value` serve only to give the chunk's size and dtype.
+    """
 
     def __init__(self, entry: AssignEntry, sequence: int, num_servers: int, chunk_elements: int) -> None:
-        """Make a part of zeros. Raises ProtocolError, or ServerError if there is not enough memory."""
+        """Create the server's part of the key that `entry` assigns, filled with zeros.
+
+        `sequence` is the sequence number of the assignment.
+
+        Raises:
+            ProtocolError: The key has too many or too wide rows, or has no such part.
+            ServerError: There is not enough memory.
+        """
         key = entry.key
         parts = 1 if entry.on_one_server else num_servers
         fits = entry.shape and entry.shape[0] <= MOST_ROWS and 0 < width_of(entry.shape) <= chunk_elements
         if not fits or entry.chunk >= parts:
             raise ProtocolError(f"row-sparse key {key!r} of shape {entry.shape} has no part {entry.chunk}", key=key)
+
         template = Template(entry.shape, named_dtype(entry.dtype, key), row_sparse=True)
         try:
             self.table = Table(key, template, entry.chunk, parts)
         except MemoryError as error:
             text = f"a server does not have the memory for its part of key {key!r} ({error}): use more servers"
             raise ServerError(text, key=key) from None
+
         master = self.table.master.reshape(-1)
         value = np.broadcast_to(np.zeros((), template.dtype), master.shape)
         super().__init__(key, entry.chunk, entry.chunk, master, value, entry.epoch, sequence)
         self.chunk_elements = chunk_elements
         self._frame_rows = rows_per_frame(template, chunk_elements)
         self.touched: dict[int, Selection] = {}
-        """The rows of the last round, under JOINT, or of each rank's last asynchronous push."""
+        """The rows that the last round updated, under `JOINT`, or each rank's last asynchronous push, under the rank.
+        """
         self.summands: dict[tuple[int, int], Rows] = {}
-        """The pushes of the last round, by its number and their rank, if no optimizer was applied to their sum."""
+        """The pushes of the last round, by round number and rank.
+
+        It is empty if an optimizer was applied to their sum.
+        """
 
     def reset_optimizer(self) -> None:
+        """Drop the table's optimizer state, and restart the update count at 0."""
         super().reset_optimizer()
         self.table.state = None
 
     def forget_worker(self, rank: int) -> None:
+        """Drop the pull state of the process that had `rank`, and the pieces of its incomplete pushes."""
         super().forget_worker(rank)
         for open_round in self.open.values():
             assert isinstance(open_round, RowRound)
@@ -121,15 +152,24 @@ class RowChunk(StoredChunk):
     def add_push(
         self, stored: StoredKey, rounds: Mapping[StoredChunk, Aggregate], rank: int, entry: PushEntry, frame: Frame
     ) -> None:
+        """Add one piece of a push to this chunk's open round, and count it in the key's statistics.
+
+        A machine's sum or a pseudo-gradient raises `ProtocolError`, since row-sparse keys support neither.
+        """
         if entry.workers != 1:
             raise ProtocolError(f"rank {rank} pushed a machine's sum to {entry.key!r}, no dense synchronous key")
         if entry.magnitude is not None:
             raise ProtocolError(f"rank {rank} pushed a pseudo-gradient to {entry.key!r}, which is row-sparse")
+
         open_round = rounds[self]
         assert isinstance(open_round, RowRound)
         stored.count_rows(open_round.add_piece(rank, entry, frame), frame, entry.round)
 
     def store_sum(self, stored: StoredKey, total: Array) -> None:
+        """Replace the table's content with the summed rows of the next joint round, and advance step and version.
+
+        The round's rows and pushes are kept in `touched` and `summands`, for pulls.
+        """
         complete = self._next_round(JOINT)
         self.touched[JOINT] = complete.ids
         self.summands = {(self.round + 1, rank): push for rank, push in complete.pushes.items()}
@@ -140,17 +180,23 @@ class RowChunk(StoredChunk):
     def optimize(
         self, stored: StoredKey, chunks: Sequence[StoredChunk], rule: Optimizer[Any], total: Array, owner: int
     ) -> None:
+        """Apply the optimizer `rule` to the rows of the owner's next round, and advance the step and the version.
+
+        The updated rows are recorded in `touched`.
+        """
         rows = Rows(self._next_round(owner).ids, total)
         self.summands = {}
-        self.touched[owner] = rows.ids  # stays if the rule fails
+        self.touched[owner] = rows.ids  # This stays if the optimizer fails.
         self.touched[owner] = self.table.update(rule, rows, self.step + 1, self.chunk_elements)
         self.step += 1
         self.version += 1
 
     def drop_push(self, rank: int) -> None:
-        self.touched[rank] = self._next_round(rank).ids  # its `pushpull` still returns these rows
+        """Record the rows of a dropped push in `touched`, because the worker's `pushpull` still returns these rows."""
+        self.touched[rank] = self._next_round(rank).ids
 
     def _next_round(self, owner: int) -> RowRound:
+        """Return the `RowRound` that `owner` applies next. That round must be open."""
         open_round = self.open[owner, self.done[owner] + 1]
         assert isinstance(open_round, RowRound)
         return open_round
@@ -158,11 +204,19 @@ class RowChunk(StoredChunk):
     def answer(
         self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None, rank: int = 0
     ) -> list[tuple[ValueEntry, Frame]]:
+        """Return the answer to a pull of rows: the rows that the last round touched, a range, or the rows in `ids`.
+
+        Touched rows may take several pieces. A range or a list of ids must fit in one frame.
+
+        Raises:
+            ProtocolError: The pull is a dense one, or asks for too many rows.
+        """
         query = asked.rows
         if query is None:
             raise ProtocolError(f"key {self.key!r} is row-sparse, but was pulled as a dense key", key=self.key)
         if query.touched:
             return list(self._touched_rows(asked, owner, pusher))
+
         rows: Selection
         if ids is None:
             rows = self.row_range(query.start, query.count)
@@ -174,15 +228,21 @@ class RowChunk(StoredChunk):
         return [(ValueEntry(asked, self.version), as_bytes_view(self.table.read(rows)))]
 
     def _touched_rows(self, asked: ChunkEntry, owner: int, pusher: int | None) -> Iterator[tuple[ValueEntry, Frame]]:
-        """Yield the rows that the last round has updated, except those that equal the receiver's own push."""
+        """Yield the rows that the owner's last round updated, as an entry and a frame per piece.
+
+        If the push of rank `pusher` is still kept, the rows that equal it bit for bit are omitted, since the receiver
+        has them.
+        """
         numbers = self.touched.get(owner, slice(0, 0))
         if isinstance(numbers, slice):
             numbers = np.arange(numbers.start, numbers.stop)
+
         own = None
         if pusher is not None:
             own = self.summands.get((asked.round, pusher))
         if own is not None:
             numbers = np.delete(numbers, np.searchsorted(numbers, _unchanged(self.table, own)))
+
         starts = range(0, max(numbers.size, 1), self._frame_rows)
         for piece, start in enumerate(starts):
             some = numbers[start : start + self._frame_rows]
@@ -190,7 +250,10 @@ class RowChunk(StoredChunk):
             yield ValueEntry(asked, self.version, ROWS, meta), rows_to_frame(Rows(some, self.table.read(some)))
 
     def read_state(self, sender: str, message: ReadState, own_optimizer: str | None) -> Send:
-        """Answer with only the names and dtypes of the arrays. `ReadRows` fetches their content."""
+        """Return a `State` reply with the counts, and only the arrays' names and dtypes.
+
+        `ReadRows` fetches the data.
+        """
         names = [name for name in self.table.arrays() if message.values or name.startswith(OPTIMIZER)]
         state = State(
             sequence=message.sequence,
@@ -207,21 +270,30 @@ class RowChunk(StoredChunk):
     def write_state(
         self, message: WriteState, frames: Sequence[Frame], stored: StoredKey, optimizer: Optimizer[Any] | None
     ) -> None:
-        """Set the step, and create the optimizer's arrays if the message names them. `WriteRows` fills them."""
+        """Restore the step count, and create the optimizer's arrays if the message names them. `WriteRows` fills them.
+
+        Raises `CheckpointError` if their names or dtypes do not match the key's optimizer.
+        """
         given = dict(zip(message.names, message.dtypes, strict=False))
         state = {}
         if given and optimizer is not None:
             state = optimizer.create_state(self.master.size, self.master.dtype)
+
         expected = {OPTIMIZER + name: array.dtype.name for name, array in state.items()}
         if given != expected:
             text = f"the optimizer state {given} does not match that of the key's optimizer, {expected}"
             raise CheckpointError(f"key {message.key!r}: {text}", key=message.key)
+
         self.table.state = state or None
         self.start_counting(message.step or 0)
         stored.earlier = message.earlier
 
     def row_range(self, start: int, count: int, most: int = 0) -> slice:
-        """Return a range of at most `most` rows, by default those of one frame. Raises ProtocolError."""
+        """Return the slice of `count` rows from `start` on, after checking that this part has them.
+
+        Raises `ProtocolError` if it does not, or if `count` exceeds `most`, which is by default the number of rows in a
+        frame.
+        """
         most = most or self._frame_rows
         rows = self.table.rows
         if count > most or start + count > rows:
@@ -230,7 +302,10 @@ class RowChunk(StoredChunk):
         return slice(start, start + count)
 
     def dtype_of(self, name: str) -> DType:
-        """Return the dtype in which an array is sent. Raises ProtocolError."""
+        """Return the dtype in which the table's array `name` is sent.
+
+        Raise `ProtocolError` if there is no such array.
+        """
         arrays = self.table.arrays()
         if name not in arrays:
             raise ProtocolError(f"key {self.key!r} has no array {name!r}, only {', '.join(arrays)}", key=self.key)
@@ -240,7 +315,7 @@ class RowChunk(StoredChunk):
 
 
 def _unchanged(table: Table, pushed: Rows) -> NDArray:
-    """Return the numbers of the rows that have the same bits in the table as in this push."""
+    """Return the numbers of the pushed rows whose values in `table` equal the push bit for bit."""
     stored = table.read(pushed.ids)
     bits = np.dtype(f"u{stored.itemsize}")
     same = stored.view(bits) == pushed.values.astype(stored.dtype, copy=False).view(bits)

@@ -1,7 +1,7 @@
-"""Reads and writes the rows of a row-sparse key: for `init`, `set_value` and checkpoints. Pure.
+"""Reads and writes the rows of a row-sparse key, for `init`, `set_value` and checkpoints.
 
-A table is too large for one message. `ReadState` and `WriteState` therefore carry only the names of its arrays, and
-`ReadRows` and `WriteRows` the content.
+A table is too large for one message. So `ReadState` and `WriteState` carry only the names of its arrays, and `ReadRows`
+and `WriteRows` carry the content.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ from kvstore.values.state import VALUE
 
 
 def with_ids(entries: Sequence[ChunkEntry], frames: Sequence[Frame]) -> list[tuple[ChunkEntry, bytes | None]]:
-    """Pair the entries of a pull with copies of their row numbers, if they have any. Raises ProtocolError."""
+    """Pair each entry of a pull with a copy of the frame of its row numbers, or with None if it has none.
+
+    Raises `ProtocolError` if the number of frames is wrong.
+    """
     by_ids = [entry.rows is not None and entry.rows.by_ids for entry in entries]
     if sum(by_ids) != len(frames):
         raise ProtocolError(f"a pull with {sum(by_ids)} lists of row numbers arrived with {len(frames)} frames")
@@ -33,6 +36,7 @@ def with_ids(entries: Sequence[ChunkEntry], frames: Sequence[Frame]) -> list[tup
 
 
 def read_rows(sender: str, message: ReadRows, chunk: StoredChunk) -> Send:
+    """Build the `State` reply to `ReadRows`, with the requested range of rows of one of the table's arrays."""
     part = _row_chunk(chunk)
     name = message.name
     state = State(
@@ -47,12 +51,17 @@ def read_rows(sender: str, message: ReadRows, chunk: StoredChunk) -> Send:
 
 
 def write_rows(message: WriteRows, frames: Sequence[Frame], chunk: StoredChunk) -> None:
-    """Overwrite rows. Raises ProtocolError, PayloadError or ParameterError before anything changes."""
+    """Overwrite rows of a table as a `WriteRows` message asks, and increment the chunk's version.
+
+    The message gives a seed from which a range of rows is generated, rows with their numbers, or a range of rows of a
+    named array. An invalid message raises `ProtocolError`, `PayloadError` or `ParameterError` before anything changes.
+    """
     part = _row_chunk(chunk)
     table = part.table
     seed = message.seed
     if len(frames) != (seed is None):
         raise ProtocolError(f"rows of key {chunk.key!r} arrived with {len(frames)} frames", key=chunk.key)
+
     if seed is not None:
         span = part.row_range(message.start, message.count, table.rows)
         like = np.empty(0, table.template.dtype)
@@ -67,10 +76,12 @@ def write_rows(message: WriteRows, frames: Sequence[Frame], chunk: StoredChunk) 
             text = f"{message.count} rows of key {chunk.key!r} arrived with {values.size} elements"
             raise ProtocolError(text, key=chunk.key)
         table.write(span, values.reshape(-1, table.width), message.name)
+
     chunk.version += 1
 
 
 def _row_chunk(chunk: StoredChunk) -> RowChunk:
+    """Return `chunk` as a `RowChunk`, or raise `ProtocolError` if it belongs to a dense key."""
     if not isinstance(chunk, RowChunk):
         raise ProtocolError(f"key {chunk.key!r} is dense, but a request treats it as row-sparse", key=chunk.key)
     return chunk
