@@ -94,7 +94,7 @@ class SentShare:
 
     @property
     def share(self) -> float:
-        """The share that was sent since the start; 0 before the first push."""
+        """The share of elements sent over all sampled pushes, or 0 before the first push."""
         return self.sent / max(self.elements, 1)
 
     @property

@@ -82,6 +82,7 @@ class _Key:
         """`codes`, `counters` and `samples` are byte ranges in the device's result buffer."""
 
     def prepared(self) -> Prepared:
+        """Return this key's push as a `Prepared` with error feedback, without payloads yet."""
         return Prepared(self.encoder, self.flat, self.codec, True, self.round, 0, self.bound)
 
 

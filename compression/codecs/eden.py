@@ -31,15 +31,20 @@ from kvstore.compression.kernels.reference.eden import LEAST_WIDTH, LEVELS, larg
 from kvstore.compression.payloads import add_into, payload_bytes, payload_error, payload_integer, write_into
 
 _LARGEST_BLOCK = 65536
+"""The maximum number of elements that are rotated together."""
 _MOST_BITS = max(LEVELS)
+"""The maximum number of bits per element."""
 _SCALE = np.dtype("<f4")
 _WORD = np.dtype("<u4")
 
 
 class DriveParams(Params, frozen=True, tag="drive"):
-    """block: elements rotated together, a power of two; larger ones are closer to normal and slower.
+    """The parameters of the `drive` codec.
 
-    scaled: the scale of least error, which is biased, but fit for error feedback.
+    Attributes:
+        block: The number of elements that are rotated together, a power of two. Larger blocks are closer to normally
+            distributed, and slower.
+        scaled: Use the scale with the least error. That is biased, but suits error feedback.
     """
 
     block: Annotated[int, msgspec.Meta(ge=LEAST_WIDTH, le=_LARGEST_BLOCK)] = 4096
@@ -52,7 +57,7 @@ class DriveParams(Params, frozen=True, tag="drive"):
 
 
 class EdenParams(DriveParams, frozen=True, tag="eden"):
-    """bits: how many bits each element takes. The other parameters are those of DRIVE."""
+    """The parameters of the `eden` codec: those of `drive`, and the number of `bits` per element."""
 
     bits: Annotated[int, msgspec.Meta(ge=1, le=4)] = 2
 
@@ -65,23 +70,29 @@ class Eden(Codec):
     pull_condition = "from 2 bits"
     fixed_payload_size = True
     whole_levels = False
-    """See `kernels.reference.eden.levels_of`."""
+    """Whether two-bit codes decode to integer levels, which is faster. See `kernels.reference.eden.levels_of`."""
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
-        self.block, scaled = self.params.block, self.params.scaled
-        if self.block != BLOCK:  # the default is only an upper limit, so that `auto` suits chunks of any length
+        self.block = self.params.block
+        scaled = self.params.scaled
+
+        # The default block size is only an upper limit, so that `auto` suits chunks of any length.
+        if self.block != BLOCK:
             self.bucket_elements = self.block
+
         self.bits = self.params.bits if isinstance(self.params, EdenParams) else 1
         self.unbiased = not scaled
         self.contraction = self.feedback = self.takes_feedback = scaled
         self.suits_pulls = self.bits >= 2
-        self.suits_two_stages = True  # set here, so that it holds for subclasses too
+        self.suits_two_stages = True  # Set on the instance, so that it holds for subclasses too.
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """Return the exact payload size: four bytes per block, and `bits` bits per padded element."""
         return _size(n, self.block, self.bits)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Rotate and quantise each block, and return the payload of scales and codes. The state is unchanged."""
         stream = self._stream(ctx)
         data = empty_bytes(_size(ctx.n, self.block, self.bits), x)
         if ctx.n:
@@ -92,17 +103,23 @@ class Eden(Codec):
         return Payload(data, {"stream": stream, "bits": self.bits, "block": self.block}), state
 
     def _stream(self, ctx: Context) -> int:
+        """Return the Philox key of the rotation's random signs. It depends on the seed, rank, key and round."""
         return stream_key(ctx.seed, Purpose.ROTATION, ctx.rank, ctx.key, ctx.earlier + ctx.round)
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Return scales, codes and the kernel's other arguments. All codes are valid, so they need no check."""
+        """Validate a payload, and return `(scales, codes, stream, chunk, block, bits)` for the decoding kernel.
+
+        Every bit pattern is a valid code, so only the meta, the size and the scales are checked.
+        """
         stream = payload_integer(payload, "stream", 0, 2**64 - 1, ctx)
         bits = payload_integer(payload, "bits", 1, _MOST_BITS, ctx)
         block = payload_integer(payload, "block", LEAST_WIDTH, _LARGEST_BLOCK, ctx)
         if block & (block - 1):
             raise payload_error(ctx, f"the payload is corrupt: invalid block size {block}")
+
+        # As unsigned integers, the bits of NaN and of negative floats also exceed those of the largest valid scale.
         scales, codes = _split(payload_bytes(payload, _size(ctx.n, block, bits), ctx), ctx.n, block)
-        if scales.size and _largest_word(scales) > _largest_bits(bits, block):  # as NaN's and -1's bits are
+        if scales.size and _largest_word(scales) > _largest_bits(bits, block):
             raise payload_error(ctx, "the payload is corrupt: a scale is negative, too large, or NaN")
         return scales, codes, stream, ctx.chunk, block, bits
 
@@ -124,23 +141,28 @@ class Drive(Eden):
 
 @cache
 def _largest_bits(bits: int, block: int) -> int:
-    """Return the largest valid scale as an integer. Non-negative floats are in the order of their bits."""
+    """Return the float32 bit pattern of the largest valid scale, as an integer.
+
+    Non-negative floats are ordered like their bit patterns, so one integer comparison validates a scale.
+    """
     return int(np.float32(largest_scale(bits, block)).view(np.uint32))
 
 
 def _largest_word(scales: Array) -> int:
-    """Return the largest of the scales' bits as an integer."""
+    """Return the largest bit pattern among the float32 `scales`, read as unsigned integers."""
     words = scales.view(_WORD)
     if type(words) is np.ndarray:
-        return int(words.item(words.argmax()))  # `max` takes several times as long for a few elements
+        return int(words.item(words.argmax()))  # `max` takes several times as long for a few elements.
     return int(words.max())
 
 
 @lru_cache(maxsize=1024)
 def _size(n: int, block: int, bits: int) -> int:
+    """Return the payload size in bytes for `n` elements: a float32 scale per block, and the padded codes."""
     return 4 * blocks_of(n, block) + bits * padded_size(n, block) // 8
 
 
 def _split(data: Array, n: int, block: int) -> tuple[Array, Array]:
+    """Return views of the two parts of a payload of `n` elements: its float32 scales and its uint32 code words."""
     head = 4 * blocks_of(n, block)
     return data[:head].view(_SCALE), data[head:].view(_WORD)

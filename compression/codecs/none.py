@@ -1,4 +1,4 @@
-"""The codec that sends raw: little-endian bytes of the key's dtype. Users may choose it only in `per_key`."""
+"""The `none` codec, which sends the little-endian bytes of the key's dtype. Users may choose it only in `per_key`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore.compression.payloads import payload_bytes
 
 
 class NoneParams(Params, frozen=True, tag="none"):
-    """Raw has no parameters of its own."""
+    """The parameters of an uncompressed key. There are none beyond the common ones."""
 
 
 class NoneCodec(Codec):
@@ -27,7 +27,7 @@ class NoneCodec(Codec):
         return n * dtype.itemsize
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        """A view of `x` where it is already in the key's dtype and byte order, else a converted copy."""
+        """Return the bytes of `x`: a view if it already has the key's dtype and byte order, and otherwise a copy."""
         wire = ctx.dtype.newbyteorder("<")
         return Payload(x.astype(wire, copy=False).view(np.uint8)), state
 

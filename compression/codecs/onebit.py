@@ -1,11 +1,11 @@
-"""One bit per element with error feedback: `1bit`.
+"""The `1bit` codec: one bit per element, with error feedback. Below, p is gradient + residual.
 
-`two_means`: Seide et al., "1-bit stochastic gradient descent", Interspeech 2014, section 3.2: the bit is p >= 0, and it
-stands for the mean of the elements of its bucket on that side. `ef_sign`: Karimireddy et al. (arXiv:1901.09847),
-algorithm 1: sign(p) times the mean magnitude of the bucket. Here p is gradient + residual.
+`two_means`: Seide et al., "1-bit stochastic gradient descent", Interspeech 2014, section 3.2. The bit is p >= 0, and it
+decodes to the mean of the bucket's elements on that side of zero. `ef_sign`: Karimireddy et al. (arXiv:1901.09847),
+algorithm 1. An element decodes to sign(p) times the mean magnitude of the bucket.
 
-Zero: it counts as >= 0 (also -0.0) and takes the scale of that side; error feedback takes it back at the next push.
-A bucket of zeros has scale 0 and decodes to exact zeros: what is always zero stays zero, with no noise.
+Zero, and also -0.0, counts as >= 0 and decodes to the scale of that side; error feedback corrects that at the next
+push. A bucket of zeros has scale 0 and decodes to exact zeros, so a bucket that is always zero gets no noise.
 
 Bytes: the scales, float32 little endian, two for each bucket (one for ef_sign), then ceil(n / 8) bytes of bits, the
 first element in the top bit. Meta: bucket (elements), means (2 or 1).
@@ -26,7 +26,13 @@ from kvstore.compression.payloads import add_into, payload_integer, scales_and_c
 
 
 class OneBitParams(Params, frozen=True, tag="1bit"):
-    """scaling: what a bit stands for. bucket_size: elements that share the scales."""
+    """The parameters of the `1bit` codec.
+
+    Attributes:
+        scaling: Whether a bit decodes to the mean of its side of zero (`two_means`), or to the signed mean magnitude of
+            the bucket (`ef_sign`).
+        bucket_size: The number of elements that share the scales.
+    """
 
     scaling: Literal["two_means", "ef_sign"] = "two_means"
     bucket_size: Annotated[int, msgspec.Meta(ge=64, le=65536, multiple_of=64)] = 1024
@@ -50,6 +56,7 @@ class OneBit(FusedFeedback):
         return 4 * self.means * blocks_of(n, self.params.bucket_size) + blocks_of(n, 8)
 
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Encode the signs of `x + residual` with each bucket's scales, and leave the error in `residual`."""
         bucket = self.params.bucket_size
         out = empty_bytes(self.max_bytes(ctx.n, ctx.dtype), x)
         split = out.size - blocks_of(ctx.n, 8)
@@ -57,6 +64,7 @@ class OneBit(FusedFeedback):
         return Payload(out, {"bucket": bucket, "means": self.means}), state
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
+        """Validate a payload, and return the packed bits, the scales, the bucket size and the scales per bucket."""
         bucket = payload_integer(payload, "bucket", 64, 65536, ctx, multiple=LANES)
         means = payload_integer(payload, "means", 1, 2, ctx)
         scales, bits = scales_and_codes(payload, means * blocks_of(ctx.n, bucket), blocks_of(ctx.n, 8), 1, ctx)

@@ -44,17 +44,25 @@ from kvstore.compression.payloads import (
 from kvstore.validation import FLOAT32_MAX
 
 _MOST_BUCKET = 2**31
-_MOST_BITS = 2**34  # of a payload
+"""The maximum `bucket_size`, in elements."""
+_MOST_BITS = 2**34
+"""The maximum length of the codes that a payload may declare, in bits."""
 _CODINGS = {coding.value: coding for coding in Coding if coding is not Coding.AUTO}
+"""The codings that a payload may name, by their names."""
 _TINY = np.finfo(np.float32).smallest_subnormal
 
 
 class QsgdParams(Params, frozen=True, tag="qsgd"):
-    """levels: the number s of levels, 7 by default. bits: another way to give it, as s = 2^(bits - 1) - 1.
+    """The parameters of the `qsgd` codec.
 
-    bucket_size: elements that share a norm. coding: see `Coding`.
-    norm: what levels are fractions of: the bucket's Euclidean norm (theory), or its largest element (practice).
-    scaled: divide by one plus the variance bound: biased, but fit for error feedback.
+    Attributes:
+        levels: The number s of non-zero magnitudes, 7 by default.
+        bits: Another way to set the levels, as s = 2^(bits - 1) - 1. Give at most one of the two.
+        bucket_size: The number of elements that share a norm.
+        norm: The quantity of which the levels are fractions: the bucket's Euclidean norm (as in the theory), or its
+            largest magnitude (as in practice).
+        coding: How the levels are written as bits; see `Coding`.
+        scaled: Divide by one plus the variance bound. That is biased, but suits error feedback.
     """
 
     levels: Annotated[int, msgspec.Meta(ge=1, le=MOST_LEVELS)] | None = None
@@ -65,6 +73,7 @@ class QsgdParams(Params, frozen=True, tag="qsgd"):
     scaled: bool = False
 
     def __post_init__(self) -> None:
+        """Refuse `levels` together with `bits`, and the unary coding with more than `MOST_UNARY` levels."""
         super().__post_init__()
         if self.levels is not None and self.bits is not None:
             raise parameter_error("bits", self.bits, f"either levels or bits, not both (levels is {self.levels})")
@@ -75,48 +84,60 @@ class QsgdParams(Params, frozen=True, tag="qsgd"):
 
     @property
     def s(self) -> int:
+        """The number of levels: 2^(bits - 1) - 1 if `bits` is set, otherwise `levels`, and 7 by default."""
         if self.bits is not None:
             return (1 << (self.bits - 1)) - 1
         return 7 if self.levels is None else self.levels
 
 
 class Levels(NamedTuple):
-    """An opened payload: a norm for each bucket of `d` elements, and levels from -s to s where it is not 0."""
+    """An opened `qsgd` payload: a norm for each bucket of `d` elements, and a level from -s to s for each element.
+
+    Buckets whose norm is 0 have no levels.
+    """
 
     norms: Array
     levels: Array
-    """int16, or with `packed` the bytes of the fixed coding, which a kernel decodes as they are."""
+    """The levels as int16, or, with `packed`, the bytes of the fixed coding, which a kernel decodes directly."""
     packed: bool
     d: int
     s: int
 
 
 class LevelCodec(Codec):
-    """The base of all codecs that write the payloads of `qsgd`; it reads them."""
+    """The base class of the codecs that write `qsgd` payloads. It implements the decoding."""
 
     contraction = False
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Take a payload apart; every number in it is checked before anything of its size is allocated."""
+        """Validate a payload, and return its norms and levels as `Levels`, in host memory.
+
+        Every number in the meta is checked before memory of that size is allocated. The fixed coding of 4 or 8 bits
+        stays packed if all its bit patterns are valid.
+        """
         s = payload_integer(payload, "levels", 1, MOST_LEVELS, ctx)
         d = payload_integer(payload, "bucket_size", 1, 2**53, ctx)
         coding = Coding(payload_choice(payload, "coding", _CODINGS, ctx))
         bits = payload_integer(payload, "bits", 0, _MOST_BITS, ctx)
         if coding == Coding.UNARY and s > MOST_UNARY:
             raise payload_error(ctx, f"unary coding supports at most {MOST_UNARY} levels, got {s}")
+
         count = -(-ctx.n // d)
         data = payload_bytes(payload, 4 * count + -(-bits // 8), ctx)
         data = on_host(data)
         norms = data[: 4 * count].copy().view("<f4").astype(np.float32, copy=False)
         if not (norms >= 0).all() or not np.isfinite(norms).all():
             raise payload_error(ctx, "a norm is negative, infinite or NaN")
+
+        # Count the levels. Buckets whose norm is 0 have none, and the last bucket may be shorter.
         d = min(d, max(ctx.n, 1))
         coded = np.flatnonzero(norms)
-        m = coded.size * d  # the number of levels
+        m = coded.size * d
         if coded.size and coded[-1] == count - 1:
-            m -= count * d - ctx.n  # the last bucket is shorter
+            m -= count * d - ctx.n
         if coding == Coding.FIXED and bits != m * fixed_bits(s):
             raise payload_error(ctx, f"{m} levels require {m * fixed_bits(s)} bits, got {bits}")
+
         codes = data[4 * count :]
         if coding == Coding.FIXED and _all_are_levels(s, d):
             return Levels(norms, codes, True, d, s)
@@ -134,12 +155,16 @@ class LevelCodec(Codec):
 
 
 def _all_are_levels(s: int, d: int) -> bool:
-    """Whether the fixed coding can be decoded unchecked: any bit pattern is a level, and buckets are whole bytes."""
+    """Return whether the fixed coding for `s` levels and buckets of `d` elements can be decoded without checks.
+
+    That needs codes of 4 or 8 bits in which every bit pattern is a level, and buckets that fill whole bytes.
+    """
     width = fixed_bits(s)
     return s == (1 << (width - 1)) - 1 and (width == 8 or (width == 4 and d % 2 == 0))
 
 
 def _decode(opened: Levels, out: Array, *, add: bool) -> None:
+    """Dequantise an opened payload into the float32 array `out`: add to it with `add`, or else overwrite it."""
     norms, levels, packed, d, s = opened
     kernels = kernels_for("qsgd", out)
     if packed:
@@ -149,6 +174,10 @@ def _decode(opened: Levels, out: Array, *, add: bool) -> None:
 
 
 def level_payload(norms: Array, levels: Array, s: int, d: int, coding: Coding) -> Payload:
+    """Build a `qsgd` payload from the buckets' norms and the levels, which are written with `coding`.
+
+    `s` is the number of levels and `d` the bucket size. The meta names the coding that was used, never `auto`.
+    """
     coding, data, bits = encode(coding, levels, s)
     meta = {"levels": s, "bucket_size": d, "coding": coding.value, "bits": bits}
     return Payload(np.concatenate([norms.astype("<f4", copy=False).view(np.uint8), data]), meta)
@@ -164,35 +193,45 @@ class Qsgd(LevelCodec):
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
-        self.s, self.d, self.l2 = self.params.s, self.params.bucket_size, self.params.norm == "l2"
+        self.s = self.params.s
+        self.d = self.params.bucket_size
+        self.l2 = self.params.norm == "l2"
         self.bucket_elements = self.d
         self.takes_feedback = self.params.scaled
         self.suits_pulls = self.s >= 7 and not self.l2
 
     def omega(self, n: int) -> float:
-        """The bound on the relative variance for a key of n elements."""
+        """Return the bound on the relative variance E|Q - v|^2 / |v|^2 for a chunk of `n` elements."""
         d = max(min(self.d, n), 1)
         if self.l2:
             return min(d / self.s**2, math.sqrt(d) / self.s)
         return (math.sqrt(d) - 1) / 2 if self.s == 1 else d / (4 * self.s**2)
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
-        """Four bytes per bucket and the longest codewords; `auto` is never above the fixed coding."""
+        """Return four bytes per bucket plus the longest codewords. `auto` never exceeds the fixed coding."""
         coding = Coding.FIXED if self.params.coding is Coding.AUTO else self.params.coding
         return 4 * -(-n // self.d) + -(-most_bits(coding, n, self.s) // 8)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Round each element at random to a level of its bucket's norm, and encode the norms and levels.
+
+        With `scaled`, the norms are divided by `1 + omega`. The state is unchanged.
+        """
         norms, levels = kernels_for("qsgd", x).quantise(x, self.d, self.s, self.l2, dither_key(ctx), ctx.chunk)
         if self.params.scaled:
             smaller = (norms / (1 + self.omega(ctx.n))).astype(np.float32)
-            norms = np.where(norms > 0, np.maximum(smaller, _TINY), norms)  # 0 would say that there are no codes
+            norms = np.where(norms > 0, np.maximum(smaller, _TINY), norms)  # A norm of 0 would mean "no codes".
         return level_payload(norms, levels, self.s, self.d, self.params.coding), state
 
 
 class TernGradParams(Params, frozen=True, tag="terngrad"):
-    """clip: the largest magnitude, in units of the root mean square of the bucket; 0 does not clip, and is unbiased.
+    """The parameters of the `terngrad` codec.
 
-    bucket_size: elements that share a scale. scaled: divide by 1 + the largest variance, for error feedback.
+    Attributes:
+        clip: The largest magnitude, in units of the bucket's root mean square. 0 disables clipping, which makes the
+            codec unbiased.
+        bucket_size: The number of elements that share a scale.
+        scaled: Divide by one plus the variance bound, for error feedback.
     """
 
     clip: Annotated[float, msgspec.Meta(ge=0)] = 2.5
@@ -204,14 +243,14 @@ class TernGrad(LevelCodec, Scaled):
     """TernGrad: -s, 0 or s at random, two bits each.
 
     Wen et al. (arXiv:1705.07878), section 3: P(+-s) = |x| / s. Each bucket has its own scale s, the largest magnitude
-    after clipping (section 3.3). The clip is 2.5 times the root mean square, the standard deviation of gradients whose
-    mean is zero; it makes the scale smaller and the result biased towards zero. A bucket of zeros decodes to exact
-    zeros. The paper's workers agree on one scale before each round, so that servers add integers; here each scale
-    travels with its payload and servers add decoded values, which saves that round trip.
+    after clipping (section 3.3). The clip is 2.5 times the root mean square, which is the standard deviation of
+    gradients whose mean is zero. It makes the scale smaller, and biases the result towards zero. A bucket of zeros
+    decodes to exact zeros. The paper's workers agree on one scale before each round, so that servers add integers. Here
+    each scale is sent with its payload and servers add decoded values, which saves that round trip.
 
-    The rounding, the bytes and the meta are those of `qsgd` with one level, the norm `max` and the fixed coding. Its
-    variance is up to (sqrt(bucket_size) - 1) / 2 times the input: error feedback would diverge and is refused, unless
-    `scaled` divides the values by one plus that number.
+    The rounding, the bytes and the meta are those of `qsgd` with one level, the norm `max` and the fixed coding. The
+    variance is up to (sqrt(bucket_size) - 1) / 2 times the input. So error feedback would diverge and is refused,
+    unless `scaled` divides the values by one plus that number.
     """
 
     params_type = TernGradParams
@@ -231,12 +270,15 @@ class TernGrad(LevelCodec, Scaled):
         return self.qsgd.max_bytes(n, dtype)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Clip each bucket, unless `clip` is 0, and encode the result as `qsgd` with one level."""
         if self.params.clip and ctx.n:
             x = clipped(x, self.params.clip, self.params.bucket_size)
         return self.qsgd.encode(x, state, ctx)
 
     def share_sent(self, payload: Payload, ctx: Context) -> float:
-        bucket_size = payload_integer(payload, "bucket_size", 1, 2**53, ctx)  # a server's instance has the default
+        """Estimate the fraction of non-zero two-bit codes, which follow the buckets' norms in the payload."""
+        # Take the bucket size from the payload, because a server's instance has the default parameters.
+        bucket_size = payload_integer(payload, "bucket_size", 1, 2**53, ctx)
         return share_of_codes(payload.data[4 * blocks_of(ctx.n, bucket_size) :], ctx.n)
 
     def advice(self, threshold: float) -> str:
@@ -245,7 +287,10 @@ class TernGrad(LevelCodec, Scaled):
 
 
 def clipped(x: Array, clip: float, bucket: int) -> Array:
-    """x with no magnitude above `clip` times the root mean square of its bucket."""
+    """Return a copy of `x` with each magnitude limited to `clip` times the root mean square of its bucket.
+
+    `bucket` is the number of elements in a bucket; the last one may be shorter.
+    """
     full = x.size // bucket * bucket
     parts = []
     for rows in (x[:full].reshape(-1, bucket), x[full:].reshape(1, -1)):
@@ -257,21 +302,21 @@ def clipped(x: Array, clip: float, bucket: int) -> Array:
 
 
 class TopsumParams(Params, frozen=True, tag="topsum"):
-    """Top-sum has no parameters of its own."""
+    """The parameters of the `topsum` codec. There are none beyond the common ones."""
 
 
 class Topsum(LevelCodec):
     """The largest elements that together reach the norm; deterministic, for the full gradients of one worker.
 
-    The deterministic quantiser of QSGD (Alistarh et al., NIPS 2017, appendix on quantised gradient descent): I(v) is
-    the smallest set of largest |v_i| with sum at least |v|_2, Q(v)_i = |v|_2 sgn(v_i) on I, else 0. Then v.Q >= |v|^2,
-    |I| <= ceil(sqrt n) and |Q|^2 = |I| |v|^2. Of equal elements the first are taken.
+    This is the deterministic quantiser of QSGD (Alistarh et al., NIPS 2017, appendix on quantised gradient descent):
+    I(v) is the smallest set of largest |v_i| with sum at least |v|_2, Q(v)_i = |v|_2 sgn(v_i) on I, else 0. Then v.Q >=
+    |v|^2, |I| <= ceil(sqrt n) and |Q|^2 = |I| |v|^2. Ties go to the lowest index.
 
-    It is biased and no contraction: for full gradients of one worker. The sum of several workers' Q is not the Q of
-    their sum, so a store of several workers refuses it (`one_worker`).
+    It is biased and not a contraction, so it suits only the full gradients of one worker. The sum of several workers' Q
+    is not the Q of their sum, so a store of several workers refuses it (`one_worker`).
 
     The bytes and the meta are those of `qsgd` with one level, one bucket and the sparse coding: at most ceil(sqrt n)
-    distances and signs. There is no CUDA twin, as one sort over the key decides everything.
+    gaps and signs. There is no CUDA kernel, because one sort over the key decides everything.
     """
 
     params_type = TopsumParams
@@ -280,11 +325,15 @@ class Topsum(LevelCodec):
     one_worker = True
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
-        """Allow for the norm, the header, and ceil(sqrt n) signs and gaps. Gaps take the most bits if all are equal."""
+        """Return a bound for the norm, the header, and ceil(sqrt n) signs and gaps. Equal gaps take the most bits."""
         most = most_held(n)
         return 14 + most * (len(codings.omega(2 * -(-n // max(most, 1)) + 1)) + 3) // 8 + n // 10_000
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Send the signs of the elements that `select` picks, with the key's L2 norm as their common magnitude.
+
+        This runs on the host. The state is unchanged.
+        """
         v = on_host(x)
         places, norm = select(v)
         levels = np.zeros(ctx.n if places.size else 0, np.int16)
@@ -294,20 +343,26 @@ class Topsum(LevelCodec):
 
 
 def most_held(n: int) -> int:
-    """ceil(sqrt n): no more elements are ever sent."""
+    """Return ceil(sqrt n), the maximum number of elements that `topsum` sends of a key with `n` elements."""
     return math.isqrt(n - 1) + 1 if n else 0
 
 
 def select(v: NDArray[np.float32]) -> tuple[NDArray[np.int64], float]:
-    """The indices of I(v) in increasing order, and the norm; nothing for a vector of zeros."""
+    """Return the ascending indices of the fewest largest elements whose magnitudes sum to the L2 norm, and that norm.
+
+    A vector of zeros gives no indices and the norm 0. The norm is capped at the largest float32.
+    """
     size = np.abs(v.astype(np.float64))
     norm = math.sqrt(float(size @ size))
     if norm == 0:
         return np.zeros(0, np.int64), 0.0
+
+    # At most ceil(sqrt n) elements are needed, so only that many are sorted.
     most = most_held(v.size)
     least = np.partition(size, v.size - most)[v.size - most]
     candidates = np.flatnonzero(size >= least)
     order = candidates[np.argsort(-size[candidates], kind="stable")][:most]
+
     # The norm was summed in another order, so without the slack rounding might take one element too many.
     count = int(np.searchsorted(np.cumsum(size[order]), norm * (1 - 1e-15))) + 1
     return np.sort(order[:count]), min(norm, FLOAT32_MAX)

@@ -1,14 +1,14 @@
-"""A random share of the elements, the same ones at every worker, so that no indices are sent: `randomk`.
+"""The `randomk` codec: sends a random subset of the elements, the same at every worker, so that it needs no indices.
 
 Stich et al. (arXiv:1809.07599), definition 2.1 (rand-k). One element is drawn from each of k runs of n / k elements
-(`strata`): without replacement, and every element with the same chance. The draw depends on the
-seed, the key, the chunk and the round only; seed and round travel in the meta, so a receiver needs no settings.
+(`strata`), so no element is drawn twice, and all have the same chance. The draw depends only on the seed, the key, the
+chunk and the round. The seed and the round are sent in the meta, so a receiver needs no settings.
 
 By default values are sent unchanged, with error feedback: a biased contraction with delta = k / n. `unbiased`
 multiplies them by n / k. The relative variance is then n / k - 1, so error feedback would diverge and is refused.
 `scaled` divides by one plus that variance, which gives the default form again.
 
-Linear: payloads of one round, seed and key add value by value without being decoded, in rank order.
+The codec is linear: payloads of one round, seed and key are added value by value without being decoded, in rank order.
 
 Bytes: k values, little endian. Meta: count, seed, round, value (the dtype; a sum is float32).
 """
@@ -31,9 +31,11 @@ from kvstore.validation import FLOAT32_MAX
 
 
 class RandomKParams(SparseParams, frozen=True, tag="randomk"):
-    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: their type on the way.
+    """The parameters of the `randomk` codec. `ratio` and `value_dtype` are those of `SparseParams`.
 
-    unbiased: multiply by n / k; right on average, and noisy. scaled: take that back, for error feedback.
+    Attributes:
+        unbiased: Multiply the values by n / k, which is unbiased but noisy.
+        scaled: Undo that factor, for error feedback.
     """
 
     unbiased: bool = False
@@ -56,6 +58,10 @@ class RandomK(FusedSparse):
         return count_of(n, self.params.ratio) * VALUE_DTYPES[self.params.value_dtype].itemsize
 
     def send(self, x: Array, ctx: Context) -> tuple[Payload, Sent]:
+        """Encode the values at this round's random indices, and return the payload and its decoded elements.
+
+        If the codec is unbiased, each value is multiplied by the length of the run from which it was drawn.
+        """
         count = count_of(ctx.n, self.params.ratio)
         round = ctx.earlier + ctx.round
         indices, lengths = (moved_to(x, part) for part in _drawn(ctx.seed, round, count, ctx))
@@ -63,10 +69,12 @@ class RandomK(FusedSparse):
         if self.unbiased:
             with np.errstate(over="ignore"):
                 values = (values * lengths.astype(np.float32)).clip(-FLOAT32_MAX, FLOAT32_MAX)
+
         payload, sent = self.payload_of(values, {"count": count, "seed": ctx.seed, "round": round})
         return payload, Sent(sent, indices)
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
+        """Validate a payload, and return its values with the indices that its seed and round determine."""
         values, rest = open_values(payload, ctx)
         if rest.size:
             raise payload_error(ctx, f"the payload has {rest.size} extra bytes after its {values.size} values")
@@ -87,13 +95,18 @@ class RandomK(FusedSparse):
 
 
 def _drawn(seed: int, round: int, count: int, ctx: Context) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """The elements of a round and the lengths of their runs; rank plays no part."""
+    """Return the `count` indices that are sent in a round, and the lengths of their runs. All ranks get the same."""
     return strata(ctx.n, count, stream_key(seed, Purpose.MASK, 0, ctx.key, round), ctx.chunk)
 
 
-@lru_cache(maxsize=8)  # servers ask for the same ones for each worker
+@lru_cache(maxsize=8)  # A server needs the same indices for each worker.
 def strata(n: int, k: int, key: int, chunk: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Split n elements into k runs; return a random index in each, and their lengths. `key` and `chunk` seed it."""
+    """Split `n` elements into `k` nearly equal runs, and return a random index in each run, and the runs' lengths.
+
+    `key` and `chunk` select the Philox stream. The results are cached, so do not modify them.
+    """
     edges = np.arange(k + 1) * n // max(k, 1)
     lengths = np.diff(edges)
+
+    # The high half of (random 32-bit word * length) is an offset from 0 to length - 1.
     return edges[:-1] + (words(key, chunk, k).astype(np.int64) * lengths >> 32), lengths

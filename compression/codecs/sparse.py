@@ -1,21 +1,21 @@
-"""The largest elements of a chunk, with their indices: `topk`, `dgc` and `ef21`.
+"""The codecs that send the largest elements of a chunk with their indices: `topk`, `dgc` and `ef21`.
 
-Selection is exact; of elements of equal magnitude those of lowest index are taken; zeros are never sent, so a chunk of
-zeros takes no bytes and decodes to exact zeros. Values may travel in half precision (`value_dtype`).
+Selection is exact, and ties go to the lowest index. Zeros are never sent, so a chunk of zeros takes no bytes and
+decodes to exact zeros. Values may be sent in half precision (`value_dtype`).
 
 - `topk` (Aji and Heafield, "Sparse communication for distributed gradient descent", EMNLP 2017; Stich et al.,
-  arXiv:1809.07599, definition 2.1): the rest, and what half precision loses, waits in the residual of error feedback.
-  The error is at most 1 - k / n of the squared norm.
+  arXiv:1809.07599, definition 2.1): the other elements, and the rounding error of half precision, stay in the residual
+  of error feedback. The error is at most 1 - k / n of the squared norm.
 - `dgc` (Lin et al. 2018, arXiv:1712.01887) sends the largest elements of the accumulated gradient. The encoder does
   three of the paper's four parts: momentum correction (section 3.2: u = m u + g, v = v + u, where v is the residual),
-  momentum factor masking (u = 0 where something was sent) and local clipping. The codec asks for them by `momentum`,
-  `masks_momentum` and `largest_norm`. The fourth, warm-up (section 3.3), is `ratio_at`. The optimizer on the servers
-  must have no momentum of its own.
-- `ef21` (Richtarik et al. 2021, arXiv:2106.05203) sends the largest changes of the gradient. Worker i keeps g_i, what
-  the servers know of its gradient, and sends c = top(gradient - g_i); then g_i = g_i + c. The servers keep the sum of
-  all g_i, add the increments of a round to it, and take the sum as the round's gradient. So it is another kind of error
-  feedback, and none is wrapped around it. The sum and the g_i must match: both start from zero at `init`, `broadcast`
-  and a change to this codec, both are saved.
+  momentum factor masking (u = 0 for the elements that were sent) and local clipping. The codec requests them through
+  `momentum`, `masks_momentum` and `largest_norm`. The fourth, warm-up (section 3.3), is `ratio_at`. The optimizer on
+  the servers must have no momentum of its own.
+- `ef21` (Richtarik et al. 2021, arXiv:2106.05203) sends the largest changes of the gradient. Worker i keeps g_i, the
+  servers' estimate of its gradient, and sends c = top(gradient - g_i); then g_i = g_i + c. The servers keep the sum of
+  all g_i, add each round's increments to it, and use the sum as the round's gradient. That is another kind of error
+  feedback, so the encoder adds none. The sum and the g_i must match: both start from zero at `init`, `broadcast` and a
+  change to this codec, and both are saved in checkpoints.
 
 Bytes: the values, little endian, then the gaps between their indices (see `pack_gaps`; about 1.1 bytes each at 1 %).
 Meta: count, value (the dtype). The decoder checks every index.
@@ -57,53 +57,65 @@ VALUE_DTYPES: dict[str, np.dtype[Any]] = {
 }
 
 _STAGE = 0.25
-"""Each stage of dgc's warm-up sends a quarter of the one before (75 %, 93.75 %, 98.4 %, 99.6 % are left out)."""
+"""The factor by which each stage of dgc's warm-up reduces the share sent (75 %, 93.75 %, 98.4 %, 99.6 % omitted)."""
 
 
 class Sent(NamedTuple):
-    """The values that a payload sends, as float32, and the indices they belong to."""
+    """The elements that a sparse payload carries: their decoded float32 values and their indices."""
 
     values: Array
     indices: Array
 
 
 class SparseParams(Params, frozen=True):
-    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: their type on the way."""
+    """The parameters that the sparse codecs share.
+
+    Attributes:
+        ratio: The fraction of each chunk's elements that is sent, but at least one element.
+        value_dtype: The dtype in which the values are sent.
+    """
 
     ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.01
     value_dtype: Literal["float32", "float16", "bfloat16"] = "float32"
 
 
 class SparseCodec(Codec):
-    """What the codecs that send the largest elements share; a subclass sees to what was not sent."""
+    """The base class of the codecs that send selected elements. A subclass handles the elements that are not sent."""
 
     params: SparseParams
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
         self.most_sent = self.params.ratio
-        """The largest share that is ever sent."""
+        """The largest fraction of the elements that any round sends."""
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
         count = count_of(n, self.most_sent)
         return count * VALUE_DTYPES[self.params.value_dtype].itemsize + max_gap_bytes(count, n)
 
     def send_largest(self, x: Array, ratio: float) -> tuple[Payload, Sent]:
-        """The payload of this share of the elements, the largest ones, and what it decodes to."""
+        """Encode the fraction `ratio` of `x` with the largest magnitudes, as values followed by index gaps.
+
+        Return the payload, in host memory, and the elements that it decodes to.
+        """
         indices = kernels_for("sparse", x).select_largest(x, count_of(x.size, ratio))
         payload, sent = self.payload_of(x[indices], {"count": int(indices.size)})
         gaps = pack_gaps(on_host(indices), x.size)
         return Payload(np.concatenate([payload.data, gaps]), payload.meta), Sent(sent, indices)
 
     def payload_of(self, values: Array, meta: dict[str, int | float | str]) -> tuple[Payload, Array]:
-        """Return a payload of values without indices, and the decoded values on the device of `values`."""
+        """Round `values` to `value_dtype`, and return their payload and the rounded values as float32.
+
+        The payload has no indices, and its meta is `meta` plus the dtype's name. The rounded values are on the device
+        of `values`.
+        """
         name = self.params.value_dtype
         sent = saturated(on_host(values), VALUE_DTYPES[name])
         payload = Payload(sent.view(np.uint8), {**meta, "value": name})
         return payload, moved_to(values, sent.astype(np.float32))
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Values, all of them finite, and ascending indices below `ctx.n`, in host memory."""
+        """Validate a payload, and return its finite values and ascending indices as `Sent`, in host memory."""
         values, gaps = open_values(payload, ctx)
         return Sent(values, open_indices(gaps, values.size, ctx))
 
@@ -112,16 +124,19 @@ class SparseCodec(Codec):
 
 
 def scatter_add(values: Array, indices: Array, out: Array) -> None:
-    """out[indices] += values. No index occurs twice."""
+    """Add `values` to `out` at `indices`, in place. No index may occur twice."""
     with np.errstate(over="ignore", invalid="ignore"):
         if isinstance(out, np.ndarray):
-            np.add.at(out, indices, values)  # in one pass, as fast as a compiled loop
+            np.add.at(out, indices, values)  # One pass, as fast as a compiled loop.
         else:
             out[indices] += values
 
 
 def open_values(payload: Payload, ctx: Context) -> tuple[Array, Array]:
-    """The values of a payload as float32, all of them finite, and the bytes behind them."""
+    """Return the values at the start of a sparse payload as float32, and the bytes that follow them.
+
+    Raises PayloadError if the meta is invalid, the payload is too short, or a value is not finite.
+    """
     count = payload_integer(payload, "count", 0, ctx.n, ctx)
     dtype = VALUE_DTYPES[payload_choice(payload, "value", VALUE_DTYPES, ctx)]
     split = count * dtype.itemsize
@@ -133,7 +148,7 @@ def open_values(payload: Payload, ctx: Context) -> tuple[Array, Array]:
 
 
 def open_indices(gaps: NDArray[np.uint8], count: int, ctx: Context) -> Indices:
-    """The `count` indices of a payload; PayloadError where its gaps do not say exactly that."""
+    """Unpack a payload's index gaps. Raise PayloadError unless they give exactly `count` indices below `ctx.n`."""
     indices = unpack_gaps(gaps, count, ctx.n)
     if indices is None:
         raise payload_error(ctx, f"the payload's indices are not {count} ascending numbers below {ctx.n}")
@@ -141,36 +156,42 @@ def open_indices(gaps: NDArray[np.uint8], count: int, ctx: Context) -> Indices:
 
 
 def count_of(n: int, ratio: float) -> int:
-    """Return how many of n elements are sent: their share, rounded, but at least one unless n is 0."""
+    """Return how many of `n` elements are sent: `ratio * n`, rounded, but at least one unless `n` is 0."""
     return min(n, max(1, round(ratio * n)))
 
 
 def pack_gaps(indices: Indices, n: int) -> NDArray[np.uint8]:
-    """The gaps between some of n indices (see `gaps_of`) in a byte each, or two where few are sent."""
+    """Encode ascending indices below `n` as the gaps between them (see `gaps_of`), and return the bytes.
+
+    A gap takes one byte, or two if the indices are few (`_gap_dtype`).
+    """
     dtype = _gap_dtype(indices.size, n)
     return gaps_of(indices, np.iinfo(dtype).max).astype(dtype).view(np.uint8)
 
 
 def unpack_gaps(data: NDArray[np.uint8], count: int, n: int) -> Indices | None:
-    """The `count` indices, all below n; None where the bytes do not say exactly that."""
+    """Decode a result of `pack_gaps`. Return None unless it holds exactly `count` indices, all below `n`."""
     dtype = _gap_dtype(count, n)
     indices = None if data.size % dtype.itemsize else indices_of(data.view(dtype), np.iinfo(dtype).max)
     return indices if indices is not None and indices.size == count and (indices[-1:] < n).all() else None
 
 
 def max_gap_bytes(count: int, n: int) -> int:
-    """The most bytes that `pack_gaps` makes of `count` of n indices."""
+    """Return the maximum size in bytes of `pack_gaps` for `count` indices below `n`, including escape codes."""
     dtype = _gap_dtype(count, n)
     return (count + n // int(np.iinfo(dtype).max)) * dtype.itemsize
 
 
 def _gap_dtype(count: int, n: int) -> np.dtype[Any]:
-    """One byte per gap, unless the mean gap is so long that its escape codes would make two bytes cheaper."""
+    """Return the dtype of the gaps: uint8, or uint16 if the mean gap `n / count` is 300 or more.
+
+    For such long gaps, the escape codes of one byte would cost more than a second byte.
+    """
     return np.dtype(np.uint8 if n < 300 * count else "<u2")
 
 
 class TopKParams(SparseParams, frozen=True, tag="topk"):
-    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: their type on the way."""
+    """The parameters of the `topk` codec, which are those of `SparseParams`."""
 
 
 class FusedSparse(SparseCodec, FusedFeedback):
@@ -178,12 +199,17 @@ class FusedSparse(SparseCodec, FusedFeedback):
 
     @abstractmethod
     def send(self, x: Array, ctx: Context) -> tuple[Payload, Sent]:
-        """Choose elements: their payload, and what it decodes to."""
+        """Select elements of `x`, and return their payload and the values and indices that it decodes to."""
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Encode the elements that `send` selects, without error feedback. The state is unchanged."""
         return self.send(x, ctx)[0], state
 
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Add `x` to the residual, encode the elements that `send` selects from it, and subtract those, in place.
+
+        If `send` raises, `x` is subtracted again.
+        """
         residual += x
         try:
             payload, sent = self.send(residual, ctx)
@@ -201,16 +227,20 @@ class TopK(FusedSparse):
     feedback = True
 
     def send(self, x: Array, ctx: Context) -> tuple[Payload, Sent]:
+        """Encode the fraction `ratio` of the elements with the largest magnitudes."""
         return self.send_largest(x, self.params.ratio)
 
 
 class DgcParams(SparseParams, frozen=True, tag="dgc"):
-    """The defaults are the paper's.
+    """The parameters of the `dgc` codec. The defaults are the paper's.
 
-    ratio: share of the elements that is sent. value_dtype: the type they travel in. momentum: 0.9 by default.
-    clip: largest l2 norm of one worker's gradient of a key before the momentum, 0 for none; the paper takes the norm
-        for one machine times N ** -0.5 for N workers.
-    warmup_stages: stages that send 1/4, 1/16, ... of the elements first. stage_rounds: rounds in each, an epoch's.
+    Attributes:
+        ratio: The fraction of the elements that is sent after the warm-up.
+        momentum: The factor of the momentum correction.
+        clip: The largest L2 norm of one worker's gradient of a key, before the momentum. 0 disables clipping. For N
+            workers, the paper takes the norm for one machine times N ** -0.5.
+        warmup_stages: The number of initial stages, which send 1/4, 1/16, ... of the elements.
+        stage_rounds: The number of rounds in each stage, normally those of one epoch.
     """
 
     ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.001
@@ -227,7 +257,7 @@ class Dgc(SparseCodec, Scaled):
     params: DgcParams
     masks_momentum = True
     feedback = True
-    usual_shares = 0.01, 1.0  # here the share of the gradient's norm that clipping leaves
+    usual_shares = 0.01, 1.0  # Here this is the share of the gradient's norm that clipping leaves.
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
@@ -235,11 +265,16 @@ class Dgc(SparseCodec, Scaled):
         self.largest_norm = self.params.clip or math.inf
 
     def ratio_at(self, round: int) -> float:
-        """The share that is sent in a round, the first being 1; rounds that travel raw come before the stages."""
+        """Return the fraction of the elements that is sent in a round, counted from 1.
+
+        It is 1/4, 1/16, ... during the warm-up stages, and never below `ratio`. The stages begin after the uncompressed
+        `warmup_rounds`.
+        """
         stage = max(0, round - 1 - self.params.warmup_rounds) // self.params.stage_rounds
         return max(self.params.ratio, _STAGE ** (stage + 1)) if stage < self.params.warmup_stages else self.params.ratio
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Encode the largest elements of `x`, as many as `ratio_at` gives for this round. The state is unchanged."""
         return self.send_largest(x, self.ratio_at(ctx.earlier + ctx.round))[0], state
 
     def advice(self, threshold: float) -> str:
@@ -250,9 +285,10 @@ class Dgc(SparseCodec, Scaled):
 
 
 class Ef21Params(SparseParams, frozen=True, tag="ef21"):
-    """ratio: share of the elements that is sent. value_dtype: their type on the way."""
+    """The parameters of the `ef21` codec, which are those of `SparseParams`."""
 
     def __post_init__(self) -> None:
+        """Raise ParameterError for `on_nonfinite='propagate'` and for `error_feedback='on'`."""
         super().__post_init__()
         if self.on_nonfinite == "propagate":
             raise parameter_error(
@@ -269,7 +305,10 @@ class Ef21(SparseCodec):
     accumulates = True
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        """Encode the largest elements of x - sent, where `state["sent"]` is the sum of all increments so far."""
+        """Encode the largest elements of `x - sent`, and return the payload and the updated state.
+
+        `state["sent"]` is the sum of all increments so far, and is updated in place.
+        """
         sent = np.zeros_like(x) if state is None else moved_to(x, state["sent"])
         with np.errstate(over="ignore"):
             change = (x - sent).clip(-LARGEST, LARGEST)

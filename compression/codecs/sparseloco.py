@@ -1,9 +1,9 @@
-"""SparseLoCo (Sarfi et al. 2025, arXiv:2508.15706), for local steps: the largest elements, in two bits each.
+"""SparseLoCo (Sarfi et al. 2025, arXiv:2508.15706), for local steps: sends the largest elements, in two bits each.
 
-With e the residual and d what a worker has learnt: e = decay * e + d; send q = Q(top(e)); e = e - q. The residual takes
-the place of momentum, so the servers' optimizer must have none. `top` chooses within blocks of 4096 elements. Q keeps
-the sign and whether the magnitude is above the mean of all that are sent; each of the two groups decodes to its mean.
-The outer optimizer averages each element over the workers that sent it, as the authors' code does.
+With e the residual and d a worker's pseudo-gradient: e = decay * e + d; send q = Q(top(e)); e = e - q. The residual
+takes the place of momentum, so the servers' optimizer must have none. `top` selects within blocks of 4096 elements. Q
+keeps each element's sign, and whether its magnitude is above the mean of all selected elements; each of the two groups
+decodes to its mean. The outer optimizer averages each element over the workers that sent it, as the authors' code does.
 
 Bytes: the two magnitudes as float32; two bits for each element, highest first: negative, large; then the indices as in
 `sparse`. Meta: count.
@@ -23,11 +23,18 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.payloads import add_into, payload_bytes, payload_error, payload_integer
 
 BLOCK = 4096
+"""The number of consecutive elements among which the largest are selected."""
 _LEVEL_BYTES = 8
+"""The size of the two float32 magnitudes at the start of a payload."""
 
 
 class SparseLocoParams(Params, frozen=True, tag="sparseloco"):
-    """ratio: share of the elements of each block that is sent. decay: share of the residual that a round keeps."""
+    """The parameters of the `sparseloco` codec.
+
+    Attributes:
+        ratio: The fraction of each block's elements that is sent.
+        decay: The factor by which the residual is multiplied before each push.
+    """
 
     ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1 / 32
     decay: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.95
@@ -49,26 +56,34 @@ class SparseLoco(Codec):
         return _value_bytes(count) + max_gap_bytes(count, n)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Select the largest elements of each block, and encode each as a sign and one of two shared magnitudes.
+
+        This runs on the host. The state is unchanged.
+        """
         x = on_host(x)
         indices = np.concatenate([self._largest(x, start) for start in range(0, max(ctx.n, 1), BLOCK)])
+
         magnitudes = np.abs(x[indices])
         large = magnitudes > _mean(magnitudes)
         levels = np.array([_mean(magnitudes[~large]), _mean(magnitudes[large])], "<f4")
+
         codes = np.packbits(np.stack([x[indices] < 0, large], axis=1))
         data = np.concatenate([levels.view(np.uint8), codes, pack_gaps(indices, ctx.n)])
         return Payload(data, {"count": indices.size}), state
 
     def _largest(self, x: Array, start: int) -> Array:
+        """Return the indices in `x` of the largest elements of the block that begins at `start`."""
         block = x[start : start + BLOCK]
         return start + kernels_for("sparse", x).select_largest(block, count_of(block.size, self.params.ratio))
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Values, all of them finite, and their ascending indices."""
+        """Validate a payload, and return its decoded values, which are all finite, and their ascending indices."""
         count = payload_integer(payload, "count", 0, ctx.n, ctx)
         data = payload_bytes(payload, max(_value_bytes(count), payload.nbytes), ctx)
         levels, codes, gaps = np.split(data, [_LEVEL_BYTES, _value_bytes(count)])
         if not np.isfinite(levels.view("<f4")).all():
             raise payload_error(ctx, "the payload contains infinity or NaN")
+
         negative, large = np.unpackbits(codes, count=2 * count).reshape(count, 2).T
         magnitudes = levels.view("<f4")[large]
         return np.where(negative, -magnitudes, magnitudes), open_indices(gaps, count, ctx)
@@ -81,8 +96,10 @@ class SparseLoco(Codec):
 
 
 def _value_bytes(count: int) -> int:
+    """Return the size in bytes of a payload's two magnitudes and `count` two-bit codes, without the indices."""
     return _LEVEL_BYTES + -(-count // 4)
 
 
 def _mean(magnitudes: Array) -> float:
+    """Return the mean of the magnitudes, computed in float64, or 0 if there are none."""
     return float(magnitudes.mean(dtype=np.float64)) if magnitudes.size else 0.0

@@ -1,12 +1,12 @@
-"""2-bit compression: each element sends +t, -t or nothing; what is left unsent stays in the residual.
+"""The `2bit` codec: each element sends +t, -t or 0, and the remainder stays in the residual.
 
-With a number as the threshold, rule and bytes are those of MXNet 1.9.1 (apache/mxnet pull request 8662), bit for bit:
-an element is sent once its magnitude reaches t. With `auto`, `threshold_for` chooses t for each chunk at each push,
-and each element is rounded to the nearest of -t, 0 and t, which leaves less unsent.
+With a number as the threshold, the rule and the bytes are those of MXNet 1.9.1 (apache/mxnet pull request 8662), bit
+for bit: an element is sent once its magnitude reaches t. With `auto`, `threshold_for` chooses t for each chunk at each
+push, and each element is rounded to the nearest of -t, 0 and t, which leaves a smaller residual.
 
-The rule is `quantise2` in `compression/kernels/reference/twobit.py`, which also describes the bytes. The threshold
-travels with each payload. Payloads of the same threshold are counted as integers and multiplied once, so sums do not
-depend on the order.
+The rule is `quantise2` in `compression/kernels/reference/twobit.py`, which also describes the bytes. The threshold is
+sent with each payload. Payloads of the same threshold are summed as integers and multiplied once, so sums do not depend
+on the order.
 """
 
 from __future__ import annotations
@@ -44,21 +44,30 @@ from kvstore.compression.payloads import (
 from kvstore.validation import FLOAT32_MAX
 
 SMALLEST = float(np.finfo(np.float32).tiny)
-"""The least threshold."""
+"""The smallest valid threshold: the smallest normal float32."""
 
 LARGEST, LARGEST_HALF = 2.0**127, 2.0**15
 """The largest powers of two in float32 and in float16, which limit an automatic threshold."""
 
 SAMPLE = 2048
-"""The threshold is chosen from this many elements of a chunk. Each push takes others, so none is missed for long."""
+"""The approximate number of a chunk's elements from which the automatic threshold is chosen.
+
+Each push samples different elements, so none is missed for long.
+"""
 
 
 class TwoBitParams(Params, frozen=True, tag="2bit"):
-    """threshold: what one element sends per push. auto: what suits the gradient; a number: MXNet's rule."""
+    """The parameters of the `2bit` codec.
+
+    Attributes:
+        threshold: The magnitude t that an element can send in one push. `auto` chooses it for each chunk and push, and
+            a number selects MXNet's rule.
+    """
 
     threshold: Annotated[float, msgspec.Meta(gt=0)] | Literal["auto"] = "auto"
 
     def __post_init__(self) -> None:
+        """Raise ParameterError for a fixed threshold below `SMALLEST`."""
         super().__post_init__()
         if self.threshold != "auto" and self.threshold < SMALLEST:
             allowed = f"auto or a finite number within the range of float32, at least {SMALLEST:.3g}"
@@ -66,7 +75,7 @@ class TwoBitParams(Params, frozen=True, tag="2bit"):
 
 
 class Quanta(NamedTuple):
-    """Codes, four to a byte, and what one of them stands for."""
+    """An opened `2bit` payload: the codes, four to a byte, and the magnitude that a non-zero code decodes to."""
 
     codes: Array
     threshold: float
@@ -91,6 +100,10 @@ class TwoBit(FusedFeedback, Scaled):
         return packed_size(n)
 
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        """Quantise `x + residual` to -t, 0 or t, and leave the remainder in `residual`.
+
+        The meta has t as `threshold`.
+        """
         kernels = kernels_for("twobit", x)
         out = empty_bytes(packed_size(ctx.n), x)
         suitable = threshold_for(x, residual, ctx.earlier + ctx.round) if self.params.threshold == "auto" else 0.0
@@ -99,14 +112,20 @@ class TwoBit(FusedFeedback, Scaled):
         return Payload(out, {"threshold": threshold}), state
 
     def thresholds(self, suitable: float, dtype: np.dtype[Any]) -> tuple[float, float]:
-        """Return what an element sends, and the least magnitude that does. `suitable` is from `threshold_for`."""
+        """Return the threshold t that a non-zero code decodes to, and the minimum magnitude that is sent.
+
+        A fixed threshold is both. With `auto`, t is `suitable`, the result of `threshold_for`, limited to the range of
+        `dtype`, and the minimum is t / 2.
+        """
         if self.params.threshold != "auto":
             return self.params.threshold, self.params.threshold
-        threshold = min(suitable or 1.0, LARGEST_HALF if dtype == np.float16 else LARGEST)  # any will do for zeros
+
+        # `suitable` is 0 for an all-zero chunk, for which any threshold will do.
+        threshold = min(suitable or 1.0, LARGEST_HALF if dtype == np.float16 else LARGEST)
         return threshold, threshold / 2
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """The codes as they are, and the threshold; any bytes of the right number decode."""
+        """Check a payload's size and threshold, and return its codes and threshold. Any bytes are valid codes."""
         data = payload_bytes(payload, packed_size(ctx.n), ctx)
         threshold = payload_number(payload, "threshold", ctx)
         if not SMALLEST <= threshold <= FLOAT32_MAX:
@@ -127,21 +146,29 @@ class TwoBit(FusedFeedback, Scaled):
         write_into(out, _sum, opened, False)
 
     def share_sent(self, payload: Payload, ctx: Context) -> float:
-        """Codes that stay on a GPU come with their `count`."""
+        """Return the fraction of non-zero codes, estimated from the bytes, or from the meta's `count` if it has one.
+
+        Codes that stay on a GPU come with that count.
+        """
         return super().share_sent(payload, ctx) if "count" in payload.meta else share_of_codes(payload.data, ctx.n)
 
     def advice(self, threshold: float) -> str:
         return f"threshold is {self.params.threshold}: use about {threshold:.2g}, or the default 'auto'"
 
     def is_set_to(self, threshold: float) -> bool:
+        """Return whether the threshold is `auto`, or within a factor of two of `threshold`."""
         return self.params.threshold == "auto" or threshold / 2 < self.params.threshold < 2 * threshold
 
 
 def _sum(opened: Sequence[Quanta], add: bool, out: Array) -> None:
-    """For each threshold, in ascending order, sum its payloads' codes as integers and multiply once."""
+    """Write the sum of the decoded payloads to the float32 array `out`, or add it to `out` with `add`.
+
+    For each threshold, in ascending order, the codes are summed as integers and multiplied once.
+    """
     by_threshold: dict[float, list[Array]] = {}
     for codes, threshold in opened:
         by_threshold.setdefault(threshold, []).append(moved_to(out, codes))
+
     decode2 = kernels_for("twobit", out).decode2
     for threshold in sorted(by_threshold):
         for start in range(0, len(by_threshold[threshold]), MOST_SUMMED):
@@ -150,13 +177,13 @@ def _sum(opened: Sequence[Quanta], add: bool, out: Array) -> None:
 
 
 def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> float:
-    """The threshold that suits x + residual, flat float32 arrays; 0 if there is nothing to be sent.
+    """Return the automatic 2-bit threshold for `x + residual`, flat float32 arrays, or 0 if nothing would be sent.
 
-    It is the power of two with which one push leaves least unsent. It follows the elements that carry the gradient,
-    however many zeros lie between them. (A multiple of the root mean square does not: the few rows of an embedding that
-    a batch touches would leave in dozens of small pieces.) Powers of two make sums over workers exact.
+    It is the power of two with which one push leaves the smallest error. It follows the elements that carry the
+    gradient, however many zeros lie between them. (A multiple of the root mean square does not: the few rows of an
+    embedding that a batch touches would be sent in dozens of small steps.) Powers of two make sums over workers exact.
 
-    `round` is the number of the push; it decides which elements are sampled.
+    Large arrays are sampled. `round` is the number of the push, and decides which elements are sampled.
     """
     kernels = kernels_for("twobit", x)
     some = sampled_lines(x.size, round)
@@ -165,21 +192,24 @@ def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> fl
         threshold: float = kernels.best_threshold(lines.reshape(-1))
         if threshold:
             return threshold
+
     values = x if residual is None else x + residual
-    if some:  # the sample held nothing to send, so sample the non-zero elements instead
+    if some:  # The sample held nothing to send, so sample the non-zero elements instead.
         values = values[values != 0]
         values = values[:: max(1, values.size // SAMPLE)]
     return float(kernels.best_threshold(values))
 
 
 def sampled_lines(n: int, round: int) -> range | None:
-    """Return the lines that hold about `SAMPLE` of n elements, or None if all elements are read.
+    """Return the indices of the cache lines that sample about `SAMPLE` of `n` elements, or None to read all.
 
-    The step between lines is odd, so that they do not follow a matrix's columns.
+    A line has `LINE` elements. `round` shifts the sample. The step between lines is odd, so that they do not follow a
+    matrix's columns.
     """
     step = n // SAMPLE | 1
     return range(round % step, n // LINE, step) if n > 2 * SAMPLE else None
 
 
 def _lines(x: Array, some: range) -> Array:
+    """Return a view of the cache lines of `x` whose indices are in `some`, with the shape (lines, `LINE`)."""
     return x[: some.stop * LINE].reshape(-1, LINE)[some.start :: some.step]

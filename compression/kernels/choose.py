@@ -1,10 +1,11 @@
-"""Chooses the kernels for an array, by where it lies: `reference` (NumPy) and `cpu` (numba) on the host, `cuda` (CuPy).
+"""Chooses the kernel backend for an array: `reference` (NumPy) or `cpu` (numba) on the host, `cuda` (CuPy) on a GPU.
 
-`KVSTORE_KERNELS` = auto (numba if it can be imported, else NumPy), numba, or numpy. A family of kernels is a file of
-the same name in each folder; its functions are documented in `reference`.
+`KVSTORE_KERNELS` is auto (numba if it can be imported, else NumPy), numba, or numpy. A *family* of kernels is a module
+that has the same name in each backend's folder. `reference` specifies its functions.
 
-With `auto`, pushes of PyTorch tensors on an accelerator are encoded there, by the folder `torch`; with the other values
-on the host. Those kernels take many chunks at once, so they are called through `batched`, not through `kernels_for`.
+With `auto`, pushes of PyTorch tensors on an accelerator are encoded there, by the backend `torch`; with the other
+values they are encoded on the host. The `torch` kernels take many chunks at once, so they are called through `batched`,
+not through `kernels_for`.
 """
 
 from __future__ import annotations
@@ -27,14 +28,20 @@ log = logging.getLogger(__name__)
 SETTING = "KVSTORE_KERNELS"
 CHOICES = ("auto", "numba", "numpy")
 _NOT_EAGER = ("meta", "lazy", "xla")
+"""The PyTorch device types that do not execute eagerly, on which tensors are never encoded."""
 
 
 def _chosen() -> str:
+    """Return the value of `KVSTORE_KERNELS` in lower case, or "auto" if it is unset or empty."""
     return os.environ.get(SETTING, "").strip().lower() or "auto"
 
 
 def kernels_for(family: str, array: Array) -> ModuleType:
-    """The kernels of one file, such as `dense`, that work where `array` lies, which is of NumPy or CuPy."""
+    """Return the kernel module of `family`, such as "dense", in the backend that can work on `array`.
+
+    Within a parallel task, host kernels are wrapped by `yielding`. Raises ArrayError unless `array` is a NumPy or CuPy
+    array.
+    """
     if isinstance(array, np.ndarray):
         kernels: ModuleType = yielding(load(host_folder(), family))
         return kernels
@@ -51,22 +58,27 @@ def encodes_on_device(array: Array) -> bool:
 
 
 def prefers_devices() -> bool:
-    """Return False if the setting asks for the host's kernels."""
+    """Return whether tensors may be encoded on their accelerator, which needs `KVSTORE_KERNELS` to be `auto`."""
     return _chosen() == "auto"
 
 
 @cache
 def host_folder() -> str:
-    """The folder of the kernels for arrays of the host, as `KVSTORE_KERNELS` asks; the setting is read once."""
+    """Return the backend for host arrays, "cpu" or "reference". `KVSTORE_KERNELS` is read only once for this."""
     return folder_of(_chosen())
 
 
 def folder_of(choice: str) -> str:
-    """The folder that a value of `KVSTORE_KERNELS` means; ConfigError if there is none, or numba does not import."""
+    """Return the host backend, "cpu" or "reference", that a value of `KVSTORE_KERNELS` selects.
+
+    If numba cannot be imported, `auto` logs a warning and falls back to "reference". Raises ConfigError for an unknown
+    value, and for `numba` if that cannot be imported.
+    """
     if choice not in CHOICES:
         raise ConfigError(f"{SETTING}={choice!r}: expected one of {', '.join(CHOICES)}")
     if choice == "numpy":
         return "reference"
+
     try:
         load("cpu", "pointers")
     except ImportError as error:
@@ -81,4 +93,5 @@ def folder_of(choice: str) -> str:
 
 @cache
 def load(folder: str, family: str) -> ModuleType:
+    """Import and return the kernel module `family` of the backend `folder`, such as `cpu.dense`."""
     return importlib.import_module(f"kvstore.compression.kernels.{folder}.{family}")

@@ -1,4 +1,4 @@
-"""Tells the user when kernels are compiled, as opposed to loaded from the cache."""
+"""Lets callers learn when a kernel is compiled rather than loaded from the cache, so that they can tell the user."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 _WAITING: list[Callable[[], None]] = []
+"""The callbacks of the open `at_first_compilation` blocks that have not been called yet."""
 
 
 @contextlib.contextmanager
 def at_first_compilation(call: Callable[[], None]) -> Iterator[None]:
-    """Call `call` once if a kernel has to be compiled during the block, before that begins."""
+    """Within this context, call `call` once, just before the first kernel is compiled, if any is."""
     _WAITING.append(call)
     try:
         yield
@@ -20,7 +21,7 @@ def at_first_compilation(call: Callable[[], None]) -> Iterator[None]:
 
 
 def compilation_begins() -> None:
-    """A backend calls this for each kernel that is not in its cache."""
+    """Call and remove all waiting callbacks. A backend calls this before it compiles a kernel."""
     with contextlib.suppress(IndexError):
         while True:
             _WAITING.pop()()

@@ -1,11 +1,11 @@
 """The random numbers of all codecs: Philox4x32-10, a counter-based generator.
 
 Salmon, Moraes, Dror, Shaw: "Parallel random numbers: as easy as 1, 2, 3", SC 2011. A number is a pure function of a
-64-bit key and a 128-bit counter, so threads, devices and twins of a kernel draw the same ones without agreeing.
+64-bit key and a 128-bit counter, so all threads, devices and backends draw the same numbers without coordination.
 
-This stream key is a hash of (seed, purpose, rank, the name of the store's key, round); the counter is (block, chunk,
-0, 0). Block b gives 8 numbers of 16 bits, the low then the high half of each of its 4 words, for the elements
-8 b .. 8 b + 7 of the chunk. Stochastic rounding (dither) rounds up where the number is below fraction * 65536.
+The *stream key* is a hash of (seed, purpose, rank, the name of the store's key, round); the counter is (block, chunk,
+0, 0). Block b gives 8 numbers of 16 bits, the low then the high half of each of its 4 words, for the elements 8 b .. 8
+b + 7 of the chunk. Stochastic rounding (dither) rounds up where the number is below fraction * 65536.
 
 This file is the plain NumPy reference; `cpu/philox` and `cuda/common.cu` draw the same bits.
 """
@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 from kvstore.compression.codec import Context
 from kvstore.compression.kernels.choose import host_folder, load
 
+# The constants of Philox4x32-10, from the paper.
 MULTIPLIER_0 = 0xD2511F53
 MULTIPLIER_1 = 0xCD9E8D57
 WEYL_0 = 0x9E3779B9
@@ -35,16 +36,16 @@ _LONG = 2**64 - 1
 
 
 class Purpose(IntEnum):
-    """What numbers are drawn for; numbers of different purposes have nothing in common."""
+    """The use of a random stream. It is part of the stream key, so different uses get independent numbers."""
 
-    DITHER = 1  # stochastic rounding: differs between workers
-    MASK = 2  # which elements are sent: shared by workers
-    ROTATION = 3  # signs of a random rotation
-    START = 5  # first guess of an iteration
+    DITHER = 1  # Stochastic rounding, which differs between workers.
+    MASK = 2  # The choice of elements to send, which workers share.
+    ROTATION = 3  # The signs of a random rotation.
+    START = 5  # The initial guess of an iteration.
 
 
 def splitmix64(x: int) -> int:
-    """One step of SplitMix64 (Steele, Lea, Flood 2014) from the state x: a bijection of 64-bit integers."""
+    """Return SplitMix64's output (Steele, Lea, Flood 2014) for the state `x`: a bijection of 64-bit integers."""
     x = (x + 0x9E3779B97F4A7C15) & _LONG
     x = ((x ^ (x >> 30)) * 0xBF58476D1CE4E5B9) & _LONG
     x = ((x ^ (x >> 27)) * 0x94D049BB133111EB) & _LONG
@@ -52,13 +53,20 @@ def splitmix64(x: int) -> int:
 
 
 def key_hash(key: str | int) -> int:
-    """64-bit hash: first 8 bytes, little endian, of blake2b over b's' + utf-8 or b'i' + int64 little endian."""
+    """Return a 64-bit hash of a store's key that is the same in every process.
+
+    It is the 8-byte blake2b digest, little endian, of b's' + UTF-8 for a string, or b'i' + little-endian int64 for an
+    integer.
+    """
     text = b"s" + key.encode("utf-8", "surrogatepass") if isinstance(key, str) else b"i" + struct.pack("<q", key)
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little")
 
 
 def stream_key(seed: int, purpose: Purpose, rank: int, key: str | int, round: int) -> int:
-    """The 64-bit key: h <- splitmix64(h ^ word) over the five words, from h = 0."""
+    """Return the 64-bit Philox key for one seed, purpose, rank, store key and round.
+
+    It is `h = splitmix64(h ^ word)` over these five words, starting from h = 0.
+    """
     return splitmix64(_hash_before_round(seed, purpose, rank, key) ^ (round & _LONG))
 
 
@@ -77,10 +85,14 @@ def dither_key(ctx: Context) -> int:
 
 
 def philox4x32(key: int, counter: NDArray[np.uint32]) -> NDArray[np.uint32]:
-    """The 4 words of each counter, shape (..., 4). key: 64 bits; the low half is the first word of Philox's key."""
+    """Apply Philox4x32-10 to uint32 counters of shape (..., 4), and return random words of the same shape.
+
+    `key` has 64 bits, whose low half is the first word of Philox's key.
+    """
     c = [counter[..., i].astype(np.uint64) for i in range(4)]
     k0 = key & _WORD
     k1 = key >> 32
+
     for _ in range(ROUNDS):
         p0 = c[0] * np.uint64(MULTIPLIER_0)
         p1 = c[2] * np.uint64(MULTIPLIER_1)
@@ -95,7 +107,7 @@ def philox4x32(key: int, counter: NDArray[np.uint32]) -> NDArray[np.uint32]:
 
 
 def words_numpy(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
-    """The first n words of 32 bits of a chunk."""
+    """Return the first `n` random uint32 words of a chunk in the stream `key`, computed with NumPy."""
     counter = np.zeros((-(-n // 4), 4), np.uint32)
     counter[:, 0] = np.arange(len(counter))
     counter[:, 1] = chunk
@@ -103,12 +115,12 @@ def words_numpy(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
 
 
 def words(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
-    """As `words_numpy`, by the compiled kernel where there is one."""
+    """Return the first `n` random uint32 words of a chunk in the stream `key`, using numba if that is the backend."""
     if host_folder() != "cpu":
         return words_numpy(key, chunk, n)
     return cast("NDArray[np.uint32]", load("cpu", "philox").words(np.uint64(key), chunk, n))
 
 
 def dither16(key: int, chunk: int, n: int) -> NDArray[np.uint16]:
-    """The 16-bit numbers of the elements 0 .. n - 1 of a chunk."""
+    """Return a random uint16 for each of the first `n` elements of a chunk, for stochastic rounding."""
     return words(key, chunk, -(-n // 2)).view(np.uint16)[:n]

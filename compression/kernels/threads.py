@@ -1,10 +1,10 @@
-"""Runs the kernels of several chunks at once, on the cores of this host that are idle.
+"""Runs the kernels of several chunks in parallel, on the idle cores of this host.
 
-A task does what the calling thread would do for one chunk. Tasks take turns: only one runs Python code at a time, and
-it gives up its turn only while it is inside a kernel. So counters, buffers, and users' codecs and optimizers need no
-locks. A kernel reads and writes one chunk, so results do not depend on the number of threads.
+A *task* does the work that the calling thread would do for one chunk. Tasks take turns: only one runs Python code at a
+time, and it gives up its turn only while it is inside a kernel. So counters, buffers, and users' codecs and optimizers
+need no locks. A kernel reads and writes one chunk, so results do not depend on the number of threads.
 
-`KVSTORE_THREADS` sets the number of threads, in place of the number of idle cores.
+`KVSTORE_THREADS` sets a fixed number of threads, instead of the number of idle cores.
 """
 
 from __future__ import annotations
@@ -31,23 +31,26 @@ RunTasks: TypeAlias = Callable[[Sequence[Callable[[], Any]]], list[Any]]
 
 SETTING = "KVSTORE_THREADS"
 MOST = 4
-"""The most threads by default. About a quarter of a chunk's time is Python code, so more would only wait."""
+"""The maximum number of threads by default. About a quarter of a chunk's time is Python, so more would only wait."""
 _TURN: contextvars.ContextVar[threading.Lock | None] = contextvars.ContextVar("turn", default=None)
+"""The lock that the running task holds while it executes Python code, or None outside of parallel tasks."""
 
 
 def in_order(tasks: Sequence[Callable[[], T]]) -> list[T]:
-    """Run the tasks in this thread."""
+    """Run the tasks one after another in this thread, and return their results."""
     return [task() for task in tasks]
 
 
 def in_parallel(tasks: Sequence[Callable[[], T]]) -> list[T]:
     """Run the tasks in this thread and on idle cores, and return their results in order.
 
-    Tasks begin in order. After one has raised no other begins, and its error is raised when all running ones are done.
+    Tasks begin in order. After one has raised, no other begins, and its exception is re-raised once all running tasks
+    are done. A call from within a task runs sequentially.
     """
     threads = 1 if len(tasks) < 2 or _TURN.get() else min(thread_count(), len(tasks))
     if threads == 1:
         return in_order(tasks)
+
     results: dict[int, T] = {}
     errors: list[BaseException] = []
     work = partial(_work, enumerate(tasks), threading.Lock(), results, errors)
@@ -55,12 +58,15 @@ def in_parallel(tasks: Sequence[Callable[[], T]]) -> list[T]:
     try:
         for _ in range(threads - 1):
             helpers.append(_pool(os.getpid()).submit(contextvars.copy_context().run, work))
-    except RuntimeError:  # no thread can be started, as at the interpreter's exit
+    except RuntimeError:  # No thread can be started, as at the interpreter's exit.
         pass
+
+    # This thread works too. It then cancels the helpers that have not started, and waits for the others.
     contextvars.copy_context().run(work)
     for helper in helpers:
         if not helper.cancel():
             helper.result()
+
     if errors:
         raise errors.pop(0)
     return [results[number] for number in range(len(tasks))]
@@ -72,6 +78,11 @@ def _work(
     results: dict[int, T],
     errors: list[BaseException],
 ) -> None:
+    """Run tasks from the shared iterator until it is exhausted or a task has failed. Each thread calls this.
+
+    The lock `turn` is held throughout, except inside kernels. Results are stored in `results` by task number, and
+    exceptions are appended to `errors`.
+    """
     _TURN.set(turn)
     with turn:
         while not errors and (numbered := next(tasks, None)):
@@ -82,7 +93,7 @@ def _work(
 
 
 class _Yielding:
-    """A module of kernels, during whose calls another task may take its turn."""
+    """A proxy for a kernel module that releases the task's lock during each call, so that other tasks can run."""
 
     def __init__(self, kernels: Any, turn: threading.Lock) -> None:
         self._kernels = kernels
@@ -92,6 +103,7 @@ class _Yielding:
         return partial(self._call, getattr(self._kernels, name))
 
     def _call(self, kernel: Callable[..., T], *arguments: Any, **named: Any) -> T:
+        """Call `kernel` with the lock released, and reacquire the lock afterwards."""
         try:
             self._turn.release()
             return kernel(*arguments, **named)
@@ -100,13 +112,19 @@ class _Yielding:
 
 
 def yielding(kernels: Any) -> Any:
-    """Return the kernels as the running task has to call them; outside of parallel tasks, the module itself."""
+    """Wrap a kernel module so that its calls release the running task's lock.
+
+    Outside of parallel tasks, the module itself is returned.
+    """
     turn = _TURN.get()
     return kernels if turn is None else _Yielding(kernels, turn)
 
 
 def thread_count() -> int:
-    """Return how many threads may run kernels now. Raises ConfigError for a wrong `KVSTORE_THREADS`."""
+    """Return how many threads may run kernels now: `KVSTORE_THREADS`, or a number that fits the host's load.
+
+    Raises ConfigError if `KVSTORE_THREADS` is invalid.
+    """
     if count := configured_threads(os.environ.get(SETTING, "")):
         return count
     if (now := time.monotonic()) >= _LOAD.next_sample:
@@ -115,21 +133,27 @@ def thread_count() -> int:
 
 
 def threads_for(host_cores: int, usable_cores: int, runnable: float) -> int:
-    """Return the calling thread plus the cores that are idle at least three quarters of the time."""
+    """Return a thread count: one for the caller, plus the cores that are idle at least three quarters of the time.
+
+    `runnable` is the average number of runnable threads on the host. The result is at least 1, and at most `MOST` and
+    `usable_cores`.
+    """
     return max(min(MOST, usable_cores, 1 + math.floor(host_cores - max(runnable, 1) + 0.25)), 1)
 
 
 @dataclass
 class Load:
-    """A moving average of the host's threads that want a core, the caller included.
+    """A moving average of the number of runnable threads on the host, including the caller.
 
-    A busy host has idle moments too. A thread that was started for one of them would only cost CPU time.
+    A busy host has idle moments too. A thread that was started for such a moment would only cost CPU time.
+    `next_sample` is the `time.monotonic()` at which the next sample is due.
     """
 
     runnable: float = 0.0
     next_sample: float = -math.inf
 
     def add(self, runnable: float, now: float) -> None:
+        """Add a sample with the weight 1/8, or start the average with it, and schedule the next one 20 ms later."""
         self.runnable += (runnable - self.runnable) / 8 if self.runnable else runnable
         self.next_sample = now + 0.02
 
@@ -139,6 +163,7 @@ _LOAD_FILE = Path("/proc/loadavg")
 
 
 def _runnable() -> float:
+    """Return the current number of runnable threads from /proc/loadavg, or else the one-minute load average, or 1."""
     try:
         with _LOAD_FILE.open("rb", buffering=0) as file:
             return int(file.read(128).split()[3].partition(b"/")[0])
@@ -148,7 +173,10 @@ def _runnable() -> float:
 
 @cache
 def configured_threads(text: str) -> int:
-    """Return the setting as a number; 0 for automatic. Raises ConfigError."""
+    """Parse a value of `KVSTORE_THREADS`, and return the count from 1 to 256, or 0 for "auto" or an empty value.
+
+    Raises ConfigError for any other value.
+    """
     if text.strip().lower() in ("", "auto"):
         return 0
     try:
@@ -165,16 +193,19 @@ def _host_cores() -> int:
 
 @cache
 def _usable_cores() -> int:
-    """Return the cores that the affinity mask and a container's CPU quota allow."""
+    """Return the number of cores that the affinity mask and a container's CPU quota allow."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else _host_cores()
     try:
         quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())
-    except (OSError, ValueError):  # no quota
+    except (OSError, ValueError):  # There is no quota.
         return cores
     return min(cores, quota // period)
 
 
 @cache
 def _pool(process: int) -> ThreadPoolExecutor:
-    """Return the pool of a process; a forked child needs its own. It starts a thread only when none is idle."""
+    """Return the thread pool of the process with this id, since a forked child needs its own.
+
+    The pool starts a thread only when none is idle.
+    """
     return ThreadPoolExecutor(256, "kvstore-kernels")

@@ -1,7 +1,8 @@
-"""The `balanced` codec in numba, with the bits of `reference/balanced` and `reference/eden`.
+"""The `balanced` codec in numba, bit-identical to `reference/balanced` followed by `reference/eden`.
 
-Scaling and EDEN are fused, block by block, so the scaled elements never leave the L1 cache. So this backend has
-`encode` and `decode` where the others have `balance` and `restore`.
+Scaling and EDEN are fused, block by block, so the scaled elements never leave the L1 cache. This backend therefore has
+`encode` and `decode` where the others have `balance` and `restore`. As in the reference, a chunk is a piece of a matrix
+with `columns` columns that begins in column `first`, and a *live* row has a non-zero element.
 
 The encoder's loops over a row use unsigned indices into the whole array. Making a slice costs as much as the arithmetic
 of a short row, and a signed index gets a test for wraparound, which prevents vectorisation.
@@ -45,19 +46,27 @@ Codes: TypeAlias = NDArray[np.uint8]
 
 @jit
 def _row(r: int, n: int, columns: int, first: int) -> tuple[int, int, int]:
-    """Return where row r begins and ends in the chunk, and its first column."""
+    """Return the start and stop of row `r` within a chunk of `n` elements, and the column of its first element."""
     start = max(r * columns - first, 0)
     return start, min((r + 1) * columns - first, n), start + first - r * columns
 
 
 @jit
 def _codes_of(mean_squares: Doubles) -> Codes:
+    """Round the roots of float64 mean squares to the nearest scales, and return a base byte and one code for each.
+
+    A mean square of 0 gets the code 0.
+    """
+    # Scales are half powers of two, so the float64 exponent of a mean square indexes its root. The factor `ROOT_TWO`
+    # turns rounding down into rounding to nearest.
     index = (mean_squares * ROOT_TWO).view(np.int64)
     largest = 0
     for i in range(len(index)):
         exponent = (index[i] >> 52) - 1023
         index[i] = min(max(exponent + ONE, 1), LAST) if index[i] else 0
         largest = max(largest, index[i])
+
+    # The base shifts the largest index into one byte. Scales that are too small for that get the code 1.
     codes = np.empty(1 + len(index), np.uint8)
     codes[0] = base = max(largest - 255, 0)
     for i in range(len(index)):
@@ -67,6 +76,7 @@ def _codes_of(mean_squares: Doubles) -> Codes:
 
 @jit
 def _scales_of(codes: Codes, table: Floats) -> Floats:
+    """Return the float32 entry of `table` (`SCALES` or `INVERSES`) for each code after the base. Code 0 gives 0."""
     scales = np.empty(len(codes) - 1, np.float32)
     base = uint64(codes[0])
     for i in range(len(scales)):
@@ -77,7 +87,10 @@ def _scales_of(codes: Codes, table: Floats) -> Floats:
 
 @jit
 def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses: Floats) -> tuple[Codes, Codes, int]:
-    """Return the row codes, the column codes, and the number of elements in live rows."""
+    """Compute a chunk's row and column scales. Return their codes, and the number of elements in live rows.
+
+    The column codes are empty if fewer than `least` rows are live. `inverses` is the table `INVERSES`.
+    """
     mean_squares = np.empty(rows)
     live = 0
     size = 0
@@ -93,6 +106,7 @@ def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses:
         mean_squares[r] = total / length
         live += total > 0
         size += length if total > 0 else 0
+
     row_codes = _codes_of(mean_squares)
     if live < least:
         return row_codes, np.empty(0, np.uint8), size
@@ -101,6 +115,7 @@ def _codes(x: Floats, rows: int, least: int, columns: int, first: int, inverses:
 
 @jit
 def _column_squares(x: Floats, row_factors: Floats, columns: int, first: int) -> Doubles:
+    """Return the float64 sum of squares of each column, after multiplying each row by its factor."""
     sums = np.zeros(columns)
     for r in range(len(row_factors)):
         factor = row_factors[r]
@@ -114,13 +129,14 @@ def _column_squares(x: Floats, row_factors: Floats, columns: int, first: int) ->
 
 @jit
 def _column_scales(codes: Codes, table: Floats, length: int) -> Floats:
+    """Return the entries of `table` for the column codes, or `length` ones if there are no column codes."""
     scales: Floats = _scales_of(codes, table) if len(codes) else np.ones(length, np.float32)
     return scales
 
 
 @jit
 def _padded(n: int, block: int) -> int:
-    """As `reference.eden.padded_size`."""
+    """Return the size of `n` elements after the last block is padded to a power of two, at least `LEAST_WIDTH`."""
     if not n:
         return 0
     whole = (n - 1) // block * block
@@ -146,7 +162,18 @@ def _encode(
     scaled: bool,
     most: float,
 ) -> Codes:
+    """Scale the rows and columns of `x`, quantise its live rows with EDEN, and return the whole uint8 payload.
+
+    Args:
+        least: The number of live rows from which columns are scaled.
+        inverses: The table `INVERSES`.
+        key: With `chunk`, selects the Philox stream of the rotation.
+        level: The magnitudes to which rotated elements are rounded.
+        most: The upper limit of a block's scale.
+    """
     row_codes, column_codes, size = _codes(x, rows, least, columns, first, inverses)
+
+    # Lay out the payload: row codes, column codes, padding to four bytes, block scales, bit planes.
     padded = _padded(size, block)
     head = (len(row_codes) + len(column_codes) + 3) // 4 * 4
     split = head + 4 * ((size + block - 1) // block)
@@ -157,11 +184,15 @@ def _encode(
         data[len(row_codes) + i] = column_codes[i]
     scales = data[head:split].view(np.float32)
     planes = data[split:].view(np.uint32)
+
     row_factors = _scales_of(row_codes, inverses)
     column_factors = _column_scales(column_codes, inverses, min(columns, len(x)))
     signs = words(key, chunk, padded // 32)
     scratch = np.empty(block // 16)
     piece = np.empty(block, np.float32)
+
+    # Gather the scaled elements of live rows in `piece`, and encode it whenever it holds a whole block. `done` counts
+    # the encoded elements, and `filled` those in `piece`.
     done = 0
     filled = 0
     for r in range(rows):
@@ -207,6 +238,11 @@ def _decode(
     add: bool,
     out: Floats,
 ) -> None:
+    """Decode the `size` elements of the live rows with EDEN, undo their scaling, and write or add them to `out`.
+
+    Values are clamped to the range of float32. Without `add`, the other rows are zeroed. `table` is `SCALES`, and
+    `level` and `mask` come from `levels_of` and `masks_of`.
+    """
     row_scales = _scales_of(row_codes, table)
     most = float32(FLOAT32_MAX)
     padded = _padded(size, block)
@@ -214,6 +250,9 @@ def _decode(
     signs = words(key, chunk, padded // 32)
     piece = np.empty(block, np.float32)
     y = np.empty(block, np.float32)
+
+    # Decode one block at a time into `piece`, and distribute it over the rows. `done` counts the decoded elements,
+    # `held` those in `piece`, and `used` those of them that have been consumed.
     done = 0
     used = 0
     held = 0
@@ -228,7 +267,7 @@ def _decode(
                 word = done // 32
                 used = 0
                 held = min(block, size - done)
-                if held <= 0:  # `size` was too small
+                if held <= 0:  # `size` was too small.
                     return
                 codes = planes[word * bits :]
                 rotated = y[: padded - done]
@@ -237,6 +276,7 @@ def _decode(
                     codes, scales[done // block], signs[word:], level, mask, bits, rotated, False, piece[:held], ahead
                 )
                 done += held
+
             count = min(stop - start, held - used)
             source = piece[used:]
             row = out[start : start + count]
@@ -254,7 +294,11 @@ def _decode(
 def encode(
     x: Floats, columns: int, first: int, key: int, chunk: int, block: int, bits: int, scaled: bool, whole: bool = False
 ) -> Codes:
-    """Return the codec's payload: what `balance` and `eden.encode` make in the other backends."""
+    """Return the complete `balanced` payload of the float32 chunk `x`, as a new uint8 array.
+
+    This fuses `balance` and `eden.encode` of the other backends. `key` and `chunk` select the rotation's Philox stream,
+    `scaled` the scale of least error, and `whole` the integer levels of `levels_of`.
+    """
     x, rows = read(x, np.float32, x.size), row_count(x.size, columns, first)
     data: Codes = _encode(
         x,
@@ -290,11 +334,16 @@ def decode(
     out: Floats,
     whole: bool = False,
 ) -> None:
-    """What `eden.decode` of `size` elements and `restore` do in the other backends."""
+    """Decode the parts of a `balanced` payload into the float32 array `out`, or add them to it with `add`.
+
+    This fuses `eden.decode` and `restore` of the other backends. `size` is the number of elements in live rows, which
+    `scales` (float32) and `codes` (uint32) encode.
+    """
     row_codes = read(row_codes, np.uint8, 1 + row_count(out.size, columns, first))
     column_codes = read(column_codes, np.uint8, 1 + columns if column_codes.size else 0)
     scales = read(scales, np.float32, blocks_of(size, block))
     codes = read(codes, np.uint32, padded_size(size, block) // 32 * bits)
+
     _decode(
         row_codes,
         column_codes,

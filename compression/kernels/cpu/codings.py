@@ -1,8 +1,9 @@
-"""The loops of the codings in numba: same names and same bits as `reference/codings`. Imported on first use only.
+"""The loops of the codings in numba, bit-identical to `reference/codings`. Imported on first use only.
 
-Codewords are shifted into a 64-bit register, of which whole bytes are written. A decoder loads 8 bytes at once, and
+An encoder shifts codewords into a 64-bit register, and writes its whole bytes. A decoder loads 8 bytes at once, and
 looks up codewords in a table until those bits are used up. Its input is copied into a padded buffer, and the position
-is checked before each load, so that no load reads outside the buffer. `data` and `out` of type int are addresses.
+is checked before each load, so that no load reads outside the buffer. Parameters `data` and `out` of type int are
+memory addresses.
 """
 
 from __future__ import annotations
@@ -22,13 +23,15 @@ from kvstore.compression.kernels.huffman import code_lengths as code_lengths_pyt
 canonical = jit(canonical_python)
 code_lengths = jit(code_lengths_python)
 
-_PAD = 16  # bytes that may be read or written behind the last
-_SURE = 57  # a load yields at least this many valid bits, wherever in a byte it starts
+_PAD = 16
+"""The number of bytes after a buffer's last byte that the kernels may read or write."""
+_SURE = 57
+"""The number of valid bits that `_load` guarantees, wherever in a byte it starts."""
 
 
 @jit
 def _swapped(x: np.uint64) -> np.uint64:
-    """The 8 bytes in reverse order."""
+    """Return `x` with its 8 bytes in reverse order, since streams are big-endian."""
     a = np.uint64(0x00FF00FF00FF00FF)
     b = np.uint64(0x0000FFFF0000FFFF)
     c = np.uint64(32)
@@ -39,13 +42,20 @@ def _swapped(x: np.uint64) -> np.uint64:
 
 @jit
 def _load(data: int, place: int | np.int64) -> Any:
-    """64 bits from bit `place` on, the first being the highest; the last 7 may be missing."""
+    """Return the 64 bits from bit `place` of the stream at the address `data`, the first as the highest.
+
+    Up to 7 of the lowest bits may be zeros instead of data.
+    """
     return _swapped(carray(longs_at(data + (place >> 3)), 1)[0]) << np.uint64(place & 7)
 
 
 @jit
 def _put(out: int, at: int, word: np.uint64, count: int | np.int64, code: np.uint64, length: np.uint64) -> Any:
-    """Append `length` (1 to 56) bits at byte `at`. The low `count` (< 8) bits of `word` are its unfinished byte."""
+    """Append the `length` bits (1 to 56) of `code` to the stream at the address `out`, and return the new state.
+
+    The state is `(at, word, count)`: the index of the unfinished byte, and its `count` (< 8) bits, which are the lowest
+    of `word`. Eight bytes from `at` on are overwritten.
+    """
     word = (word << length) | code
     count += np.int64(length)
     carray(longs_at(out + at), 1)[0] = _swapped(word << np.uint64(64 - count))
@@ -54,7 +64,10 @@ def _put(out: int, at: int, word: np.uint64, count: int | np.int64, code: np.uin
 
 @jit
 def _count(symbols: NDArray[Any], counts: NDArray[np.int32]) -> None:
-    """Count the symbols. Each has four counters, so that equal neighbours do not wait for each other."""
+    """Add the occurrences of each symbol to `counts`, of shape (4, symbols), whose rows the caller must sum.
+
+    With four counters per symbol, increments for equal neighbours do not wait for each other.
+    """
     first, second, third, fourth = counts
     full = len(symbols) // 4 * 4
     for i in range(0, full, 4):
@@ -68,8 +81,12 @@ def _count(symbols: NDArray[Any], counts: NDArray[np.int32]) -> None:
 
 @jit
 def _pairs(twos: NDArray[np.uint32], pairs: NDArray[np.uint8]) -> None:
-    """Pack levels into nibbles. Each word of `twos` holds two levels, the first in its lower half."""
+    """Pack each two int16 levels into one byte of `pairs`: the nibble z + 7, or 15 if |z| > 7, the first on top.
+
+    Each word of `twos` holds two levels, the first in its lower half.
+    """
     for i in range(len(pairs)):
+        # Modulo 2^16, a level below -7 wraps to a large number, so one `min` handles both ends of the range.
         first = uint32(uint32(twos[i] + uint32(MOST_SIZE)) & uint32(0xFFFF))
         second = uint32(uint32(uint32(twos[i] >> uint32(16)) + uint32(MOST_SIZE)) & uint32(0xFFFF))
         pairs[i] = uint32(min(first, uint32(15)) << uint32(4)) | min(second, uint32(15))
@@ -77,6 +94,10 @@ def _pairs(twos: NDArray[np.uint32], pairs: NDArray[np.uint8]) -> None:
 
 @jit
 def _levels(pairs: NDArray[np.uint8], twos: NDArray[np.uint32]) -> None:
+    """Unpack each byte of `pairs` into two int16 levels (nibble - 7), and write them as one word of `twos`.
+
+    The high nibble goes to the word's lower half.
+    """
     for i in range(len(pairs)):
         pair = uint32(pairs[i])
         first = uint32(uint32(pair >> uint32(4)) - uint32(MOST_SIZE))
@@ -86,13 +107,21 @@ def _levels(pairs: NDArray[np.uint8], twos: NDArray[np.uint32]) -> None:
 
 @jit
 def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], sent: NDArray[Any]) -> Any:
+    """Write the symbols other than `zero` to `sent`, and the gaps before them to `gaps`. Return both counts.
+
+    A gap of `largest` or more is split with the escape code `largest`. The result is (gaps written, symbols sent).
+    """
     size = 0
     count = 0
     last = -1
-    for i in range(len(symbols)):  # to avoid a branch, always write, but advance only if the symbol is sent
+
+    # To avoid an unpredictable branch, always write, but advance only if the symbol is sent.
+    for i in range(len(symbols)):
         gap = i - last - 1
         is_sent = symbols[i] != zero
-        while gap * is_sent >= largest:  # one condition that is rarely true; `is_sent` alone cannot be predicted
+
+        # This one condition is rarely true, whereas `is_sent` alone cannot be predicted.
+        while gap * is_sent >= largest:
             gaps[size] = largest
             size = size + 1
             gap = gap - largest
@@ -106,13 +135,18 @@ def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], 
 
 @jit
 def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: int) -> Any:
-    """Write the codewords and return the number of bits. `at_once` (1, 2 or 4) of them must fit into 56 bits."""
+    """Write the symbols' codewords from the table `words` to the address `out`, and return the number of bits.
+
+    `at_once` (1, 2 or 4) codewords are joined for each store, and must fit into 56 bits together.
+    """
     low = np.uint64(255)
     eight = np.uint64(8)
     full = len(symbols) // 4 * 4
     at = 0
     word = np.uint64(0)
     count = np.int64(0)
+
+    # A table entry is `codeword << 8 | length`.
     for i in range(0, full, 4):
         a = words[symbols[i]]
         b = words[symbols[i + 1]]
@@ -131,6 +165,7 @@ def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: 
         else:
             for entry in (a, b, c, d):
                 at, word, count = _put(out, at, word, count, entry >> eight, entry & low)
+
     for i in range(full, len(symbols)):
         entry = words[symbols[i]]
         at, word, count = _put(out, at, word, count, entry >> eight, entry & low)
@@ -148,23 +183,29 @@ def _read(
     s: int,
     levels: NDArray[np.int16],
 ) -> Any:
-    """Fill in the levels, and return whether they took exactly `bits` bits. The tables are those of `_lookup`."""
+    """Decode codewords from the address `data` into `levels`, and return whether they took exactly `bits` bits.
+
+    An invalid codeword also gives False. `head`, `heads`, `starts` and `order` are the tables of `_lookup`.
+    """
     place = np.int64(0)
     i = 0
     m = len(levels)
     rest = np.uint64(64 - head)
+
     while i < m:
         if place > bits:
             return False
         word = _load(data, place)
         stop = min(m, i + _SURE // head)
         entry = heads[word >> rest]
-        if entry == 0:  # longer than `head` bits, or invalid: search all codewords
+        if entry == 0:  # It is longer than `head` bits, or invalid: search all codewords.
             at = np.searchsorted(starts, word, side="right") - 1
             entry = order[at]
             if at < 0 or (word ^ starts[at]) >> np.uint64(64 - (entry & uint32(255))):
                 return False
             stop = i + 1
+
+        # Decode as many short codewords as this load is sure to contain.
         while i < stop and entry != 0:
             used = np.int64(entry & uint32(255))
             levels[i] = np.int64(entry >> uint32(8)) - s
@@ -177,7 +218,7 @@ def _read(
 
 @jit
 def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
-    """Read four codewords, and return the position behind them and their four bytes."""
+    """Decode four Huffman codewords from bit `place`. Return the next position, and their bytes as one uint32."""
     low = np.uint32(255)
     top = np.uint64(64 - MOST_LENGTH)
     found = uint32(0)
@@ -192,12 +233,17 @@ def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
 
 @jit
 def _read_pairs(data: int, ends: NDArray[np.int64], heads: NDArray[np.uint32], fours: NDArray[np.uint32]) -> Any:
-    """Read the four quarters of a `huffman` stream into the rows of `fours`, interleaved for the CPU to overlap."""
+    """Decode the four quarters of a `huffman` stream into the rows of `fours`, and return whether they are valid.
+
+    Quarter i must fill exactly the bytes from `ends[i]` to `ends[i + 1]`. The quarters are interleaved, so that the CPU
+    can overlap their lookups.
+    """
     p0 = 8 * ends[0]
     p1 = 8 * ends[1]
     p2 = 8 * ends[2]
     p3 = 8 * ends[3]
     last = 8 * ends[4]
+
     for i in range(fours.shape[1]):
         if max(max(p0, p1), max(p2, p3)) > last:
             return False
@@ -205,12 +251,14 @@ def _read_pairs(data: int, ends: NDArray[np.int64], heads: NDArray[np.uint32], f
         p1, fours[1, i] = _four(data, p1, heads)
         p2, fours[2, i] = _four(data, p2, heads)
         p3, fours[3, i] = _four(data, p3, heads)
+
     return (
         (p0 + 7) >> 3 == ends[1] and (p1 + 7) >> 3 == ends[2] and (p2 + 7) >> 3 == ends[3] and (p3 + 7) >> 3 == ends[4]
     )
 
 
 def count(symbols: NDArray[Any], size: int) -> Counts:
+    """Return how often each symbol 0 .. size - 1 occurs, as int64."""
     counts = np.zeros((4, size), np.int32)
     _count(symbols, counts)
     total: Counts = counts.sum(axis=0, dtype=np.int64)
@@ -218,18 +266,21 @@ def count(symbols: NDArray[Any], size: int) -> Counts:
 
 
 def pairs_of(levels: Levels) -> Bytes:
+    """Pack an even number of int16 levels two to a byte, as the nibbles of the `huffman` coding."""
     pairs = np.empty(levels.size // 2, np.uint8)
     _pairs(levels.view(np.uint32), pairs)
     return pairs
 
 
 def levels_of(pairs: Bytes) -> Levels:
+    """Unpack the bytes of `pairs_of` into int16 levels. Levels that did not fit a nibble become 8."""
     levels = np.empty(2 * pairs.size, np.int16)
     _levels(pairs, levels.view(np.uint32))
     return levels
 
 
 def sparse(symbols: NDArray[np.uint16], zero: int, largest: int) -> tuple[NDArray[np.uint16], NDArray[np.uint16]]:
+    """Return the gaps between the symbols other than `zero`, with the escape code `largest`, and these symbols."""
     gaps = np.empty(symbols.size + symbols.size // largest + 1, np.uint16)
     sent = np.empty_like(symbols)
     size, count = _sparse(symbols, zero, largest, gaps, sent)
@@ -237,6 +288,7 @@ def sparse(symbols: NDArray[np.uint16], zero: int, largest: int) -> tuple[NDArra
 
 
 def write(symbols: NDArray[Any], words: Words) -> tuple[Bytes, int]:
+    """Return the symbols' codewords from the table `words` as bytes, and their exact number of bits."""
     longest = int((words & np.uint64(255)).max())
     out = np.empty(symbols.size * longest // 8 + _PAD, np.uint8)
     bits = int(_write(symbols, words, 4 if longest <= 14 else 2 if longest <= 28 else 1, address_of(out)))
@@ -245,7 +297,7 @@ def write(symbols: NDArray[Any], words: Words) -> tuple[Bytes, int]:
 
 @lru_cache(maxsize=64)
 def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.uint64], NDArray[np.uint32]]:
-    """Return the decoding tables `head, heads, starts, order`. An entry is symbol << 8 | length.
+    """Return the cached decoding tables `head, heads, starts, order` of a coding. An entry is `symbol << 8 | length`.
 
     `heads` maps the next `head` bits to an entry, or to 0 if the codeword is longer or invalid. For those cases
     `starts` has all codewords, left-aligned in 64 bits and sorted, and `order` has their entries.
@@ -257,6 +309,8 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
     order = np.argsort(starts)
     starts = starts[order]
     entries = (symbols.astype(np.uint64) << np.uint64(8) | lengths)[order]
+
+    # For each pattern of `head` bits, find the last codeword at or below it, and check that it is a prefix.
     head = fixed_bits(s) if coding == Coding.FIXED else MOST_LENGTH
     nexts = np.arange(1 << head, dtype=np.uint64) << np.uint64(64 - head)
     found = np.maximum(np.searchsorted(starts, nexts, side="right") - 1, 0)
@@ -266,11 +320,19 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
 
 
 def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
+    """Decode a stream with one codeword per level into `levels`.
+
+    Raises BrokenCodeError unless the `bits` bits of `data` are exactly `len(levels)` valid codewords.
+    """
     padded = _padded(data)
     _check(_read(address_of(padded), bits, *_lookup(coding, s), s, levels))
 
 
 def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
+    """Decode and return `count` Huffman-coded bytes. Quarter i of them is in `data[ends[i] : ends[i + 1]]`.
+
+    `lengths` has each byte's codeword length. Raises BrokenCodeError if a quarter does not fill its range.
+    """
     pairs = np.empty(count, np.uint8)
     padded = _padded(data)
     _check(_read_pairs(address_of(padded), ends, canonical(lengths)[1], pairs.view(np.uint32).reshape(4, -1)))
@@ -278,11 +340,13 @@ def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
 
 
 def _padded(data: Bytes) -> Bytes:
+    """Return a copy of `data` followed by `_PAD` uninitialized bytes, so that 8-byte loads stay in bounds."""
     padded = np.empty(data.size + _PAD, np.uint8)
     padded[: data.size] = data
     return padded
 
 
 def _check(full: bool) -> None:
+    """Raise BrokenCodeError unless `full`, a decoding kernel's report that the stream had the expected length."""
     if not full:
         raise BrokenCodeError("the number of bits does not match the number of levels")

@@ -1,6 +1,7 @@
-"""The kernels of `reference/concatenated`, which documents them, in numba: same names, same bits.
+"""The 2-bit kernels for many keys at once, in numba. They are bit-identical to `reference/concatenated`.
 
-They call the kernels of `twobit` for each key. Residuals and payloads are separate arrays, so they come by address.
+They call the kernels of `twobit` for each key. Residuals and payloads are separate arrays, so they are passed by
+address.
 """
 
 from __future__ import annotations
@@ -25,11 +26,13 @@ _floats_at = pointer_to(types.float32)
 
 @jit
 def _packed_size(n: int) -> int:
+    """Return the bytes of `n` two-bit codes, padded to whole 4-byte words."""
     return (n + 15) // 16 * 4
 
 
 @jit
 def _total_packed_size(elements: Longs) -> int:
+    """Return the bytes of the two-bit codes of all keys, each padded to whole 4-byte words."""
     total = 0
     for n in elements:
         total += _packed_size(n)
@@ -38,20 +41,25 @@ def _total_packed_size(elements: Longs) -> int:
 
 @jit
 def _residual_address(residual: Floats, n: int) -> Any:
-    """Return where a residual begins, or 0 unless it has n contiguous elements of four bytes."""
+    """Return the address of a residual, or 0 unless it has `n` contiguous elements of four bytes."""
     fits = residual.size == n and residual.itemsize == 4 and residual.flags.c_contiguous
     return np.int64(residual.ctypes.data) if fits else 0
 
 
 @jit
 def _add(x: Floats, residual: Floats, out: Floats) -> None:
+    """Write `x + residual` to the start of `out`."""
     for i in range(len(x)):
         out[i] = x[i] + residual[i]
 
 
 @jit
 def _threshold_for(x: Floats, residual: Floats, round: int, sample: int, scratch: Floats) -> Any:
-    """As `threshold_for` of the codec, whose `SAMPLE` is `sample`. `scratch` is at least as long as x."""
+    """Return the automatic threshold for `x + residual`, or 0 if nothing would be sent, like `threshold_for`.
+
+    Up to `2 * sample` elements are all read. Otherwise about `sample` are, in cache lines that `round` selects.
+    `scratch` is overwritten, and is at least as long as `x`.
+    """
     n = len(x)
     if n <= 2 * sample:
         _add(x, residual, scratch)
@@ -80,13 +88,18 @@ def _threshold_for(x: Floats, residual: Floats, round: int, sample: int, scratch
 
 @jit
 def _quantise_keys(gradients: Floats, table: Longs, fixed: float, sample: int) -> tuple[Bytes, Doubles]:
-    """The rows of `table` have each key's address of its residual, its size, and its round."""
+    """Quantise each key of `gradients` to 2 bits, updating its residual in place. Return all codes and thresholds.
+
+    `table` has the shape (3, keys): each residual's address, each key's size, and each key's round. `fixed` is the
+    threshold of all keys, or 0 to choose each from about `sample` elements.
+    """
     addresses = table[0]
     elements = table[1]
     rounds = table[2]
     codes = np.empty(_total_packed_size(elements), np.uint8)
     thresholds = np.empty(len(elements), np.float64)
-    scratch = np.empty(0 if fixed else len(gradients), np.float32)  # only the longest key's part is ever touched
+    scratch = np.empty(0 if fixed else len(gradients), np.float32)  # Only the longest key's part is touched.
+
     start = byte = 0
     for key in range(len(elements)):
         n = elements[key]
@@ -105,14 +118,15 @@ def _quantise_keys(gradients: Floats, table: Longs, fixed: float, sample: int) -
 
 @jit
 def _sum_key(addresses: Longs, byte: int, thresholds: Doubles, key: int, alike: Longs, out: Floats) -> None:
-    """Write the sum of one key, whose codes begin at `byte` of each payload.
+    """Write the sum of all ranks' codes of one key to `out`. They begin at offset `byte` of each payload.
 
-    `alike` is scratch space for the addresses of the payloads that have the same threshold.
+    `addresses` has each rank's payload, and `thresholds` has the shape (ranks, keys). Payloads are summed in groups of
+    equal threshold, in ascending order. `alike` is scratch space for a group's addresses.
     """
     add = False
     previous = 0.0
     while True:
-        # Collect the payloads of the least threshold that has not been summed yet.
+        # Collect the payloads of the smallest threshold that has not been summed yet.
         threshold = np.inf
         count = 0
         for rank in range(len(addresses)):
@@ -133,6 +147,7 @@ def _sum_key(addresses: Longs, byte: int, thresholds: Doubles, key: int, alike: 
 
 @jit
 def _sum_keys(addresses: Longs, thresholds: Doubles, elements: Longs, out: Floats) -> None:
+    """Write the sum of all ranks' payloads, given by their `addresses`, to `out`, key after key."""
     alike = np.empty(len(addresses), np.int64)
     start = byte = 0
     for key in range(len(elements)):
@@ -148,27 +163,41 @@ def quantise_keys(
     fixed: float,
     rounds: Sequence[int],
 ) -> tuple[Bytes, list[float]]:
+    """Quantise the concatenated float32 gradients to 2 bits, and return all codes and each key's threshold.
+
+    Each key's residual is updated in place. Raises ArrayError if a residual or a round is missing or unsuitable.
+
+    Args:
+        elements: The size of each key.
+        fixed: The threshold of all keys, with MXNet's rule, or 0 to choose one for each key.
+        rounds: Each key's round in the whole training. It is read only if `fixed` is 0.
+    """
     addresses = list(map(_residual_address, residuals, elements))
     if len(addresses) != len(elements) or 0 in addresses or not (fixed or len(rounds) == len(elements)):
         raise ArrayError(f"kernel input must have a round and a contiguous float32 residual for {len(elements)} keys")
 
     gradients = read(gradients, np.float32, sum(elements))
-    table = np.array([addresses, elements, rounds or elements], np.int64)  # one conversion is quicker than three
+    table = np.array([addresses, elements, rounds or elements], np.int64)  # One conversion is faster than three.
     codes, thresholds = _quantise_keys(gradients, table, float(fixed), SAMPLE)
     return codes, thresholds.tolist()
 
 
 def sum_keys(codes: Sequence[Bytes], thresholds: Doubles, elements: Sequence[int]) -> Floats:
+    """Decode and sum all ranks' concatenated 2-bit codes, and return the keys' sums as one new float32 array.
+
+    `thresholds` has the shape (ranks, keys), and `elements` has each key's size.
+    """
     if thresholds.shape != (len(codes), len(elements)):
         raise ArrayError(f"kernel input must have {len(codes)} x {len(elements)} thresholds, got {thresholds.shape}")
 
     sizes = _longs(elements)
     nbytes = _total_packed_size(sizes)
-    packed = [read(payload, np.uint8, nbytes) for payload in codes]  # kept while their addresses are used
+    packed = [read(payload, np.uint8, nbytes) for payload in codes]  # This keeps their addresses valid.
     total = np.empty(sum(elements), np.float32)
     _sum_keys(_longs(list(map(_address, packed))), thresholds, sizes, total)
     return total
 
 
 def _longs(values: Sequence[int]) -> Longs:
+    """Return the integers as an int64 array."""
     return np.fromiter(values, np.int64, len(values))

@@ -1,8 +1,8 @@
-"""The kernels of `reference/eden` in numba: same names, same bits.
+"""The kernels of EDEN and DRIVE in numba. They are bit-identical to `reference/eden`.
 
-A plane holds one bit for each element of a block, in `lanes` words: bit k of word j belongs to element k * lanes + j.
-A block stays in the L1 cache. Full blocks of the default size at two bits take the fused passes of `hadamard`, to
-decode only with whole levels. The loops here serve all other blocks; the compiler vectorises them by itself.
+A *plane* holds one bit for each element of a block, in `lanes` words: bit k of word j belongs to element k * lanes + j.
+A block stays in the L1 cache. Full blocks of the default size at two bits use the fused passes of `hadamard`; for
+decoding, only if they have whole levels. The loops here serve all other blocks, and the compiler vectorises them.
 """
 
 from __future__ import annotations
@@ -27,11 +27,13 @@ Doubles: TypeAlias = NDArray[np.float64]
 
 @jit
 def _collect_signs(y: Floats, plane: Words, sums: Floats) -> None:
-    """Set the bits of negative elements in `plane`, and sum the magnitudes of each word's elements."""
+    """Write the sign bits of the block `y` to `plane`, and the sum of the magnitudes of each word's elements to `sums`."""
     lanes = len(plane)
     bits = y.view(np.uint32)
     plane[:] = 0
     sums[:] = 0
+
+    # Each pass shifts a sign in at the top, so the sign of pass k ends up in bit k.
     for k in range(32):
         values = y[k * lanes : (k + 1) * lanes]
         group = bits[k * lanes : (k + 1) * lanes]
@@ -42,7 +44,7 @@ def _collect_signs(y: Floats, plane: Words, sums: Floats) -> None:
 
 @jit
 def _collect_large(y: Floats, bound: np.float32, plane: Any, sums: Floats) -> None:
-    """Set the bits of magnitudes from `bound` on in `plane`, and sum these magnitudes for each word."""
+    """Overwrite `plane` with a bit for each |y| >= `bound`, and `sums` with each word's sum of these magnitudes."""
     lanes = len(plane)
     plane[:] = 0
     sums[:] = 0
@@ -57,7 +59,7 @@ def _collect_large(y: Floats, bound: np.float32, plane: Any, sums: Floats) -> No
 
 @jit
 def _flip(y: Words, plane: Words, mask: np.uint32) -> None:
-    """Flip the bits of `mask` in the elements whose bit is set in the plane."""
+    """XOR `mask` into the elements of `y` whose bit is set in `plane`, in place."""
     lanes = len(plane)
     for k in range(32):
         group = y[k * lanes : (k + 1) * lanes]
@@ -79,7 +81,10 @@ def _fill(y: Floats, plane: Words, value: np.float32) -> None:
 
 @jit
 def _multiply(x: Floats, plane: Words, factor: np.float32, y: Floats) -> None:
-    """y = x * factor, or its negative where the plane's bit is set. x may be shorter: the rest is left."""
+    """Write `x * factor` to `y`, negated where the plane's bit is set.
+
+    If `x` is shorter, the rest of `y` is unchanged.
+    """
     lanes = len(plane)
     for k in range(32):
         source = x[k * lanes : (k + 1) * lanes]
@@ -91,7 +96,7 @@ def _multiply(x: Floats, plane: Words, factor: np.float32, y: Floats) -> None:
 
 @jit
 def _multiply_add(y: Floats, plane: Words, factor: np.float32, out: Floats) -> None:
-    """out += y * factor, or its negative where the plane's bit is set. `out` may be shorter."""
+    """Add `y * factor` to `out`, negated where the plane's bit is set. `out` may be shorter than `y`."""
     lanes = len(plane)
     for k in range(32):
         source = y[k * lanes : (k + 1) * lanes]
@@ -103,9 +108,10 @@ def _multiply_add(y: Floats, plane: Words, factor: np.float32, out: Floats) -> N
 
 @jit
 def _count(plane: Words) -> int:
-    """Count the bits that are set."""
+    """Return the number of set bits in a plane."""
     count = 0
     for j in range(len(plane)):
+        # Sum the bits in pairs, nibbles and bytes. The multiplication then adds the four bytes into the top one.
         x = uint32(plane[j] - uint32(uint32(plane[j] >> uint32(1)) & uint32(0x55555555)))
         x = uint32(uint32(x & uint32(0x33333333)) + uint32(uint32(x >> uint32(2)) & uint32(0x33333333)))
         x = uint32(uint32(x + uint32(x >> uint32(4))) & uint32(0x0F0F0F0F))
@@ -115,7 +121,11 @@ def _count(plane: Words) -> int:
 
 @jit
 def _quantise_any(y: Floats, level: Floats, bits: int, planes: Words, sums: Floats) -> tuple[float, float]:
-    """Write the planes of a rotated block. Return <y, c> and |c|^2, where c is y rounded to the levels."""
+    """Round the rotated block `y` to the magnitudes `level`, and write its `bits` planes. Return <y, c> and |c|^2.
+
+    c is the rounded block. The first plane has the signs, and the others the level's index, lowest bit first. `sums` is
+    scratch space of one float per word of a plane.
+    """
     lanes = len(sums)
     large = np.empty(lanes, np.uint32)
     _collect_signs(y, planes[:lanes], sums)
@@ -123,6 +133,8 @@ def _quantise_any(y: Floats, level: Floats, bits: int, planes: Words, sums: Floa
     step = np.float64(level[0])
     product = step * np.float64(sum_lanes(sums))
     square = step * step * len(y)
+
+    # Each element at or above the midpoint of two levels moves up one level.
     for i in range(1, len(level)):
         low = np.float64(level[i - 1])
         high = np.float64(level[i])
@@ -130,7 +142,7 @@ def _quantise_any(y: Floats, level: Floats, bits: int, planes: Words, sums: Floa
         product += (high - low) * np.float64(sum_lanes(sums))
         square += (high * high - low * low) * _count(large)
         for plane in range(1, bits):
-            if i % (1 << (plane - 1)) == 0:  # where the index passes i, this bit of it changes
+            if i % (1 << (plane - 1)) == 0:  # This bit of the index changes from i - 1 to i.
                 for j in range(lanes):
                     planes[plane * lanes + j] ^= large[j]
     return product, square
@@ -138,7 +150,11 @@ def _quantise_any(y: Floats, level: Floats, bits: int, planes: Words, sums: Floa
 
 @jit
 def _quantise_fused(y: Floats, level: Floats, planes: Words, sums: Floats) -> tuple[float, float]:
-    """The same for WIDTH elements at two bits."""
+    """Round a rotated block of `WIDTH` elements to two bits, and write both planes. Return <y, c> and |c|^2.
+
+    c is the rounded block. This is the fast path of `_quantise_any`, and `sums` is scratch space for two floats per
+    word.
+    """
     lanes = WIDTH // 32
     low = np.float64(level[0])
     high = np.float64(level[1])
@@ -159,21 +175,31 @@ def encode_block(
     scratch: Doubles,
     ahead: Floats,
 ) -> float:
-    """Write a block's planes and return its scale. `ahead` may be prefetched.
+    """Rotate and quantise one block, write its bit planes to `planes`, and return its scale, or 0 for zeros.
 
-    `y` is scratch of the padded width, and may be the memory of `piece`. `scratch` has a 16th of that width.
+    Args:
+        piece: The block's float32 elements, without padding.
+        signs: The plane of the rotation's random signs.
+        level: The magnitudes to which rotated elements are rounded.
+        scaled: Return the scale of least error instead of the unbiased one.
+        y: Scratch space of the block's padded width. It may be the memory of `piece`.
+        scratch: Scratch space of a 16th of that width.
+        ahead: The memory that is read next, which may be prefetched.
     """
     width = len(y)
     lanes = len(y) // 32
     lengths = scratch[:lanes]
     sums = scratch[lanes : 2 * lanes].view(np.float32)
     fused = bits == 2 and len(piece) == width == WIDTH
+
+    # Normalize the block by `factor`, so that its rotated elements are close to N(0, 1).
     if fused:
         sum_squares(piece, lengths)
     else:
         sums_of_squares(piece, lengths)
-    length = sum_lanes(lengths)  # the squared norm
+    length = sum_lanes(lengths)  # The squared norm.
     factor = float32(min(1 / np.sqrt(length), FLOAT32_MAX))
+
     if fused:
         rotate(piece, signs, factor, y, ahead)
         product, square = _quantise_fused(y, level, planes[: bits * lanes], sums)
@@ -182,6 +208,7 @@ def encode_block(
         _multiply(piece, signs[:lanes], factor, y)
         transform(y)
         product, square = _quantise_any(y, level, bits, planes[: bits * lanes], sums[:lanes])
+
     if not product > 0:
         return 0.0
     scale: float = product / np.float64(factor) / (width * square) if scaled else length * np.float64(factor) / product
@@ -201,10 +228,16 @@ def decode_block(
     piece: Floats,
     ahead: Floats,
 ) -> None:
-    """piece = the decoded block, or piece += it. `y` is scratch of the padded width; `ahead` may be prefetched."""
+    """Decode one block from its bit planes and scale, and write it to `piece`, or add it with `add`.
+
+    `signs` is the rotation's plane, and `level` and `mask` come from `levels_of` and `masks_of`. `y` is scratch space
+    of the padded width, and `ahead` may be prefetched.
+    """
     if bits == 2 and level[0] == LOW * UNIT and len(piece) == len(y) == WIDTH:
         unrotate(planes, signs, scale, y, add, piece, ahead)
         return
+
+    # Start each element at the signed lowest level. XOR in mask i wherever the element's index has all bits of i.
     lanes = len(y) // 32
     both = np.empty(lanes, np.uint32)
     _fill(y, planes[:lanes], level[0])
@@ -215,6 +248,7 @@ def decode_block(
                 for j in range(lanes):
                     both[j] &= planes[plane * lanes + j]
         _flip(y.view(np.uint32), both, mask[i])
+
     transform(y)
     if not add:
         piece[:] = 0
@@ -235,6 +269,10 @@ def _encode(
     scales: Floats,
     planes: Words,
 ) -> None:
+    """Encode `values` block by block, writing each block's scale, at most `most`, and its bit planes.
+
+    `padded` is the total width of the blocks, and `key` and `chunk` select the Philox stream of the rotation.
+    """
     signs = words(key, chunk, padded // 32)
     y = np.empty(block, np.float32)
     scratch = np.empty(block // 16)
@@ -263,6 +301,10 @@ def _decode(
     add: bool,
     target: Floats,
 ) -> None:
+    """Decode all blocks from their scales and bit planes, and write them to `target`, or add them with `add`.
+
+    `padded` is the total width of the blocks, and `key` and `chunk` select the Philox stream of the rotation.
+    """
     signs = words(key, chunk, padded // 32)
     y = np.empty(block, np.float32)
     for b in range(len(scales)):
@@ -277,7 +319,10 @@ def _decode(
 
 @cache
 def masks_of(bits: int, whole: bool) -> Words:
-    """Return masks for decoding without a lookup: level n is the XOR of all masks i for which n & i == i."""
+    """Return the uint32 masks with which `decode_block` builds the levels' float32 bits without a table lookup.
+
+    Level n is the XOR of all masks i for which `n & i == i`.
+    """
     masks: Words = levels_of(bits, whole).view(np.uint32).copy()
     h = 1
     while h < len(masks):
@@ -298,6 +343,12 @@ def encode(
     codes: Words,
     whole: bool = False,
 ) -> None:
+    """Rotate each block of the finite float32 array `x`, round it to `bits` bits, and write `scales` and `codes`.
+
+    `scales` gets a float32 for each block, and `codes` gets `bits * padded_size // 32` uint32 words. `key` and `chunk`
+    select the rotation's Philox stream, `scaled` the scale of least error, and `whole` the integer levels of
+    `levels_of`.
+    """
     padded = padded_size(x.size, block)
     x, scales = read(x, np.float32, x.size), write(scales, np.float32, blocks_of(x.size, block))
     codes = write(codes, np.uint32, padded // 32 * bits)
@@ -316,6 +367,7 @@ def decode(
     out: Floats,
     whole: bool = False,
 ) -> None:
+    """Decode the `scales` and `codes` of `encode` into the float32 array `out`, or add them to it with `add`."""
     padded = padded_size(out.size, block)
     scales = read(scales, np.float32, blocks_of(out.size, block))
     codes = read(codes, np.uint32, padded // 32 * bits)

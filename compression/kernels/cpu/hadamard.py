@@ -1,8 +1,11 @@
-"""The Walsh-Hadamard transform in numba, with the bits of `reference.eden.transform`.
+"""The Walsh-Hadamard transform in numba, bit-identical to `reference.eden.transform`.
 
-`transform` takes any width. The default codec's blocks, 4,096 elements at two bits, have `rotate`, `quantise` and
-`unrotate`, which do the work before and after the transform while the elements are in registers. A block stays in the
-L1 cache. Its planes have `WORDS` words: bit k of word j belongs to element k * WORDS + j.
+The transform has *stages* h = 1, 2, 4, ..., in each of which elements i and i + h become their sum and their
+difference. `transform` takes any width. The default codec's blocks, 4,096 elements at two bits, have `rotate`,
+`quantise` and `unrotate`, which do the work before and after the transform while the elements are in registers. A block
+stays in the L1 cache. Its planes have `WORDS` words: bit k of word j belongs to element k * WORDS + j.
+
+The functions on `Vector` and `Memory` run at compile time, and emit vector instructions (see `vectors`).
 """
 
 from __future__ import annotations
@@ -20,13 +23,15 @@ from kvstore.compression.kernels.reference.twobit import Floats, Words
 V = TypeVar("V", Vector, Packed)
 
 WIDTH = 4096
+"""The number of elements in a block of the fused kernels."""
 WORDS = WIDTH // 32
+"""The number of uint32 words in one bit plane of such a block."""
 _RUN = 8 * LANES
-"""The elements that the first six stages mix."""
+"""The number of consecutive elements that the first six stages mix."""
 
 
 def _within(vector: Vector) -> Vector:
-    """The stages h = 1, 2, 4: lanes i and i + h become their sum and their difference."""
+    """Apply the stages h = 1, 2, 4 within one vector: lanes i and i + h become their sum and their difference."""
     for h in (1, 2, 4):
         signs = [-1.0 if i & h else 1.0 for i in range(LANES)]
         vector = vector.exact_product_plus(signs, vector.shuffled([i ^ h for i in range(LANES)]))
@@ -34,25 +39,28 @@ def _within(vector: Vector) -> Vector:
 
 
 def _across(vectors: list[V]) -> list[V]:
-    """Three stages: of 8 vectors, k and k + h become their sum and their difference."""
+    """Apply three stages across 8 vectors: for h = 1, 2, 4, vectors k and k + h become their sum and difference."""
     for h in (1, 2, 4):
         vectors = [vectors[k ^ h] - vectors[k] if k & h else vectors[k] + vectors[k + h] for k in range(8)]
     return vectors
 
 
 def _store_six_stages(vectors: list[Vector], target: Memory) -> None:
+    """Apply the first six stages to the `_RUN` elements in 8 vectors, and store the result at `target`."""
     for k, vector in enumerate(_across([_within(vector) for vector in vectors])):
         target[k * LANES] = vector
 
 
 @routine
 def _six_stages(values: Memory, start: Scalar) -> None:
+    """Apply the first six stages to the `_RUN` elements from `values[start]` on, in place."""
     run = values + start
     _store_six_stages([run[k * LANES] for k in range(8)], run)
 
 
 @routine
 def _three_stages(values: Memory, start: Scalar, stride: Scalar) -> None:
+    """Apply three stages in place to the 8 vectors that begin at `values[start]` and lie `stride` elements apart."""
     places = [values + start]
     while len(places) < 8:
         places.append(places[-1] + stride)
@@ -62,6 +70,7 @@ def _three_stages(values: Memory, start: Scalar, stride: Scalar) -> None:
 
 @routine
 def _prefetch_run(ahead: Memory, start: Scalar) -> None:
+    """Prefetch the `_RUN` elements from `ahead[start]` on."""
     (ahead + start).prefetch(_RUN)
 
 
@@ -69,7 +78,11 @@ def _prefetch_run(ahead: Memory, start: Scalar) -> None:
 def _signed_six_stages(
     x: Memory, y: Memory, start: Scalar, signs: Memory, word: Scalar, shift: Scalar, factor: Scalar
 ) -> None:
-    """`shift` moves the bit of these elements to the top of their words."""
+    """Multiply `_RUN` elements of `x` by plus or minus `factor`, apply the first six stages, and store them in `y`.
+
+    The elements begin at `start`, and their sign words at `signs[word]`. `shift` moves these elements' bit to the top
+    of each word, where it flips the sign of `factor`.
+    """
     source = x + start
     words = signs + word
     up = shift.in_all_lanes()
@@ -79,7 +92,7 @@ def _signed_six_stages(
 
 
 def _transposed(rows: list[Vector]) -> list[Vector]:
-    """Lane i of vector k becomes lane k of vector i."""
+    """Return the transpose of `LANES` vectors: lane i of vector k becomes lane k of vector i."""
     for h in (1, 2, 4):
         first = [i ^ h | LANES if i & h else i for i in range(LANES)]
         second = [i | LANES if i & h else i | h for i in range(LANES)]
@@ -89,19 +102,24 @@ def _transposed(rows: list[Vector]) -> list[Vector]:
 
 @routine
 def _integer_stages(planes: Memory, y: Memory, word: Scalar, ahead: Memory, start: Scalar) -> None:
-    """Seven stages for the codes in LANES words: three across these words, four across the bits of each half word.
+    """Decode the two-bit codes of `LANES` words as small integers, apply seven stages, and store them in `y`.
 
-    A lane first has one bit of each byte, as four 8-bit integers. In the end y[k * WORDS + j] has the elements of bits
-    k and k + 16 of word j, as two 16-bit integers.
+    Three stages run across these words, and four across the bits of each half word. At first, a lane has one bit of
+    each byte, as four 8-bit integers. In the end, `y[k * WORDS + j]` has the elements of bits k and k + 16 of word j,
+    as two 16-bit integers. `ahead` is prefetched from `start` on.
     """
     (ahead + start).prefetch(_RUN * 2)
     words = planes + word
     target = y + word
+
+    # Lane b shifts bit b of each byte to the byte's top, where it selects the sign and the level.
     up = [7 - bit for bit in range(LANES)]
     levels = []
     for j in range(LANES):
         negative, large = ((words.in_all_lanes(plane + j) << up).packed(8) for plane in (0, WORDS))
         levels.append(negative.select(large.select(-HIGH, -LOW), large.select(HIGH, LOW)))
+
+    # Widen to 16 bits after three stages, before the sums can overflow a byte.
     pairs = [vector.packed(8).widened() for vector in _transposed([level.words() for level in _across(levels)])]
     for first, operation in ((0, add), (8, sub)):
         for k, vector in enumerate(_across([operation(*pair) for pair in pairs]), first):
@@ -109,11 +127,17 @@ def _integer_stages(planes: Memory, y: Memory, word: Scalar, ahead: Memory, star
 
 
 def _last_stages(adds: bool) -> Any:
+    """Build the routine that finishes `unrotate`. It adds to its output with `adds`, and otherwise overwrites it."""
+
     @routine
     def stages(
         y: Memory, out: Memory, start: Scalar, signs: Memory, shift: Scalar, scale: Scalar, ahead: Memory, at: Scalar
     ) -> None:
-        """The other five stages for bits k and k + 16 of all words. `shift` moves bit k + 16 to the top."""
+        """Apply the last five stages for bits k and k + 16 of all words, and store the signed, scaled floats in `out`.
+
+        `y` has the results of `_integer_stages`, and `start` is `k * WORDS`. `shift` moves bit k + 16 of the words of
+        `signs` to the top. `ahead` is prefetched from `at` on.
+        """
         source = y + start
         target = out + start
         up = shift.in_all_lanes()
@@ -121,6 +145,9 @@ def _last_stages(adds: bool) -> Any:
         (ahead + at).prefetch(_RUN * 2)
         unit = UNIT / 2**16
         opposite = scales ^ SIGN
+
+        # Four stages run on 16-bit integers. The last one combines the two halves of each word as floats, which are
+        # 2^16 times too large; `unit` corrects that.
         for first, operation in ((0, add), (_RUN, sub)):
             pairs = [(source[j].packed(16), source[_RUN + j].packed(16)) for j in range(0, _RUN, LANES)]
             for number, vector in enumerate(_across([operation(*pair) for pair in pairs])):
@@ -141,7 +168,7 @@ _add_last_stages = _last_stages(adds=True)
 
 @routine
 def _sum_squares(x: Memory, sums: Memory, word: Scalar) -> None:
-    """Sum the squares of each word's elements as doubles, for 2 * LANES words."""
+    """For `2 * LANES` words from `word` on, write the float64 sum of squares of each word's 32 elements to `sums`."""
     source = x + word
     target = sums + word
     for first in (0, LANES):
@@ -154,9 +181,15 @@ def _sum_squares(x: Memory, sums: Memory, word: Scalar) -> None:
 
 @routine
 def _collect(y: Memory, planes: Memory, sums: Memory, word: Scalar, bound: Scalar) -> None:
-    """Write both planes of LANES words, and their sums of all magnitudes and of those from `bound` on."""
+    """Quantise the elements of `LANES` words from `word` on, and write their sign plane and their magnitude plane.
+
+    The second plane marks the magnitudes at or above `bound`. `sums` gets each word's sum of all magnitudes, and
+    `WORDS` entries later its sum of the large ones.
+    """
     source = y + word
     bounds = bound.in_all_lanes()
+
+    # Each pass shifts one bit into both planes at the top, so the bit of pass k ends up at position k.
     signs = large = total = large_total = bounds ^ bounds
     for k in range(32):
         value = source[k * WORDS]
@@ -166,6 +199,7 @@ def _collect(y: Memory, planes: Memory, sums: Memory, word: Scalar, bound: Scala
         large = large >> 1 | is_large & SIGN
         total = total + magnitude
         large_total = large_total + (magnitude & is_large)
+
     words = planes + word
     totals = sums + word
     words[0] = signs
@@ -176,7 +210,7 @@ def _collect(y: Memory, planes: Memory, sums: Memory, word: Scalar, bound: Scala
 
 @jit
 def _stages_from(values: Floats, h: int) -> None:
-    """The stages h, 2 h and 4 h."""
+    """Apply the stages h, 2 h and 4 h to all of `values`, in place."""
     for start in range(0, len(values), 8 * h):
         for i in range(start, start + h, LANES):
             _three_stages((values, i, h))
@@ -184,10 +218,15 @@ def _stages_from(values: Floats, h: int) -> None:
 
 @jit
 def transform(values: Floats) -> None:
-    """Transform in place, stage by stage: h = 1, 2, 4, ... The width is a power of two, at least 64."""
+    """Apply the unnormalized Walsh-Hadamard transform to `values` in place.
+
+    Its length is a power of two, at least 64.
+    """
     width = len(values)
     for i in range(0, width, _RUN):
         _six_stages((values, i))
+
+    # After the first six stages, do three in each pass while that many remain, and the rest one by one.
     h = _RUN
     while 8 * h <= width:
         _stages_from(values, h)
@@ -206,16 +245,16 @@ def transform(values: Floats) -> None:
 
 @jit
 def sum_squares(x: Floats, sums: Any) -> None:
-    """As `dense.sums_of_squares`, for WIDTH elements in WORDS lanes."""
+    """Overwrite the `WORDS` float64 `sums` with the squares of `WIDTH` elements: element e goes to lane `e % WORDS`."""
     for word in range(0, WORDS, 2 * LANES):
         _sum_squares((x, sums, word))
 
 
 @jit
 def rotate(x: Floats, signs: Words, factor: np.float32, y: Floats, ahead: Floats) -> None:
-    """y = H D x * factor, where D negates the elements whose bit is set in `signs`.
+    """Write `H D x * factor` to `y` for one block of `WIDTH` elements, where H is the Hadamard transform.
 
-    y may be x. `ahead` is prefetched.
+    D negates the elements whose bit is set in the plane `signs`. `y` may be `x`. `ahead` is prefetched.
     """
     for i in range(0, WIDTH, _RUN):
         _prefetch_run((ahead, i))
@@ -229,16 +268,21 @@ def rotate(x: Floats, signs: Words, factor: np.float32, y: Floats, ahead: Floats
 
 @jit
 def quantise(y: Floats, bound: np.float32, planes: Words, sums: Floats) -> None:
-    """Write the two planes of y. `sums` gets each word's sum of all magnitudes, then that of the large ones."""
+    """Write the two bit planes of a rotated block of `WIDTH` elements: the signs, then whether |y| >= `bound`.
+
+    `sums` gets each word's sum of all magnitudes, followed by each word's sum of the large ones.
+    """
     for word in range(0, WORDS, LANES):
         _collect((y, planes, sums, word, bound))
 
 
 @jit
 def unrotate(planes: Words, signs: Words, scale: np.float32, y: Floats, adds: bool, out: Floats, ahead: Floats) -> None:
-    """out = D H c * scale, or out += that, for whole levels c in two planes. `y` is scratch; `ahead` is prefetched.
+    """Decode a two-bit block of `WIDTH` elements: write `D H c * scale` to `out`, or add it with `adds`.
 
-    The levels are whole multiples of UNIT, so all sums are exact, and the order of the stages does not matter.
+    c are the whole levels in the two `planes`, H is the Hadamard transform, and D applies the plane `signs`. `y` is
+    scratch space, and `ahead` is prefetched. The levels are whole multiples of `UNIT`, so all sums are exact, and the
+    order of the stages does not matter.
     """
     for word in range(0, WORDS, LANES):
         _integer_stages((planes, y, word, ahead, 16 * word))

@@ -13,13 +13,14 @@ from kvstore.compression.kernels.cpu.vectors import LANES, LOW_WORD, Memory, Sca
 from kvstore.compression.kernels.philox import MULTIPLIER_0, MULTIPLIER_1, ROUNDS, WEYL_0, WEYL_1
 
 GROUP = 4 * LANES
-"""Words are drawn this many at a time."""
+"""The number of words that are drawn at a time: four for each lane of a vector."""
 _HALF = np.uint64(32)
 
 
 @routine
 def _draw(words: Memory, start: Scalar, key_low: Scalar, key_high: Scalar, chunk: Scalar, counter: Scalar) -> None:
-    """Draw the words of LANES counters. Each word is the low half of a long, whose high half is ignored."""
+    """Run Philox on `LANES` consecutive counters from `counter` on, and store their `GROUP` words at `words[start]`."""
+    # Each 32-bit word is kept in the low half of a 64-bit lane, whose high half is ignored.
     c0 = counter.in_all_longs().counting_up()
     c1 = chunk.in_all_longs()
     c2 = c3 = c1 ^ c1
@@ -32,6 +33,8 @@ def _draw(words: Memory, start: Scalar, key_low: Scalar, key_high: Scalar, chunk
         c1 = p1
         c2 = p0 >> 32 ^ (c3 ^ k1)
         c3 = p0
+
+    # Interleave the results, so that each counter's four words are consecutive.
     first = c0 & LOW_WORD | c1 << 32
     second = c2 & LOW_WORD | c3 << 32
     target = words + start
@@ -43,7 +46,10 @@ def _draw(words: Memory, start: Scalar, key_low: Scalar, key_high: Scalar, chunk
 def fill_dither(
     words: NDArray[np.uint32], key_low: np.uint32, key_high: np.uint32, chunk: np.uint32, first_block: int, blocks: int
 ) -> None:
-    """Write four random words for each of `blocks` counters from `first_block` on, and more up to a whole `GROUP`."""
+    """Write four random words to `words` for each of `blocks` Philox counters from `first_block` on.
+
+    The output is rounded up to a whole `GROUP`, for which `words` must have room.
+    """
     low = np.int64(key_low)
     high = np.int64(key_high)
     number = np.int64(chunk)
@@ -53,7 +59,7 @@ def fill_dither(
 
 @jit
 def words(key: np.uint64, chunk: int, n: int) -> NDArray[np.uint32]:
-    """Return the first n words of 32 bits of a chunk."""
+    """Return the first `n` random uint32 words of a chunk in the Philox stream `key`."""
     drawn = np.empty((n + GROUP - 1) // GROUP * GROUP, np.uint32)
     fill_dither(drawn, uint32(key), uint32(key >> _HALF), uint32(chunk), 0, len(drawn) // 4)
     return drawn[:n]

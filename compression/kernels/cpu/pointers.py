@@ -1,8 +1,8 @@
-"""What the compiled kernels of this folder share: how they are compiled, and what arrays they take.
+"""Shared support for the numba kernels: compilation, the disk cache, raw pointers and validation of arrays.
 
 Public functions pass each array through `read` or `write`: a kernel always gets read-only arrays where it reads, and
-writable ones where it writes. So there is one specialisation of each, whatever array comes (views, bytes from a
-socket), and nothing is ever compiled in the middle of a push.
+writable ones where it writes. So each kernel has one specialisation for all inputs (views, bytes from a socket), and
+nothing is ever compiled in the middle of a push.
 """
 
 from __future__ import annotations
@@ -41,16 +41,19 @@ intrinsic: Callable[[Callable[..., Any]], Any] = importlib.import_module("numba.
 _caching: Any = importlib.import_module("numba.core.caching")
 _event: Any = importlib.import_module("numba.core.event")
 
-KERNELS = "kvstore.compression.kernels"  # the package whose functions and constants are compiled into each other
+KERNELS = "kvstore.compression.kernels"
+"""The package whose functions and constants numba compiles into each other."""
 _IMPORT = re.compile(r"^from ([\w.]+) import (\([^)]*|.*)", re.MULTILINE)
-AHEAD = 256  # how far loops prefetch, in elements of 4 bytes (16 to a cache line); found by measuring
+"""Matches a `from module import names` statement, with the module and the names as groups."""
+AHEAD = 256
+"""How far loops prefetch, in elements of 4 bytes (16 to a cache line). It was found by measuring."""
 
 
 def private_folder() -> Path | None:
-    """A folder for temporary files that only this user can open, the same for all processes; None if there is none.
+    """Create and return a temporary folder that only this user can open, or None if that is not possible.
 
-    Compiled kernels are kept there if neither the installation nor the user's home can be written. What lies there is
-    run as code, so the folder has to be this user's alone.
+    All processes of the user get the same folder. Compiled kernels are cached there if neither the installation nor the
+    user's home is writable. Its contents are run as code, so its owner and permissions are checked.
     """
     user = os.getuid() if hasattr(os, "getuid") else 0
     folder = Path(tempfile.gettempdir()) / f"gradkv-kernels-{user}"
@@ -59,13 +62,14 @@ def private_folder() -> Path | None:
         status = folder.lstat()
     except OSError:
         return None
+
     private = stat.S_ISDIR(status.st_mode) and status.st_uid == user and not stat.S_IMODE(status.st_mode) & 0o077
     return folder if private else None
 
 
 @functools.cache
 def fingerprint(module: str) -> str:
-    """A hash of the source of a module and of all modules of `KERNELS` that it imports, directly or not."""
+    """Return a hash of the source of a module and of all modules of `KERNELS` that it imports, directly or not."""
     sources: dict[str, str] = {}
     pending = [module]
     while pending:
@@ -74,6 +78,8 @@ def fingerprint(module: str) -> str:
             continue
         read_source = getattr(sys.modules[name].__loader__, "get_source", lambda name: None)
         sources[name] = read_source(name) or ""
+
+        # An imported name may itself be a submodule. Names that are not modules are skipped above.
         for origin, imported in _IMPORT.findall(sources[name]):
             if origin.startswith(KERNELS):
                 pending += [origin, *(f"{origin}.{word}" for word in re.findall(r"\w+", imported))]
@@ -82,6 +88,7 @@ def fingerprint(module: str) -> str:
 
 @functools.cache
 def _warn_once(folder: str, reason: str) -> None:
+    """Warn that the kernel cache in `folder` is unusable, once for each folder and reason."""
     text = (
         "cannot use the compiled kernel cache in %s (%s), so kernels are recompiled at every start; set "
         "NUMBA_CACHE_DIR to another directory"
@@ -90,12 +97,12 @@ def _warn_once(folder: str, reason: str) -> None:
 
 
 class Cache(_caching.FunctionCache):  # type: ignore[misc]
-    """numba's disk cache of compiled functions, with three changes.
+    """numba's disk cache of one compiled function, with three changes.
 
-    - File names contain the `fingerprint`. numba checks only a function's own file, though it compiles in functions
-      and constants of others.
+    - File names contain the `fingerprint`. numba checks only a function's own file, though it inlines functions and
+      constants of other files.
     - A cache that cannot be read or written, as on a full disk, costs a compilation and raises nothing.
-    - It is read without first loading all that compiling needs, which saves two thirds of a second in each process.
+    - It is read without first loading the compiler, which saves two thirds of a second in each process.
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:
@@ -104,17 +111,20 @@ class Cache(_caching.FunctionCache):  # type: ignore[misc]
         self._cache_file = _caching.IndexDataCacheFile(self.cache_path, name, self._impl.locator.get_source_stamp())
 
     def load_overload(self, signature: Any, target: Any) -> Any:
-        """Return the compiled function for these types; None if there is no file of it."""
-        importlib.import_module("numba.core.runtime").rtsys.initialize(target)  # to which compiled functions refer
-        load: Any = getattr(self, "_load_overload", super().load_overload)  # another release may have no such name
+        """Return the cached compiled function for this signature, or None if it is missing or, with a warning,
+        unreadable.
+        """
+        # Compiled functions refer to numba's runtime, so it must be initialized first.
+        importlib.import_module("numba.core.runtime").rtsys.initialize(target)
+        load: Any = getattr(self, "_load_overload", super().load_overload)  # Other numba releases may lack this name.
         try:
             return load(signature, target)
-        except Exception as error:  # a damaged file can raise anything
+        except Exception as error:  # A damaged file can raise anything.
             _warn_once(self.cache_path, getattr(error, "strerror", None) or type(error).__name__)
             return None
 
     def save_overload(self, signature: Any, compiled: Any) -> None:
-        """Store a compiled function, if possible."""
+        """Store a compiled function on disk. A failure only logs a warning."""
         try:
             super().save_overload(signature, compiled)
         except Exception as error:
@@ -122,7 +132,10 @@ class Cache(_caching.FunctionCache):  # type: ignore[misc]
 
 
 class _Compilations(_event.Listener):  # type: ignore[misc]  # numba has no types
-    """numba tells it of each function that it compiles, and not of those that it loads."""
+    """A numba event listener that calls `compilation_begins` whenever one of this package's kernels is compiled.
+
+    numba does not notify it of functions that it loads from the cache.
+    """
 
     def on_start(self, event: Any) -> None:
         if str(event.data["dispatcher"].py_func.__module__).startswith(KERNELS):
@@ -136,16 +149,22 @@ _event.register("numba:compile", _Compilations())
 
 
 def jit(function: Callable[..., Any]) -> Any:
-    """Compile on first call, without the GIL, exact arithmetic; cached on disk where that is possible."""
+    """Wrap a function so that numba compiles it on its first call, without the GIL and without fast math.
+
+    The result is cached on disk if possible: in numba's usual places, or else in `private_folder`.
+    """
     compiled = _numba.njit(nogil=True, fastmath=False, error_model="numpy")(function)
-    with contextlib.suppress(RuntimeError):  # nothing can be written beside this file or in the user's home
+
+    # This fails if neither the folder of the source nor the user's home is writable.
+    with contextlib.suppress(RuntimeError):
         compiled._cache = Cache(function)
         return compiled
+
     if (folder := private_folder()) is not None:
         before = _numba.config.CACHE_DIR
         _numba.config.CACHE_DIR = str(folder)
         try:
-            with contextlib.suppress(RuntimeError):  # numba cannot write beside a package imported from a zip file
+            with contextlib.suppress(RuntimeError):  # As for a package in a zip file.
                 compiled._cache = Cache(function)
         finally:
             _numba.config.CACHE_DIR = before
@@ -153,13 +172,15 @@ def jit(function: Callable[..., Any]) -> Any:
 
 
 def pointer_to(item: Any) -> Any:
-    """A compiled function that turns an address into a pointer to items of this numba type."""
+    """Return a numba intrinsic that casts an integer address to a pointer to items of the numba type `item`."""
 
     @intrinsic
     def pointer(typing: Any, address: Any) -> Any:
+        """Return the signature and the code generator of the cast from an address to a pointer."""
         signature = types.CPointer(item)(types.intp)
 
         def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+            """Emit the LLVM cast from the integer address to the pointer type."""
             return builder.inttoptr(arguments[0], context.get_value_type(signature.return_type))
 
         return signature, generate
@@ -172,12 +193,13 @@ longs_at = pointer_to(types.uint64)
 
 
 def address_of(array: NDArray[Any]) -> int:
-    """Where the array's memory begins; the array must be kept while this is in use."""
+    """Return the address of an array's first element. The array must stay alive while the address is in use."""
     address: int = array.__array_interface__["data"][0]
     return address
 
 
 def emit_prefetch(builder: Any, place: Any) -> None:
+    """Emit an LLVM instruction that prefetches the data at the pointer `place` into all cache levels, for reading."""
     pointer = builder.bitcast(place, ir.IntType(8).as_pointer())
     number = ir.IntType(32)
     kind = ir.FunctionType(ir.VoidType(), [pointer.type, number, number, number])
@@ -187,9 +209,10 @@ def emit_prefetch(builder: Any, place: Any) -> None:
 
 @intrinsic
 def prefetch(typing: Any, array: Any, index: Any) -> Any:
-    """Ask for the cache line of an array's element; one outside the array does no harm."""
+    """Prefetch the cache line of `array[index]`, in compiled code. An index outside the array does no harm."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        """Emit a prefetch of the element's address, without a bounds check."""
         start = context.make_array(signature.args[0])(context, builder, arguments[0]).data
         emit_prefetch(builder, builder.gep(start, [arguments[1]]))
         return context.get_dummy_value()
@@ -199,20 +222,25 @@ def prefetch(typing: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def add_in_any_order(typing: Any, a: Any, b: Any) -> Any:
-    """a + b as a's type, with permission to reorder a sum of such additions, so that the compiler vectorises it."""
+    """Return `a + b` in the type of `a`, allowing the compiler to reorder, and so vectorise, a sum of such additions."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        """Emit a floating-point addition that may be reassociated, and may ignore the sign of zero."""
         return builder.fadd(*arguments, flags=("reassoc", "nsz"))
 
     return a(a, a), generate
 
 
 def read(array: NDArray[Any], dtype: Any, size: int) -> NDArray[Any]:
-    """`array`, or an aligned contiguous copy, read-only; ArrayError unless it has `size` elements of `dtype`."""
+    """Return a kernel's input as a read-only, aligned, contiguous array, copying it only if its layout requires that.
+
+    Raises ArrayError unless it is 1-d with `size` elements of `dtype`.
+    """
     if array.dtype != dtype or array.shape != (size,):
         raise ArrayError(
             f"kernel input must have {size} elements of {np.dtype(dtype)}, got {array.dtype} of shape {array.shape}"
         )
+
     flags = array.flags
     usable = flags.c_contiguous and flags.aligned
     if not usable or flags.writeable:
@@ -222,7 +250,10 @@ def read(array: NDArray[Any], dtype: Any, size: int) -> NDArray[Any]:
 
 
 def write(array: NDArray[Any], dtype: Any, size: int) -> NDArray[Any]:
-    """`array` itself; ArrayError unless a kernel can write `size` elements of `dtype` to it."""
+    """Check that a kernel can write to `array`, and return it.
+
+    Raises ArrayError unless it is a 1-d, contiguous, aligned, writable array of `size` elements of `dtype`.
+    """
     if array.dtype != dtype or array.shape != (size,) or not array.flags.carray:
         raise ArrayError(
             f"kernel output must be a 1-d contiguous, aligned, writable {np.dtype(dtype)} array of {size} elements, "

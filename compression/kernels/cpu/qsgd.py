@@ -26,7 +26,10 @@ _BLOCK = 512
 def _quantise(
     x: Floats, d: int, s: int, l2: bool, key: np.uint64, chunk: np.uint32, norms: Floats, levels: Levels
 ) -> int:
-    """Fill in norms and levels, and return the number of levels."""
+    """Write each bucket's norm to `norms`, and its randomly rounded levels to `levels`. Return the number of levels.
+
+    The norm is the L2 norm with `l2`, and otherwise the largest magnitude. Buckets of norm 0 get no levels.
+    """
     bit_norms = norms.view(np.uint32)
     bit_x = x.view(np.uint32)
     low = uint32(key)
@@ -37,6 +40,7 @@ def _quantise(
     top = float32(s)
     step = float32(65536)
     written = 0
+
     for bucket in range(len(norms)):
         first = bucket * d
         stop = min(bucket * d + d, len(x))
@@ -48,6 +52,7 @@ def _quantise(
         nu = norms[bucket]
         if nu == float32(0):
             continue
+
         for start in range(first, stop, _BLOCK):
             size = min(_BLOCK, stop - start)
             # Random numbers come in groups of eight, and a block may begin inside a group.
@@ -56,6 +61,8 @@ def _quantise(
             block = x[start : start + size]
             dither = numbers[skip : skip + size]
             target = levels[written : written + size]
+
+            # Round up with the probability of the fractional part, by comparing it with a random 16-bit number.
             for i in range(size):
                 a = min(abs(block[i]) / nu * top, top)
                 below = np.int32(a)
@@ -68,6 +75,7 @@ def _quantise(
 
 @jit
 def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:
+    """Write `norm * level / s` of each element to `out`, or add it with `add`. Buckets of norm 0 decode to zeros."""
     top = float32(s)
     at = 0
     for bucket in range(len(norms)):
@@ -91,13 +99,18 @@ def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add:
 
 @jit
 def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add: bool) -> None:
-    # level / s without a division: 16 bits of 1 / s times 7 bits of the level are exact, so the sum is rounded once
+    """Decode sign-and-magnitude codes of 4 or 8 bits as `norm * level / s`, and write or add them to `out`.
+
+    s is the largest magnitude of that width. Buckets of norm 0 have no codes, and decode to zeros.
+    """
+    # Compute level / s without a division, by splitting 1 / s into `coarse` + `rest`. The 16 bits of `coarse` times the
+    # 7 bits of a level are exact, so the sum is rounded once.
     s = (1 << (bits - 1)) - 1
     scale = 1 << (18 if bits == 4 else 22)
     near = np.float64((2 * scale + s) // (2 * s)) / np.float64(scale)
-    # These two add up to 1 / s.
     coarse = float32(near)
     rest = float32(1 / np.float64(s) - near)
+
     fours = np.empty(_BLOCK // 4, np.uint32)
     codes = fours.view(np.uint8)
     at = 0
@@ -114,7 +127,8 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
             target = out[start : start + size]
             for line in range(start + AHEAD, start + size + AHEAD, 16):
                 prefetch(out, line)
-            # level + 128 in a byte each: bytes to floats is what the compiler vectorises
+
+            # Unpack each code to the byte level + 128, because the compiler vectorises bytes to floats.
             if bits == 4:
                 packed = data[at // 2 : at // 2 + (size + 1) // 2]
                 for j in range(len(packed)):
@@ -127,6 +141,7 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
                 for i in range(size):
                     code = uint32(ones[i])
                     codes[i] = uint8(uint32(128) + code if code < uint32(128) else uint32(256) - code)
+
             if add:
                 for i in range(size):
                     part = float32(codes[i]) - float32(128)
@@ -139,6 +154,11 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
 
 
 def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:
+    """Round each element of `x` at random to a level from -s to s of its bucket's norm. Return norms and levels.
+
+    Buckets have `d` elements, and their float32 norm is the L2 norm with `l2`, or else the largest magnitude. The int16
+    levels omit buckets of norm 0. `key` and `chunk` select the Philox stream.
+    """
     norms = np.empty(-(-x.size // d), np.float32)
     levels = np.empty(x.size, np.int16)
     d = min(d, max(x.size, 1))
@@ -147,8 +167,16 @@ def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple
 
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:
+    """Write `norm * level / s` for buckets of `d` elements to the float32 array `out`, or add it with `add`.
+
+    Buckets of norm 0 have no levels, and decode to zeros.
+    """
     _dequantise(levels, norms, d, s, write(out, np.float32, out.size), add)
 
 
 def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add: bool) -> None:
+    """Dequantise the fixed coding of 4 or 8 `bits` directly into the float32 array `out`, or add to it with `add`.
+
+    Every bit pattern must be a level, and with 4 bits the bucket size `d` must be even.
+    """
     _decode_fixed(read(data, np.uint8, data.size), norms, d, bits, write(out, np.float32, out.size), add)

@@ -1,7 +1,8 @@
-"""The kernels of `reference/sparse` in numba: same names, same results.
+"""Top-k selection in numba, with the same results as `reference/sparse`.
 
-Selection: a threshold from a sample leaves slightly more than k candidates, one pass over a byte mask collects them,
-and the exact cut is made among them. Where the sample was wrong (few distinct values, periodic data) NumPy selects.
+A threshold estimated from a sample leaves slightly more than k candidates. One pass over a byte mask collects them, and
+the exact cut is made among them. If the sample was misleading (few distinct values, periodic data), the NumPy reference
+selects instead.
 """
 
 from __future__ import annotations
@@ -15,15 +16,22 @@ from kvstore.compression.kernels.reference import sparse as sparse_numpy
 from kvstore.compression.kernels.reference.sparse import MAGNITUDE, Indices
 from kvstore.compression.kernels.reference.twobit import Floats, Words
 
-_PIECE = 1024  # elements looked at at once, in scratch that stays in the L1 cache
-_SAMPLED = 64, 400  # the threshold comes from every 64th element of a chunk, every 400th of a large array
+_PIECE = 1024
+"""The number of elements that are scanned at once, in scratch memory that stays in the L1 cache."""
+_SAMPLED = 64, 400
+"""The stride of the sample for the threshold: below `_LARGE` elements, and from there on."""
 _LARGE = 1 << 22
-_SMALL = 8192  # elements below which NumPy is as fast
+_SMALL = 8192
+"""The number of elements below which NumPy is as fast."""
 
 
 @jit
 def _collect(bits: Words, least: np.uint32, room: int, where: Indices, magnitudes: Words) -> int:
-    """Indices and magnitude bits of the elements of at least `least`; their number, -1 if it exceeds `room`."""
+    """Find the elements whose magnitude bits are at least `least`, and return their number, or -1 above `room`.
+
+    `bits` is the float32 input as uint32. The indices are written to `where` and the magnitude bits to `magnitudes`,
+    which both need `room + _PIECE` entries.
+    """
     mask = np.zeros(_PIECE, np.uint8)
     hits = np.empty(_PIECE // 8, np.int32)
     words = mask.view(np.uint64)
@@ -36,10 +44,14 @@ def _collect(bits: Words, least: np.uint32, room: int, where: Indices, magnitude
             mask[:] = 0
         for i in range(len(piece)):
             mask[i] = uint8(uint32(piece[i] & MAGNITUDE) >= least)
+
+        # List the groups of eight that hold a candidate, without a branch.
         hit = 0
-        for j in range((len(piece) + 7) // 8):  # list the groups of eight that hold a candidate, without a branch
+        for j in range((len(piece) + 7) // 8):
             hits[hit] = j
             hit += words[j] != 0
+
+        # Always write, but advance only past a candidate.
         for h in range(hit):
             for i in range(8 * hits[h], min(8 * hits[h] + 8, len(piece))):
                 where[count] = base + i
@@ -51,16 +63,25 @@ def _collect(bits: Words, least: np.uint32, room: int, where: Indices, magnitude
 
 
 def select_largest(x: Floats, k: int) -> Indices:
+    """Return the ascending int64 indices of the `k` largest magnitudes in the float32 array `x`.
+
+    Ties go to the lowest index. Zeros are never selected, so there may be fewer than `k`.
+    """
     x = read(x, np.float32, x.size)
     if not 0 < k < x.size or x.size < _SMALL:
         return sparse_numpy.select_largest(x, k)
+
     least = _sampled_threshold(x, k)
     room = 3 * k + _SMALL
     indices = np.empty(room + _PIECE, np.int64)
     sizes = np.empty(room + _PIECE, np.uint32)
     count = _collect(x.view(np.uint32), np.uint32(least), room, indices, sizes)
-    if count < (k if least > 1 else 0):  # too many (-1), or too few although non-zero elements were left out
+
+    # Fall back if there are too many candidates (-1), or too few although non-zero elements were left out.
+    if count < (k if least > 1 else 0):
         return sparse_numpy.select_largest(x, k)
+
+    # Make the exact cut among the candidates.
     indices = indices[:count]
     sizes = sizes[:count]
     surplus = count - k
@@ -75,8 +96,11 @@ def select_largest(x: Floats, k: int) -> Indices:
 
 
 def _sampled_threshold(x: Floats, k: int) -> int:
-    """Magnitude bits that probably leave somewhat more than k elements; at least 1, which leaves all but zeros."""
+    """Estimate from a sample the magnitude, as float32 bits, that slightly more than `k` elements reach.
+
+    The result is at least 1, which admits every non-zero element.
+    """
     sample = x.view(np.uint32)[:: _SAMPLED[x.size >= _LARGE]] & MAGNITUDE
     expected = k * sample.size / x.size
-    rank = min(int(expected + 4 * math.sqrt(expected)) + 4, sample.size)  # a margin of four standard deviations
+    rank = min(int(expected + 4 * math.sqrt(expected)) + 4, sample.size)  # A margin of four standard deviations.
     return max(int(np.partition(sample, sample.size - rank)[sample.size - rank]), 1)

@@ -1,4 +1,8 @@
-"""The kernels of `reference/spectral` in numba. The compiler vectorizes the innermost loops, which keep the order."""
+"""The matrix products of the spectral merge in numba, bit-identical to `reference/spectral`.
+
+Blocks are float32, with the shape (count, height, width). Square matrices are padded with zeros to (count, height,
+`BLOCK`). The compiler vectorizes the innermost loops, which keeps the order of the additions.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from kvstore.errors import ArrayError
 
 @jit
 def _gram_matrices(blocks: Array, grams: Array) -> None:
+    """Write X X^T of each block X to `grams`. Each dot product is summed in `PARTS` lanes, then folded in halves."""
     sums = np.empty(PARTS, np.float32)
     for block, i in np.ndindex(blocks.shape[:2]):
         for j in range(i + 1):
@@ -31,10 +36,11 @@ def _gram_matrices(blocks: Array, grams: Array) -> None:
 
 @jit
 def _products(squares: Array, blocks: Array, out: Array) -> None:
+    """Add S X to `out` for each square matrix S and its block X, summing the terms in order."""
     for block, i in np.ndindex(blocks.shape[:2]):
         total = out[block, i]
         factors = squares[block, i]
-        for k in range(0, blocks.shape[1], 4):  # four terms for each pass over the row
+        for k in range(0, blocks.shape[1], 4):  # Four terms for each pass over the row.
             a = blocks[block, k]
             b = blocks[block, k + 1]
             c = blocks[block, k + 2]
@@ -48,26 +54,38 @@ def _products(squares: Array, blocks: Array, out: Array) -> None:
 
 
 def _checked(blocks: Array) -> Array:
+    """Return a read-only view of float32 blocks for a kernel, or raise ArrayError.
+
+    They must be contiguous, with a height that is a multiple of 8 up to `BLOCK`, and a width that is a multiple of
+    `BLOCK`.
+    """
     if blocks.shape[1] not in range(8, BLOCK + 1, 8) or blocks.shape[2] % BLOCK or not blocks.flags.c_contiguous:
         raise ArrayError(f"kernel input must be contiguous blocks of whole tiles, got shape {blocks.shape}")
     return read(blocks.reshape(-1), np.float32, blocks.size).reshape(blocks.shape)
 
 
 def _product(squares: Array, blocks: Array) -> Array:
+    """Return S X for each square matrix S and its block X, as a new float32 array."""
     total = np.zeros(blocks.shape, np.float32)
     _products(_checked(squares.reshape(*blocks.shape[:2], BLOCK)), _checked(blocks), total)
     return total
 
 
 def gram_matrices(blocks: Array) -> Array:
+    """Return X X^T for each block X, padded with zeros to the shape (count, height, `BLOCK`)."""
     grams = np.zeros((*blocks.shape[:2], BLOCK), np.float32)
     _gram_matrices(_checked(blocks), grams)
     return grams
 
 
 def multiply(squares: Array, blocks: Array) -> None:
+    """Replace each block X by S X in place, where S is its matrix in `squares`."""
     blocks[...] = _product(squares, blocks)
 
 
 def inverse_fourth_roots(grams: Array) -> Array:
+    """Return approximately G^(-1/4) for each symmetric matrix G with eigenvalues from 0 to 1.
+
+    This runs the reference's Newton iteration with the compiled matrix product.
+    """
     return reference.inverse_fourth_roots(grams, _product)
