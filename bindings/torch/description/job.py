@@ -1,4 +1,4 @@
-"""`JobDescription`: compares one worker's description with the job's and a checkpoint's, and records it for new ones."""
+"""`JobDescription`: compares one worker's description with the job's and a checkpoint's, and records it."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ class ModifiedFrozen:
             self._initial[name] = _Initial(current, self.frozen[name].dtype, self.frozen[name].device)
 
     def add(self, names: Iterable[str]) -> None:
-        """Mark as modified the parameters that a checkpoint or another worker has set, so that checkpoints save them."""
+        """Mark as modified the parameters that a checkpoint or another worker has set, so that they get saved."""
         self.known.update(names)
 
     def find(self, exact: bool = False) -> list[str]:

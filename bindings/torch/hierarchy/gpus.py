@@ -1,7 +1,7 @@
 """Sums and broadcasts tensors among the GPUs of a machine, with NCCL.
 
-Only a program that has initialized a process group with NCCL gets it. A broken NCCL hangs or ends the process, as
-with too little shared memory in a container, and that must not happen to a program that never asked for it. The
+NCCL is used only if the script has initialized a process group with it. A broken NCCL hangs or ends the process, as
+with too little shared memory in a container, and that must not happen to a script that never asked for it. The
 communicator is a new one, which only borrows that group's store and timeout. So the group may span the job or the
 machine, and its ranks need not be the store's.
 """
@@ -25,16 +25,26 @@ from torch import Tensor
 def find_obstacle(
     tensors: Sequence[Tensor], name: str, rank: int, ranks: Sequence[int], all_gather: Callable[[Any], list[Any]]
 ) -> str | None:
-    """Return why the workers of a machine cannot sum these parameters' gradients with NCCL, or None if they can.
+    """Return why a machine's workers cannot sum these parameters' gradients with NCCL, or None if they can.
 
-    They all call it, and get the same answer. `name` is that of their `Gpus`.
+    All workers of the machine must call this, and get the same answer.
+
+    Args:
+        tensors: This worker's parameters.
+        name: The name of the machine's `Gpus`.
+        rank: This worker's rank in the store.
+        ranks: The ranks of the machine's workers.
+        all_gather: Returns every one of those workers' values.
     """
     gpu = None
     if all(tensor.is_cuda for tensor in tensors):
         gpu = str(torch.cuda.get_device_properties(tensors[0].device).uuid)
+
+    # Each worker leaves an entry in its process group's store, which shows whether they share one group.
     has_nccl = dist.is_available() and dist.is_initialized() and "cuda:nccl" in dist.get_backend_config().split(",")
     if has_nccl:
-        _store(name).add(f"rank {rank}", 1)  # unlike `set`, it returns only once the store has the entry
+        _store(name).add(f"rank {rank}", 1)  # Unlike `set`, this returns only once the store has the entry.
+
     gpus, with_nccl = zip(*all_gather([gpu, has_nccl]), strict=True)
     if not all(with_nccl):
         return "they have no process group with NCCL: call torch.distributed.init_process_group('nccl') first"
@@ -48,9 +58,10 @@ def find_obstacle(
 
 
 class Gpus:
-    """The GPUs of the workers `ranks`, which all make the same calls. These use the current stream, and do not wait.
+    """An NCCL communicator among the GPUs of the workers `ranks`, which must all make the same calls.
 
-    Tensors are sent in slabs, so the scratch memory does not grow with the model.
+    Calls use the current stream, and do not block the host. Tensors are sent in slabs, so the scratch memory does not
+    grow with the model.
     """
 
     def __init__(self, name: str, rank: int, ranks: Sequence[int], device: torch.device) -> None:
@@ -64,9 +75,9 @@ class Gpus:
         self._channel = nccl_channel(_store(name), ranks.index(rank), ranks, device, timeout)
 
     def reduce(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> list[Tensor | None]:
-        """Return each tensor's sum over the workers on its owner, and None on the others.
+        """Sum each tensor over the workers. Return a list with the sum where this worker is the owner, else None.
 
-        The sums have the bits of those in host memory: they are added in rank order, in at least float32.
+        The sums are bit-identical to those in host memory: they are added in rank order, in at least float32.
         """
         sums: list[Tensor | None] = [None] * len(tensors)
         for dtype, shares in self._shares(tensors, owners).items():
@@ -75,6 +86,7 @@ class Gpus:
             totals = torch.empty(sum(sizes), dtype=dtype, device=self.device)
             for place, total in zip(own, totals.split(sizes), strict=True):
                 sums[place] = total.view(tensors[place].shape)
+
             elements = max(batch.SLAB // len(self._ranks), 1)
             done = 0
             slabs = [_slabs([tensors[place] for place in share], self.device, elements) for share in shares.values()]
@@ -89,8 +101,8 @@ class Gpus:
         return sums
 
     def broadcast(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> None:
-        """Overwrite each tensor with its owner's."""
-        dense = [tensor.to(self.device).contiguous() for tensor in tensors]  # as a rule, these are no copies
+        """Overwrite each tensor, on all workers, with the values that its owner has."""
+        dense = [tensor.to(self.device).contiguous() for tensor in tensors]  # Usually, these are not copies.
         for shares in self._shares(tensors, owners).values():
             for owner, share in shares.items():
                 for parts in _slabs([dense[place] for place in share], self.device, batch.SLAB):
@@ -100,14 +112,14 @@ class Gpus:
                 tensor.copy_(received)
 
     def _shares(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> dict[torch.dtype, dict[int, list[int]]]:
-        """Return the places of the tensors, by dtype and owner."""
+        """Return the indices of the tensors, grouped by dtype and then by owner."""
         shares: dict[torch.dtype, dict[int, list[int]]] = defaultdict(lambda: {rank: [] for rank in self._ranks})
         for place, (tensor, owner) in enumerate(zip(tensors, owners, strict=True)):
             shares[tensor.dtype][owner].append(place)
         return shares
 
     def _all_to_all(self, parts: Sequence[list[Tensor]]) -> Sequence[Tensor]:
-        """Send each worker its parts. Return each worker's for this one, as one tensor."""
+        """Send `parts[i]` to the i-th worker. Return one flat tensor from each worker, with its parts for this one."""
         sent = joined([*chain(*parts)])
         sizes = [sum(part.nbytes for part in share) for share in parts]
         receiving = [sizes[self._channel.rank]] * len(sizes)
@@ -116,9 +128,11 @@ class Gpus:
         return each
 
     def _broadcast_slab(self, parts: list[Tensor], owner: int) -> None:
+        """Broadcast the flat `parts` from `owner` in one NCCL call, overwriting them on the other workers."""
         sizes = [len(part) for part in parts]
         is_in_place = owner == self._rank or len(parts) == 1
         slab = joined(parts) if is_in_place else parts[0].new_empty(sum(sizes))
+
         options = dist.BroadcastOptions()
         options.rootRank = self._ranks.index(owner)
         self._channel.backend.broadcast([slab], options).wait()
@@ -127,7 +141,10 @@ class Gpus:
 
 
 def _slabs(tensors: Sequence[Tensor], device: torch.device, elements: int) -> Iterator[list[Tensor]]:
-    """Yield flat parts of the tensors, so many elements at a time. They are views wherever that is possible."""
+    """Yield lists of flat parts of the tensors, with `elements` elements in each list except the last.
+
+    The parts are on `device`, and are views wherever possible.
+    """
     parts: list[Tensor] = []
     room = elements
     for tensor in tensors:
@@ -146,4 +163,5 @@ def _slabs(tensors: Sequence[Tensor], device: torch.device, elements: int) -> It
 
 
 def _store(name: str) -> Any:
+    """Return the default process group's store, with a key prefix for `name`."""
     return dist.PrefixStore(f"gradkv/{name}/", store_of(dist.group.WORLD))

@@ -1,4 +1,4 @@
-"""The trainable parameters of a model, each once and by name."""
+"""The trainable parameters of a model, by name and without duplicates."""
 
 from __future__ import annotations
 
@@ -26,27 +26,28 @@ Source: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[Any]
 """A module, a mapping, or an iterable of tensors, of (name, tensor) pairs or of an optimizer's parameter groups."""
 
 Exclude: TypeAlias = Iterable[str | nn.Module | Tensor] | str | nn.Module | Tensor | None
-"""Tensors that belong to one rank: names of parameters or submodules, shell patterns, modules or parameters."""
+"""Selects tensors that stay local to a rank: parameter or submodule names, shell patterns, modules or tensors."""
 
 
 @dataclass
 class Change:
-    """How the structure of a model has changed, by name."""
+    """The changes in a model's structure between two calls of `Parameters.refresh`, by tensor name."""
 
     defined: dict[str, Tensor]
     """Trained tensors that are new, were unfrozen, or have another shape or dtype."""
     replaced: dict[str, Tensor]
-    """The earlier tensors of names that now stand for other ones of the same shape and dtype."""
+    """The previous tensors of names that have been given another tensor of the same shape and dtype."""
     removed: dict[str, Tensor]
+    """The previous tensors of names that are no longer trained, or whose new tensor has another shape or dtype."""
     frozen: dict[str, Tensor]
     """New frozen parameters and buffers that came with the change, such as the mask of a pruned layer."""
 
 
 class Exclusion:
-    """Selects the tensors that belong to one rank: those given in `exclude`, and those that DDP is set to ignore."""
+    """Selects the tensors that stay local to a rank: those given in `exclude`, and those that DDP is set to ignore."""
 
     def __init__(self, exclude: Exclude = None) -> None:
-        """Raise ParameterError if `exclude` has an item of another type."""
+        """Store the items of `exclude`. Raise ParameterError if one is not a string, a module or a tensor."""
         several = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
         self._items: list[Any] = [] if exclude is None else list(exclude) if several else [exclude]
         for item in self._items:
@@ -59,18 +60,23 @@ class Exclusion:
         for item in self._items:
             if _selected(item, named):
                 continue
+
             if isinstance(item, str):
                 near = ", ".join(map(repr, nearest_first(item, [name for name, _ in named])[:3]))
                 raise refused("exclude", f"{item!r}, which matches nothing", f"names or patterns such as {near}")
             raise refused("exclude", f"a {type(item).__name__} that is not in the model", "parts of the model")
 
     def select(self, source: Source, named: list[tuple[str, Tensor]] | None = None) -> set[int]:
-        """Return the `id` of each excluded tensor of `source`. Its `named_tensors` save a walk in every step."""
+        """Return the `id` of each excluded tensor of `source`.
+
+        Pass `named`, the source's `named_tensors`, to avoid traversing the model again in every step.
+        """
         ignored = {
             f"{path}.{name}" if path else name
             for path, module in (source.named_modules() if isinstance(source, nn.Module) else ())
             for name in names_that_ddp_ignores(module)
         }
+
         if named is None or ignored or self._items:
             named = _all_names(source)
         found = {id(tensor) for name, tensor in named if name in ignored or is_ignored_by_ddp(tensor)}
@@ -78,22 +84,27 @@ class Exclusion:
 
 
 class Parameters:
-    """A model's tensors by name. Shared (tied) tensors count once, under their first name.
+    """A model's tensors by name. Shared (tied) tensors appear once, under their first name.
 
-    `tensors` holds those that are trained; `frozen` holds those that need no gradient, and a module's buffers. One
-    that is frozen later stays in `tensors`. Those that belong to one rank are only in `excluded`; see `Exclusion`.
+    `tensors` holds the trained parameters, including any that were frozen later. `frozen` holds the parameters that
+    need no gradient, and a module's buffers. Tensors that stay local to a rank are only in `excluded`; see `Exclusion`.
     """
 
     def __init__(self, source: Source, exclude: Exclude = None, model: Source | None = None) -> None:
-        """`model`: if `source` is only a part of it. `exclude` then refers to the whole.
+        """Read the tensors of `source`. If that is only a part of the model, `model` is the whole.
 
-        Raises ParameterError: nothing to train, a duplicate name, an object that is no tensor, or a bad `exclude`.
-        Raises ConfigError: a trained tensor is on the meta device.
+        `exclude` refers to the whole model.
+
+        Raises:
+            ParameterError: There is nothing to train, a name occurs twice, an object is not a tensor, or `exclude` is
+                invalid.
+            ConfigError: A trained tensor is on the meta device.
         """
         source = list(source) if isinstance(source, Iterator) else source
         self._exclusion = Exclusion(exclude)
         self._model = model
         self._exclusion.check(source if model is None else model)
+
         self.excluded: dict[str, Tensor] = {}
         """Parameters and buffers that are neither broadcast nor averaged."""
         self.tensors: dict[str, Tensor] = {}
@@ -101,20 +112,25 @@ class Parameters:
         self.names: dict[int, str] = {}
         """The names of `tensors` by their `id`."""
         self.sparse: set[str] = set()
-        """Those whose gradients are exchanged as rows; see `SparseGradients`."""
+        """The names of the parameters whose gradients are exchanged as rows. See `SparseGradients`."""
         self.tied: set[str] = set()
-        """Sparse embeddings that are tied to a dense layer. Their gradients are exchanged as dense ones."""
+        """The names of sparse embeddings that are tied to a dense layer. Their gradients are exchanged as dense."""
         self._forms: dict[str, tuple[Any, Any]] = {}
+        """The shape and dtype of each trained tensor at the last `refresh`."""
         self._former: Any = WeakTensorKeyDictionary()
+        """The tensors that were trained earlier, and have since been replaced or removed."""
         self.refresh(source)
 
     def refresh(self, source: Source | None = None) -> Change | None:
-        """Read the model again, or another `source` from now on. Return None if the trained tensors are the same.
+        """Read the model again, or switch to another `source`. Return the `Change`, or None if there is none.
 
-        Raises as the constructor, and then nothing has changed.
+        Only changes of the trained tensors count. Raises the errors of the constructor, in which case nothing has
+        changed.
         """
         source = self.source if source is None else source
         source = list(source) if isinstance(source, Iterator) else source
+
+        # Sort the tensors into trained, frozen and excluded ones.
         tensors: dict[str, Tensor] = {}
         frozen: dict[str, Tensor] = {}
         model = source if self._model is None else self._model
@@ -129,10 +145,13 @@ class Parameters:
             seen.add(id(tensor))
             starts = tensor.requires_grad and (tensor.is_leaf or not self.tensors)
             (tensors if starts or self.tensors.get(name) is tensor else frozen)[name] = tensor
+
         if not tensors and any(tensor.requires_grad for tensor in excluded.values()):
             raise refused("exclude", "all trained parameters", "at least one that the ranks share")
         if not tensors:
             raise refused("params", "no tensor that requires a gradient", "at least one")
+
+        # Compare the trained tensors with the previous ones.
         forms = {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
         defined = {name: tensor for name, tensor in tensors.items() if self._forms.get(name) != forms[name]}
         check_materialized(defined)
@@ -143,30 +162,31 @@ class Parameters:
             removed={name: old for name, old in gone.items() if name not in tensors or name in defined},
             frozen={name: tensor for name, tensor in frozen.items() if name not in self.frozen},
         )
+
         self._former.update((old, True) for old in gone.values())
         self.source: Source = source
         self.tensors = tensors
         self._forms = forms
         self.excluded = excluded
         self.names = {id(tensor): name for name, tensor in tensors.items()}
-        self.frozen.clear()  # others hold this mapping
+        self.frozen.clear()  # Other objects hold this mapping, so update it in place.
         self.frozen.update(frozen)
         return change if defined or gone else None
 
     @property
     def module(self) -> nn.Module | None:
-        """The model as a module; None if only its parameters were given."""
+        """The model as a module, or None if only its parameters were given."""
         for candidate in (self._model, self.source):
             if isinstance(candidate, nn.Module):
                 return candidate
         return None
 
     def count_as_trained(self, names: Iterable[str]) -> None:
-        """Make the next `refresh` treat these frozen parameters as if they had been frozen later."""
+        """Move these frozen parameters to `tensors`, so that `refresh` treats them as having been frozen later."""
         self.tensors = self.tensors | {name: self.frozen[name] for name in names if name in self.frozen}
 
     def fits(self, name: str) -> bool:
-        """Whether a trained tensor has the shape and dtype that it had at the last `refresh`."""
+        """Return whether a trained tensor still has the shape and dtype that it had at the last `refresh`."""
         return (self.tensors[name].shape, self.tensors[name].dtype) == self._forms[name]
 
     def names_in(self, optimizer: torch.optim.Optimizer) -> list[str]:
@@ -175,7 +195,7 @@ class Parameters:
         return [self.names[id(tensor)] for tensor in tensors if id(tensor) in self.names]
 
     def untracked(self, optimizer: torch.optim.Optimizer) -> list[Tensor]:
-        """Return the tensors that an optimizer is about to update, and that have never been among these."""
+        """Return the optimizer's tensors that have a gradient, but are not excluded and were never in `tensors`."""
         excluded = set(map(id, self.excluded.values()))
         return [
             tensor
@@ -186,8 +206,16 @@ class Parameters:
         ]
 
     def gradient(self, name: str) -> Tensor:
-        """The gradient of one parameter; made of zeros where it has none."""
+        """Return a trained parameter's gradient, after setting it to zeros if it is None.
+
+        A tied embedding's sparse gradient is made dense.
+
+        Raises:
+            ArrayError: The parameter has changed its shape or dtype.
+            NotSupportedError: The gradient is sparse, but the parameter was not declared sparse.
+        """
         tensor = self.tensors[name]
+
         if not self.fits(name):
             shape, _ = self._forms[name]
             what = f"shape from {tuple(shape)} to {tuple(tensor.shape)}"
@@ -196,6 +224,7 @@ class Parameters:
                 "create a new DistributedOptimizer for the modified model, on every rank",
                 key=name,
             )
+
         if tensor.grad is None:
             tensor.grad = _no_rows(tensor) if name in self.sparse else torch.zeros_like(tensor)
         elif tensor.grad.layout != torch.strided and name in self.tied:
@@ -209,18 +238,22 @@ class Parameters:
         return tensor.grad
 
     def gradients(self) -> dict[str, Tensor]:
+        """Return the `gradient` of every trained parameter by name, after `check_frozen`."""
         self.check_frozen()
         return {name: self.gradient(name) for name in self.tensors}
 
     def versions(self) -> dict[str, tuple[int, int]]:
-        """Return each parameter's memory address and PyTorch's version counter, by which changes are detected.
+        """Return each trained parameter's memory address and version counter, by which changes are detected.
 
-        PyTorch does not count changes in place through `data`, nor what a store writes into host memory.
+        PyTorch does not count in-place changes through `data`, nor a store's writes into host memory.
         """
         return {name: (tensor.data_ptr(), version_of(tensor)) for name, tensor in self.tensors.items()}
 
     def check_frozen(self) -> None:
-        """Refuse a parameter that was unfrozen later: its gradient is not exchanged, so the ranks would diverge."""
+        """Raise ConfigError if a frozen parameter has been unfrozen.
+
+        Its gradient is not exchanged, so the ranks would diverge.
+        """
         for name, tensor in self.frozen.items():
             if tensor.requires_grad and tensor.is_leaf:
                 raise ConfigError(
@@ -229,9 +262,9 @@ class Parameters:
                 )
 
     def release_frozen(self) -> None:
-        """Remove the gradients of parameters that have been frozen, so that optimizers leave them alone.
+        """Set the all-zero gradients of parameters that were frozen later to None, so that optimizers skip them.
 
-        A sum that is not zero stays: some rank has not frozen the parameter and updates it, so all ranks have to.
+        A nonzero sum is kept: some rank has not frozen the parameter and updates it, so all ranks have to.
         """
         for tensor in self.tensors.values():
             if not tensor.requires_grad and tensor.grad is not None and not tensor.grad.any():
@@ -239,12 +272,14 @@ class Parameters:
 
 
 def named_tensors(source: Source) -> list[tuple[str, Tensor]]:
-    """Names and tensors, in order; unnamed ones are called parameter.0, parameter.1, ...
+    """Return the (name, tensor) pairs of `source`, in order. A module's buffers follow its parameters.
 
-    Raises ParameterError: something is no tensor, or nothing that could hold some.
+    Unnamed tensors are called parameter.0, parameter.1, and so on. Raises ParameterError if `source` is not a container
+    of tensors, or has an item that is not a tensor.
     """
     if not isinstance(source, nn.Module | Iterable):
         raise refused("params", repr(source), "a module, or tensors, with or without names")
+
     items: list[Any] = []
     if isinstance(source, nn.Module):
         items = [*source.named_parameters(), *source.named_buffers()]
@@ -253,6 +288,7 @@ def named_tensors(source: Source) -> list[tuple[str, Tensor]]:
     else:
         for item in [source] if isinstance(source, Tensor) else source:
             items += item["params"] if isinstance(item, Mapping) else [item]
+
     pairs = [item if isinstance(item, tuple) and len(item) == 2 else (None, item) for item in items]
     named = [(f"parameter.{place}" if name is None else str(name), item) for place, (name, item) in enumerate(pairs)]
     for name, tensor in named:
@@ -262,7 +298,7 @@ def named_tensors(source: Source) -> list[tuple[str, Tensor]]:
 
 
 def _all_names(source: Source) -> list[tuple[str, Tensor]]:
-    """Like `named_tensors`, but a tied tensor appears under each of its names."""
+    """Return the (name, tensor) pairs of `source`, with a tied tensor under each of its names."""
     if isinstance(source, nn.Module):
         return [*source.named_parameters(remove_duplicate=False), *source.named_buffers(remove_duplicate=False)]
     return named_tensors(source)
@@ -281,12 +317,12 @@ def _selected(item: str | nn.Module | Tensor, named: list[tuple[str, Tensor]]) -
 
 
 def is_sharded(tensor: Tensor) -> bool:
-    """Whether it is a DTensor."""
+    """Return whether the tensor is a DTensor."""
     return local_part(tensor) is not tensor
 
 
 def has_elements(tensor: Tensor) -> bool:
-    """Whether `as_stored` can show its values: it is not sparse, quantized or on the meta device."""
+    """Return whether the tensor has plain dense values: it is not sparse, quantized or on the meta device."""
     return tensor.layout == torch.strided and not tensor.is_quantized and not tensor.is_meta
 
 
@@ -302,7 +338,7 @@ def check_materialized(tensors: Mapping[str, Tensor]) -> None:
 
 
 def trained_tensors(parameters: Parameters) -> dict[str, Tensor]:
-    """Return the weights by name, as a store takes them."""
+    """Return the `as_stored` view of each trained parameter, by name."""
     return {name: as_stored(tensor) for name, tensor in parameters.tensors.items()}
 
 
@@ -315,6 +351,7 @@ def as_stored(tensor: Tensor) -> Tensor:
     tensor = local_part(tensor).detach()
     if not has_elements(tensor):
         return tensor
+
     if 0 in tensor.stride():
         tensor = tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
     if tensor.is_complex():
@@ -323,11 +360,13 @@ def as_stored(tensor: Tensor) -> Tensor:
 
 
 def _no_rows(tensor: Tensor) -> Tensor:
+    """Return an empty sparse COO gradient for `tensor`, with one sparse dimension."""
     ids = tensor.new_empty((1, 0), dtype=torch.int64)
     rows = tensor.new_empty((0, *tensor.shape[1:]))
     return torch.sparse_coo_tensor(ids, rows, tensor.shape, check_invariants=False)
 
 
 def refused(parameter: str, value: object, allowed: str) -> ParameterError:
+    """Return the ParameterError for an invalid argument: "<parameter>: got <value>, expected <allowed>"."""
     text = f"{parameter}: got {value}, expected {allowed}"
     return ParameterError(text, parameter=parameter, given=str(value), allowed=allowed)

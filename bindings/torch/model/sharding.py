@@ -1,4 +1,4 @@
-"""Checks how FSDP2 averages within a replica, and lets the replicas of HSDP train on their own."""
+"""Checks how FSDP2 averages within a replica, and lets the replicas of HSDP train independently."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from torch import nn
 
 
 def check_averaging(model: object) -> None:
-    """Raise NotSupportedError if FSDP2 would sum a replica's gradients instead of averaging them. All ranks call it.
+    """Raise NotSupportedError if FSDP2 would sum a replica's gradients instead of averaging them.
 
-    In PyTorch 2.7, gloo's reduce-scatter ignores the operation that it is given.
+    All ranks must call this, because it runs a test reduce-scatter. In PyTorch 2.7, gloo's reduce-scatter ignores the
+    operation that it is given.
     """
     group = next((group for group in parameter_groups(model) if group.shards is not None), None)
     if group is None or f"{group.device.type}:gloo" not in dist.get_backend_config(group.shards):
         return
+
     shards = group.shards
     mean = torch.empty(1, device=group.device)
     ones = torch.ones(shards.size(), device=group.device)
@@ -35,9 +37,10 @@ def check_averaging(model: object) -> None:
 
 @contextmanager
 def independent_replicas(model: nn.Module) -> Iterator[None]:
-    """Let the replicas of a model under HSDP train on their own. Other models are left alone.
+    """Turn off HSDP's all-reduce during the block, so that the model's replicas train independently.
 
-    So is a model under `gradkv launch`, whose process group is one worker and has to keep one model.
+    Other models are not affected. Neither is a model under `gradkv launch`, whose process group is one worker and has
+    to keep one model.
 
     Raises ConfigError if the model has an all-reduce hook, such as that of `average_shards`.
     """
@@ -47,6 +50,7 @@ def independent_replicas(model: nn.Module) -> Iterator[None]:
             "this FSDP2 model has gradient compression or another all-reduce hook, which would communicate between "
             "machines in every step: use local steps on a newly sharded model"
         )
+
     if worker_name() is None:
         for group in groups:
             group.stop_replicating()
@@ -58,7 +62,7 @@ def independent_replicas(model: nn.Module) -> Iterator[None]:
 
 
 def independent_shards(model: object) -> dict[int, list[int]]:
-    """Return the ranks of this replica by the `id` of each parameter that `independent_replicas` covers now."""
+    """Return this replica's ranks, keyed by the `id` of each parameter whose replicas train independently."""
     return {
         id(parameter): next(ranks for ranks in group.mesh.mesh.tolist() if group.mesh.get_rank() in ranks)
         for group in parameter_groups(model)

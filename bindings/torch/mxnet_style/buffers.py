@@ -16,9 +16,9 @@ _STATISTICS = ("running_mean", "running_var")
 
 
 def merge_buffers(group: Group, net: nn.Module, samples: int) -> None:
-    """Average the running statistics of normalization layers, weighted by each rank's `samples`.
+    """Give all ranks the same buffers. Running statistics are averaged, weighted by each rank's `samples`.
 
-    A mean of other buffers, such as counters and masks, may make no sense. They get rank 0's values, as under DDP.
+    A mean of other buffers, such as counters and masks, may make no sense, so they get rank 0's values, as under DDP.
     Buffers that are not in the `state_dict`, or that DDP is set to ignore, stay local.
 
     This uses the group and not keys of the store, whose codec and optimizer are meant for gradients.
@@ -26,6 +26,7 @@ def merge_buffers(group: Group, net: nn.Module, samples: int) -> None:
     saved = net.state_dict().keys()
     excluded = Exclusion().select(net)
     buffers = {name: buffer for name, buffer in net.named_buffers() if name in saved and id(buffer) not in excluded}
+
     if statistics := [buffer for name, buffer in buffers.items() if name.rpartition(".")[2] in _STATISTICS]:
         _average_on_root(group, statistics, samples)
     if buffers:
@@ -33,19 +34,28 @@ def merge_buffers(group: Group, net: nn.Module, samples: int) -> None:
 
 
 def _average_on_root(group: Group, tensors: list[Tensor], samples: int) -> None:
+    """Gather the tensors on the root, and replace them there by their mean, weighted by `samples`.
+
+    Ranks without samples or with non-finite values are left out. The other ranks' tensors do not change.
+    """
     own = np.concatenate([[samples], *(tensor.detach().cpu().double().numpy().ravel() for tensor in tensors)])
     try:
         others = group.gather_bytes(own.view(np.uint8), "the running statistics")
     except PeerLostError as error:
         if error.role != Role.WORKER:
             raise
-        return  # if the job continues without that worker, all take the root's values. Otherwise `equalize` raises
+
+        # If the job continues without that worker, all ranks take the root's values. Otherwise `equalize` raises.
+        return
+
     rows = [own, *(others[rank].view(np.float64) for rank in sorted(others))]
     rows = [row for row in rows if row[0] and np.isfinite(row).all()]
     if not others or not rows:
         return
+
     table = np.stack(rows)
-    # By way of the differences, statistics that are equal on all ranks stay exactly as they are.
+
+    # Averaging the differences keeps statistics that are equal on all ranks exactly as they are.
     mean = table[0, 1:] + np.average(table[:, 1:] - table[0, 1:], axis=0, weights=table[:, 0])
     for tensor, part in zip(tensors, torch.from_numpy(mean).split([tensor.numel() for tensor in tensors]), strict=True):
         tensor.detach().copy_(part.view(tensor.shape).to(tensor.dtype))

@@ -1,4 +1,4 @@
-"""What the ranks of a `Trainer` with a torch optimizer send along with their gradients."""
+"""The table that the ranks of a `Trainer` with a torch optimizer send along with their gradients."""
 
 from __future__ import annotations
 
@@ -15,28 +15,33 @@ _LAST_SIZE = WeightSync.NUM_FLAGS + 1
 
 
 class StepTable(Piggyback):
-    """A rank's row has its `WeightSync.flags`, and the bits of two batch sizes: that of this step, and that of its last
-    update. A size of 0 is unknown, or that of a rank which was not in the round."""
+    """A piggyback with one row per rank: its `WeightSync.flags`, and its batch sizes in this step and the last.
+
+    The sizes are stored as the bits of float64 values. A size of 0 is unknown, or belongs to a rank that was not in the
+    round.
+    """
 
     def __init__(self, name: str, rank: int, workers: int) -> None:
         super().__init__(name, (workers, _LAST_SIZE + 1))
         self._rank = rank
 
     def fill(self, flags: Sequence[bool], size: float, last_size: float) -> None:
+        """Write this rank's row: its flags, this step's batch size, and the batch size of its last update."""
         self.own[self._rank] = *flags, *np.array([size, last_size], np.float64).view(np.int64)
 
     def flags(self) -> list[bool]:
-        """Return the logical or of the ranks' flags."""
+        """Return the logical OR of the ranks' flags."""
         return [bool(column.any()) for column in self.result[:, :_SIZE].T]
 
     def mean_size(self) -> float | None:
-        """It is exact, so equal sizes give that size."""
+        """Return the mean of the ranks' known batch sizes, or None. It is exact, so equal sizes give that size."""
         sizes = self._sizes(_SIZE)
         return statistics.mean(sizes) if sizes else None
 
     def last_sizes(self) -> list[float]:
-        """Return the different sizes by which the ranks divided in their last update."""
+        """Return the distinct batch sizes by which the ranks divided in their last update, sorted."""
         return sorted(set(self._sizes(_LAST_SIZE)))
 
     def _sizes(self, column: int) -> list[float]:
+        """Return the nonzero sizes in one column of the result."""
         return [size for size in self.result[:, column].view(np.float64).tolist() if size]

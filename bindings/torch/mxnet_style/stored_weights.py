@@ -17,7 +17,10 @@ log = logging.getLogger("kvstore")
 
 
 class StoredWeights:
-    """The next pull would overwrite edited weights, so rank 0 first sets them in the store."""
+    """Exchanges a model's gradients for the weights that the store's optimizer has updated.
+
+    A pull would overwrite weights that the user has edited, so rank 0 first writes its edits to the store.
+    """
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, detect_edits: bool) -> None:
         store = keys.store
@@ -25,7 +28,7 @@ class StoredWeights:
         self._parameters = parameters
         self._edits = Edits(parameters, resumed=bool(store.joined_at), enabled=detect_edits)
         self._flags: Piggyback | None = None
-        """One flag, for an edit of tensors that no pull overwrites: frozen ones, and rows of sparse ones."""
+        """One flag that reports an edit of tensors that no pull overwrites: frozen ones, and rows of sparse ones."""
         if detect_edits and store.num_workers > 1 and not store.type.endswith("_async"):
             self._flags = keys.define_flags(1)
         self._frozen_edits = FrozenEdits(parameters.frozen, self._flags is not None, parameters)
@@ -33,30 +36,38 @@ class StoredWeights:
         self._steps = 0
         self._warned = False
         self._stale: set[str] = set()
-        """Sparse parameters that may differ from the store's in rows that no round has touched since."""
-        if store.replaces:  # rounds complete between its download of the model and its first push
+        """The sparse parameters that may differ from the store's in rows that no round has touched since."""
+        if store.replaces:  # Rounds complete between a replacement's download of the model and its first push.
             self._stale.update(parameters.sparse)
 
     def accept(self, names: Iterable[str]) -> None:
-        """Note that these parameters have the store's values."""
+        """Record that these parameters have the store's values, so that they do not count as edited."""
         self._edits.accept(names)
         self._versions |= {name: version for name, version in self._parameters.versions().items() if name in names}
 
     def pull(self) -> None:
-        """Give the model the store's weights."""
+        """Copy the store's weights into the model's trained parameters."""
         tensors = self._parameters.tensors
         self._keys.store.pull([self._keys.prefix + name for name in tensors], [t.detach() for t in tensors.values()])
         self._edits.trust_next_edit()
         self.accept(tensors)
 
     def exchange(self, gradients: Mapping[str, Tensor]) -> None:
-        """Give the store the weights that rank 0 edited, then push the gradients and pull the new weights."""
+        """Write rank 0's edited weights to the store, then push the gradients and pull the new weights in place.
+
+        Edits of frozen and sparse parameters are copied from rank 0 to all ranks. Another rank whose large edit is
+        overwritten warns once.
+        """
         store = self._keys.store
         tensors = self._parameters.tensors
+
+        # Find the trained parameters that were edited since the last exchange.
         before = self._edits.fingerprints()
         updated = set(self._edits.detect(tensors))
         now = self._parameters.versions()
         edited = {name: tensors[name] for name in now if name in updated or now[name] != self._versions[name]}
+
+        # Report the edits that no pull would overwrite, so that the ranks can reconcile them.
         tables = self._parameters.sparse
         unpulled: list[str] = []
         if self._steps % WINDOW == 0:
@@ -64,9 +75,11 @@ class StoredWeights:
         unpulled += updated & tables
         if self._flags is not None:
             self._flags.own[0] = bool(unpulled)
+
         self._stale |= tables & edited.keys()
         if edited and store.rank == store.workers[0]:
             self._keys.set_value(edited)
+
         loaded = self._edits.fingerprints()
         try:
             if not tables.isdisjoint(gradients):
@@ -77,12 +90,13 @@ class StoredWeights:
                 self._reconcile_unpulled(unpulled)
         finally:
             self.accept(tensors)
+
         if not self._warned:
             self._warn_of_dropped([name for name in gradients if name in updated], before, loaded)
         self._steps += 1
 
     def _reconcile_unpulled(self, edited: list[str]) -> None:
-        """Give all ranks rank 0's frozen and sparse parameters, since some rank has edited one."""
+        """Give all ranks rank 0's frozen and sparse parameters. Warn if they differed and this rank `edited` one."""
         parameters = self._parameters
         frozen = without_buffers(self._parameters.frozen)
         tables = {name: tensor for name, tensor in parameters.tensors.items() if name in parameters.sparse}
@@ -91,14 +105,21 @@ class StoredWeights:
         self._frozen_edits.accept(frozen)
 
     def _exchange_rows(self, gradients: Mapping[str, Tensor]) -> None:
-        """Take the updated rows of sparse parameters. An asynchronous round lacks other workers' rows: pull all."""
+        """Exchange gradients of which some are sparse, and write the new weights, or only their updated rows.
+
+        A sparse parameter is pulled whole if it is stale, or if the store is asynchronous, since such a round lacks the
+        other workers' rows.
+        """
         store = self._keys.store
         tables = self._parameters.sparse.intersection(gradients)
         if store.type.endswith("_async"):
             whole = tables
         else:
             whole = tables & self._stale
-        self._stale |= tables  # until the rows are written: the round may complete although this call fails
+
+        # The tables are stale until their rows are written, because the round may complete even if this call fails.
+        self._stale |= tables
+
         for name, value in self._keys.exchange_rows(gradients, tables, self._flags).items():
             weight = self._parameters.tensors[name].detach()
             if name in whole:
@@ -110,9 +131,13 @@ class StoredWeights:
         self._stale -= tables
 
     def _warn_of_dropped(self, names: list[str], before: Mapping[str, Tensor], loaded: Mapping[str, Tensor]) -> None:
-        """Warn if a large edit was overwritten by the pull, which happens where rank 0 has not made the same."""
+        """Warn if the pull has overwritten a large edit on this rank, because rank 0 did not make the same one.
+
+        `before` and `loaded` are the fingerprints from before and after the edit. Rank 0 never warns.
+        """
         if self._keys.store.rank == 0:
             return
+
         pulled = self._edits.fingerprints()
         for name in names:
             old = before[name].to(loaded[name])

@@ -1,6 +1,6 @@
-"""Splits an optimizer's state in two for checkpoints: what all ranks share, and what belongs to excluded parameters.
+"""Splits an optimizer's state for checkpoints into the part that all ranks share and that of excluded parameters.
 
-Entries go by name, since ranks may differ in the number of their excluded parameters.
+Entries are keyed by name, since ranks may differ in their number of excluded parameters.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from torch import Tensor
 
 
 class SharedState:
-    """The optimizer's settings, and the state of the parameters that are averaged."""
+    """A view of an optimizer for checkpoints: its settings, and the state of the parameters that are averaged."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, parameters: Parameters) -> None:
         self._optimizer = optimizer
@@ -24,22 +24,25 @@ class SharedState:
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
+        """Copies of the optimizer's parameter groups, with only the averaged parameters."""
         shared = self._parameters.names
         return [{**g, "params": [t for t in g["params"] if id(t) in shared]} for g in self._optimizer.param_groups]
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the averaged parameters' optimizer state by name, and each group's settings."""
         groups = self._optimizer.state_dict()["param_groups"]
         settings = [{name: group[name] for name in group if name not in ("params", "param_names")} for group in groups]
         return {"state": _state_of(self._optimizer, self._parameters.tensors), "settings": settings}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the averaged parameters' state and the groups' settings. Excluded parameters keep their state."""
         _load_state_of(self._optimizer, self._parameters.tensors, state["state"])
         for group, settings in zip(self._optimizer.param_groups, state["settings"], strict=True):
             group.update(settings)
 
 
 class ExcludedState:
-    """This rank's excluded tensors, and the optimizer's state for them."""
+    """A view for checkpoints of this rank's excluded tensors, and of the optimizer's state for them."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, parameters: Parameters) -> None:
         self._optimizer = optimizer
@@ -55,18 +58,20 @@ class ExcludedState:
 
 
 def _indices(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    """Return the numbers that the optimizer's `state_dict` has for those of the tensors that it trains."""
+    """Return the index in the optimizer's `state_dict` of each of these tensors that it trains, by name."""
     trained = (tensor for group in optimizer.param_groups for tensor in group["params"])
     numbers = {id(tensor): number for number, tensor in enumerate(trained)}
     return {name: numbers[id(tensor)] for name, tensor in tensors.items() if id(tensor) in numbers}
 
 
 def _state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return the optimizer's state for those of these tensors that have one, by name."""
     state = optimizer.state_dict()["state"]
     return {name: state[index] for name, index in _indices(optimizer, tensors).items() if index in state}
 
 
 def _load_state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor], saved: Mapping[str, Any]) -> None:
+    """Replace the optimizer's state for these tensors by `saved`, and keep that of all other parameters."""
     whole = optimizer.state_dict()
     indices = _indices(optimizer, tensors)
     replaced = set(indices.values())

@@ -12,16 +12,19 @@ from torch import Tensor
 
 
 def may_read_loss(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether an update may depend on the closure's result. Of PyTorch's own optimizers, only L-BFGS reads it."""
+    """Return whether the optimizer's update may depend on the closure's result.
+
+    Of PyTorch's own optimizers, only L-BFGS reads it. Any other optimizer is assumed to.
+    """
     built_in = type(optimizer).__module__.startswith("torch.optim.")
     return not built_in or isinstance(optimizer, torch.optim.LBFGS)
 
 
 class MeanLoss:
-    """Gathers the ranks' losses under one key, which all ranks create at the same point.
+    """Averages the ranks' losses through one key, which all ranks must create at the same point.
 
-    Each rank has a row: a flag, then the bytes of its loss as float64. No codec touches integers, so the losses arrive
-    exactly, whatever compression the store has.
+    Each rank has a row: a flag, then the bytes of its loss as float64. Codecs do not compress integers, so the losses
+    arrive exactly, whatever compression the store has.
     """
 
     def __init__(self, keys: BindingKeys) -> None:
@@ -31,14 +34,19 @@ class MeanLoss:
         self._store.broadcast(self._key, np.zeros(self._shape, np.int32))
 
     def of(self, loss: Any) -> Any:
-        """Return the mean over the ranks that have a loss, in the type of `loss`. Anything but a number is kept."""
+        """Return the mean loss over the ranks that have one, as a tensor if `loss` is one. All ranks must call this.
+
+        A `loss` that is not a single number is returned unchanged.
+        """
         value = loss.detach() if isinstance(loss, Tensor) and loss.numel() == 1 else None
         number = loss if isinstance(loss, int | float) else value
+
         rows = np.zeros(self._shape, np.int32)
         if number is not None:
             rows[self._store.rank] = [1, *np.float64(float(number)).tobytes()]
-        times = len(self._store.workers) if self._store.average else 1  # cancels an averaging store's division
+        times = len(self._store.workers) if self._store.average else 1  # This cancels an averaging store's division.
         rows = self._store.pushpull(self._key, rows * times)
+
         if number is None:
             return loss
         losses = rows[rows[:, 0] > 0, 1:].astype(np.uint8).view(np.float64).ravel().tolist()

@@ -1,7 +1,7 @@
 """The state of a `DistributedOptimizer`, and what it does around each step of the wrapped optimizer.
 
 Lightning and Fabric wrap an optimizer in an instance of a subclass, which reads missing attributes from the original
-but writes to itself. So `DistributedOptimizer` assigns nothing after its constructor; all that changes is here.
+but writes to itself. So `DistributedOptimizer` assigns nothing after its constructor, and all mutable state is here.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _STEP_HOOKS: WeakKeyDictionary[torch.optim.Optimizer, tuple[Any, ...]] = WeakKey
 
 
 class Stepping:
-    """Hooks into `optimizer.step`, so that it sees mean gradients whoever calls it."""
+    """Hooks into `optimizer.step`, so that the optimizer sees mean gradients, whoever calls it."""
 
     def __init__(
         self,
@@ -55,7 +55,10 @@ class Stepping:
         hierarchical: bool,
         detect_edits: bool,
     ) -> None:
-        """The arguments are those of `DistributedOptimizer`."""
+        """Check the settings on all ranks, broadcast the initial weights, register state, and install the hooks.
+
+        The arguments are those of `DistributedOptimizer`.
+        """
         named = named_tensors(optimizer.param_groups if model is None else model)
         sparse = SparseGradients(model, named, sparse_parameters)
         parameters = Parameters(_trained(optimizer, named), exclude, model if isinstance(model, nn.Module) else named)
@@ -63,6 +66,7 @@ class Stepping:
         check_switch(detect_edits)
         check_switch(hierarchical, "hierarchical")
         store = open_store(kvstore, for_sums=True)
+
         self.optimizer = optimizer
         self._named = named
         self._parameters = parameters
@@ -71,8 +75,9 @@ class Stepping:
         self._sparse = sparse
         self.synchronizes = True
         self._interrupted = False
-        """Whether Ctrl-C ended a step while it waited for the means."""
+        """Whether Ctrl-C ended a step while it was waiting for the means."""
         self._mean_loss: MeanLoss | None = None
+
         compression = self._suited(compression_params)
         excludes = exclude is not None or bool(parameters.excluded)
         check_settings(
@@ -85,6 +90,8 @@ class Stepping:
         )
         if store.rank == 0:
             warn_if_muon(optimizer, compression_params)
+
+        # Create the keys, and give all ranks rank 0's tensors.
         self.keys = BindingKeys(store, compression, hierarchical=hierarchical)
         sparse.define(parameters, parameters.tensors)
         with followed_by_masters(parameters, optimizer):
@@ -92,26 +99,34 @@ class Stepping:
         settled = {*parameters.names, *map(id, parameters.excluded.values())}
         others = {name: tensor for name, tensor in named if id(tensor) not in settled}
         broadcast_tensors(store, others)
+
+        # Register the state for checkpoints.
         self.registered_state = RegisteredState(self.keys, parameters, replicated=True)
         self.registered_state.add_frozen(others)
         shared = SharedState(optimizer, parameters) if excludes else optimizer
         self.registered_state.add(shared, *([] if scaler is None else [scaler]))
         if excludes:
             self.registered_state.add_per_rank("the excluded parameters", ExcludedState(optimizer, parameters))
+
         self._frozen = {name: tensor for name, tensor in others.items() if not tensor.requires_grad}
         self._weight_sync = WeightSync(store, parameters, self._frozen, shared, detect_edits)
         self.exchange = self._new_exchange()
         self.registered_state.after_load(self._weight_sync.loaded)
+
+        # Replace the hooks of any earlier wrapper.
         for hook in _STEP_HOOKS.get(optimizer, ()):
             hook.remove()
-        before = prepend_step_hook(optimizer, self._before_step)  # the user's hooks may read gradients
+
+        # The user's hooks may read gradients, so this one runs first.
+        before = prepend_step_hook(optimizer, self._before_step)
         _STEP_HOOKS[optimizer] = (before, optimizer.register_step_post_hook(self._after_step))
 
     def compress(self, params: Compression | None) -> None:
+        """Set the compression of the gradients from the next step on. None means uncompressed."""
         self.keys.compress(self._suited(params))
 
     def restart(self) -> None:
-        """Begin a new step. If Ctrl-C interrupted one that the other workers completed, complete it first."""
+        """Begin a new step. If Ctrl-C interrupted a step that the other workers can complete, complete it first."""
         if self._interrupted:
             self._interrupted = False
             if self.exchange.complete:
@@ -123,9 +138,14 @@ class Stepping:
         self.exchange.restart()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add a group to the optimizer, and broadcast and start exchanging its new parameters. All ranks call this.
+
+        Raises ConfigError while gradients are being exchanged.
+        """
         if self.exchange.in_flight:
             raise ConfigError("add_param_group: gradients are being exchanged; call it before backward or after step")
         self.optimizer.add_param_group(param_group)
+
         known = {id(tensor) for _, tensor in self._named}
         added = [tensor for _, tensor in named_tensors(self.optimizer.param_groups) if id(tensor) not in known]
         self._named += [(f"parameter.{place}", tensor) for place, tensor in enumerate(added, len(self._named))]
@@ -144,12 +164,16 @@ class Stepping:
         )
 
     def _before_step(self, optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """A closure's gradients exist only after it ran, so it is replaced by one that waits for their means."""
+        """The optimizer's pre-hook: wait for the mean gradients, or else return the arguments with a wrapped closure.
+
+        A closure's gradients exist only after it has run, so its wrapper does the waiting.
+        """
         self._weight_sync.before_step(self.optimizer)
         if kwargs.get("closure") is not None:
             return args, {**kwargs, "closure": self._averaging(kwargs["closure"])}
         if len(args) > 1 and callable(args[1]):
             return (args[0], self._averaging(args[1]), *args[2:]), kwargs
+
         if self.synchronizes:
             self._interrupted = False
             try:
@@ -159,26 +183,31 @@ class Stepping:
                 raise
         elif self.exchange.in_flight:
             raise ConfigError("skip_synchronize: gradients are still being exchanged; call synchronize() first")
+
         self._check_model()
         return None
 
     def _after_step(self, *_: object) -> None:
+        """The optimizer's post-hook: record the step for edit detection, and reset the exchange for the next one."""
         self._weight_sync.after_step(self.optimizer)
         self.exchange.restart()
 
     def _averaging(self, closure: Callable[..., Any]) -> Callable[..., Any]:
         """Return a closure that leaves mean gradients, and returns the mean loss if the optimizer may read it."""
-        if self.exchange.in_flight:  # backward ran before `step`: the optimizer may use these gradients first
+        if self.exchange.in_flight:  # Backward ran before `step`, and the optimizer may use these gradients first.
             self.exchange.finish()
         if self._mean_loss is None and self.keys.store.num_workers > 1 and may_read_loss(self.optimizer):
             self._mean_loss = MeanLoss(self.keys)
+
         evaluated = False
 
         def averaging(*args: Any, **kwargs: Any) -> Any:
+            """Run the closure, wait for the mean gradients, and return the loss, averaged if that is needed."""
             nonlocal evaluated
-            if evaluated:  # not the first time, when the closure may add to the gradients of earlier passes
+            if evaluated:  # Not the first time, when the closure may add to the gradients of earlier passes.
                 self.exchange.restart()
             evaluated = True
+
             with torch.enable_grad():
                 loss = closure(*args, **kwargs)
             self.exchange.finish()
@@ -188,6 +217,7 @@ class Stepping:
         return averaging
 
     def _check_model(self) -> None:
+        """Raise ConfigError if the optimizer has a new parameter that is not exchanged. Otherwise record the step."""
         if untracked := self._parameters.untracked(self.optimizer):
             raise ConfigError(
                 f"the wrapped optimizer has a new parameter of shape {tuple(untracked[0].shape)}, whose gradient is "
@@ -196,12 +226,15 @@ class Stepping:
         self._weight_sync.check()
 
     def _suited(self, params: Compression | None) -> Compression | None:
-        """With a GradScaler, infinity must reach all ranks, so all skip."""
+        """Return the compression settings, adjusted for a GradScaler: Inf must reach all ranks, so that all skip."""
         return params if self._scaler is None else propagating(params)
 
 
 def _trained(optimizer: torch.optim.Optimizer, named: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
-    """Return the optimizer's parameters by their names, in the order of `named`, which is the model's."""
+    """Return the optimizer's parameters as (name, tensor) pairs, in the model's order, which `named` has.
+
+    Raises ParameterError if one of them has no name.
+    """
     trained = dict(named_tensors(optimizer.param_groups))
     wanted = {id(tensor): name for name, tensor in trained.items()}
     found = [(name, tensor) for name, tensor in named if wanted.pop(id(tensor), None)]
@@ -216,6 +249,7 @@ def _trained(optimizer: torch.optim.Optimizer, named: list[tuple[str, Tensor]]) 
 
 
 def _refuse_shards(parameters: Parameters) -> None:
+    """Raise NotSupportedError if a trained parameter is sharded over several devices."""
     for name, tensor in parameters.tensors.items():
         if is_sharded(tensor) and tensor.device_mesh.size() > 1:
             raise NotSupportedError(

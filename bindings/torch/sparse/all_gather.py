@@ -21,12 +21,17 @@ from torch import Tensor
 
 
 def mean_of_rows(name: str, gradient: Tensor, channel: BaseChannel) -> Steps[Tensor]:
-    """Return the mean of all ranks' COO gradients, coalesced. Every rank calls it with the same parameter."""
+    """Return the mean of all ranks' COO gradients, coalesced. Every rank must call this for the same parameter.
+
+    Raises MismatchError if the ranks' parameters differ, and PayloadError for an invalid number of rows.
+    """
     template = describe_value(gradient, name)
     count = template.shape[0]
     width = width_of(template.shape)
     ranks = channel.size
     own = rows_of(template, [gradient], name, "gradient")
+
+    # Exchange the numbers of rows, and a checksum of the parameter's name, shape and dtype.
     form = zlib.crc32(repr((name, template.shape, template.dtype.name)).encode()) >> 1
     tag = channel.tag()
     headers = yield from channel.exchange_numbers([[own.ids.size, form]] * ranks)
@@ -36,15 +41,18 @@ def mean_of_rows(name: str, gradient: Tensor, channel: BaseChannel) -> Steps[Ten
             raise MismatchError(f"{text}: the model must be the same on every rank", rank=rank)
         if not 0 <= size <= count:
             raise PayloadError(f"rank {rank} announces {size} rows of {name!r}, which has {count}", rank=rank)
+
     message = np.concatenate([own.ids.astype("<u4").view(np.uint8), as_bytes_view(own.values.reshape(-1))])
     sizes = [size * (4 + width * template.dtype.itemsize) for size, _ in headers]
     messages = yield from channel.exchange(tag, [torch.from_numpy(message)] * ranks, sizes, max(sizes))
+
     parts = []
     for (size, _), received in zip(headers, messages, strict=True):
         data = received.numpy()
         ids = checked_ids(data[: 4 * size].view("<u4"), count, name, "gradient")
         parts.append(Rows(ids, data[4 * size :].view(template.dtype).reshape(size, width)))
+
     total = summed(parts, template)
-    with np.errstate(all="ignore"):  # NaN and infinity reach all ranks
+    with np.errstate(all="ignore"):  # NaN and Inf are passed on to all ranks.
         mean = (total.values / ranks).astype(template.dtype, copy=False)
     return coalesced(torch.from_numpy(total.ids), like(replace(template, shape=mean.shape), mean), gradient)

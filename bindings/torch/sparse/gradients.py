@@ -20,13 +20,16 @@ SparseParameters: TypeAlias = Iterable[Tensor | str] | Tensor | str | None
 
 
 class SparseGradients:
-    """The storage types of one binding's gradients. Each is fixed when its key is created, before any backward pass."""
+    """Decides which of one binding's parameters have their gradients exchanged as rows.
+
+    The choice is fixed when a parameter's key is created, before any backward pass.
+    """
 
     def __init__(self, model: object, named: Iterable[tuple[str, Tensor]], declared: SparseParameters) -> None:
-        """If `model` is a module, its embeddings with `sparse=True` need not be `declared`.
+        """Record the parameters that are `declared` sparse. A module's embeddings with `sparse=True` need not be.
 
         Raises:
-            ParameterError: `declared` has something that is not in `named`.
+            ParameterError: `declared` has an item that is not in `named`.
         """
         self._model = model if isinstance(model, nn.Module) else None
         named = [*named, *(() if self._model is None else self._model.named_parameters(remove_duplicate=False))]
@@ -35,13 +38,17 @@ class SparseGradients:
         self._were_dense: set[str] = set()
 
     def define(self, parameters: Parameters, names: Iterable[str]) -> None:
-        """Tell `parameters` the storage types of these, whose keys are about to be created."""
+        """Sort these names, whose keys are about to be created, into `parameters.sparse` and `parameters.tied`.
+
+        A sparse embedding's weight that another layer shares is tied. Dense parameters are in neither set.
+        """
         in_sparse_layers = set[int]()
         in_other_layers = set[int]()
         for layer in () if self._model is None else self._model.modules():
             sparse = isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.sparse
             for name, tensor in layer.named_parameters(recurse=False):
                 (in_sparse_layers if sparse and name == "weight" else in_other_layers).add(id(tensor))
+
         for name in names:
             parameters.sparse.discard(name)
             parameters.tied.discard(name)
@@ -51,7 +58,10 @@ class SparseGradients:
                 (parameters.tied if tied else parameters.sparse).add(name)
 
     def summed(self, name: str, sent: Tensor, rows: RowSparse) -> Tensor:
-        """Return the rows of all workers as a gradient: sparse, unless this parameter has had a dense one."""
+        """Convert the `rows` summed over all workers to a gradient like `sent`, this worker's own.
+
+        The result is sparse, unless this parameter has ever had a dense gradient, which causes one warning.
+        """
         if not sent.is_sparse and name not in self._were_dense:
             self._were_dense.add(name)
             log.warning(
@@ -59,6 +69,7 @@ class SparseGradients:
                 "it is tied to a dense layer, leave it out of sparse_parameters and create it with sparse=False",
                 name,
             )
+
         gradient = coalesced(rows.indices, rows.values, sent)
         return gradient.to_dense() if name in self._were_dense else gradient
 
@@ -70,16 +81,18 @@ def coalesced(ids: Tensor, values: Tensor, like: Tensor) -> Tensor:
 
 
 def scale(gradient: Tensor, factor: float) -> None:
-    """Multiply in place. `mul_` of a COO tensor would mark it as not coalesced."""
+    """Multiply a dense or sparse gradient in place. Calling `mul_` on a COO tensor would mark it as uncoalesced."""
     if gradient.is_sparse:
         _, gradient = indices_and_values(gradient)
     gradient.mul_(factor)
 
 
 def _resolved(declared: SparseParameters, named: dict[str, Tensor]) -> list[Tensor]:
+    """Return the tensors that `declared` is or names. Raise ParameterError for an item that is not in `named`."""
     allowed = "parameters of the model, or their names"
     if declared is None:
         return []
+
     tensors = []
     for item in declared if isinstance(declared, Iterable) and not isinstance(declared, str | Tensor) else [declared]:
         if isinstance(item, str):

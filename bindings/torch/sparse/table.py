@@ -17,50 +17,66 @@ _NAMES: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()
 
 
 class Table:
-    """One table in a store. All ranks create their tables in the same order, and `push` equally often."""
+    """One embedding table in a store, and this worker's gradients for its next round.
+
+    All ranks must create their tables in the same order, and `push` equally often.
+    """
 
     def __init__(self, store: KVStore, name: str | None, initial: SeededTable, optimizer: OptimizerSpec) -> None:
-        """Raises ParameterError if the name is taken. Without a name, tables are numbered."""
+        """Create the table's key and set its optimizer. Tables without a name are numbered.
+
+        Raises ParameterError if the name is taken.
+        """
         names = _NAMES.setdefault(store, set())
         name = str(len(names)) if name is None else name
         if not isinstance(name, str) or name in names:
             raise refused("name", repr(name), "a string that no other table in this store has")
+
         self.store = store
         self.key = f"table/{name}"
         self._shape = initial.shape
         self._dtype = getattr(torch, initial.template.dtype.name)
         self._gradients: list[tuple[Tensor, Tensor]] = []
-        store.mark_averaged(self.key)  # servers make up for lost workers' share
+
+        store.mark_averaged(self.key)  # The servers then compensate for the share of lost workers.
         store.init(self.key, initial)
         names.add(name)
         store.set_optimizer(optimizer, keys=[self.key])
 
     def pull(self, ids: Tensor) -> Tensor:
-        """Return the rows with these ascending unique ids, after the last round that this worker has pushed."""
+        """Return the rows with these ascending unique ids, as of the last round that this worker has pushed."""
         return self.store.row_sparse_pull(self.key, row_ids=ids).values
 
     def set_learning_rate(self, learning_rate: float) -> None:
-        """Servers use a new rate at once, so first wait for the last round, which other workers may still push."""
+        """Wait for the last round to complete, and then set the table's learning rate.
+
+        Servers use a new rate at once, and other workers may still be pushing that round.
+        """
         self.pull(torch.empty(0, dtype=torch.int64))
         self.store.set_learning_rate(learning_rate, keys=[self.key])
 
     def add(self, ids: Tensor, gradient: Tensor) -> None:
-        """Keep the gradient of some rows for the next `push`. Both tensors are on the host."""
+        """Keep the gradient of the rows `ids` for the next `push`. Both tensors must be on the host."""
         self._gradients.append((ids, gradient))
 
     @property
     def passes(self) -> int:
-        """How many gradients are kept."""
+        """The number of gradients that have been added since the last `push` or `discard`."""
         return len(self._gradients)
 
     def discard(self) -> None:
+        """Drop the gradients that are kept for the next `push`."""
         self._gradients = []
 
     def scale(self, factor: float) -> None:
+        """Multiply the gradients that are kept for the next `push` by `factor`."""
         self._gradients = [(ids, gradient * factor) for ids, gradient in self._gradients]
 
     def push(self) -> None:
-        """Take part in the next round, with no rows if there is no gradient. Does not wait for other workers."""
+        """Push the kept gradients, scaled so that the servers get the workers' mean, and then drop them.
+
+        Without gradients, this takes part in the round with no rows. It does not wait for other workers.
+        """
         if not self.store.average:
             self.scale(1 / self.store.num_workers)
         parts = self._gradients or [(torch.empty(0, dtype=torch.int64), torch.empty(0, self._shape[1]))]

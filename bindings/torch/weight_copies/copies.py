@@ -1,10 +1,11 @@
-"""Keeps the optimizers' copies consistent with the weights, in one process. Nothing here communicates.
+"""Keeps the optimizers' weight copies consistent with the weights, in one process. Nothing here communicates.
 
-When the library changes a weight, each copy of it moves by the same amount. So a master keeps the bits that the weight
-lacks, and Schedule-Free's `z` its distance. If the old weight is unknown or corrupt, the copy is set to the new one.
+When gradkv changes a weight, each copy of it moves by the same amount. So a master keeps the bits that the weight
+lacks, and Schedule-Free's `z` keeps its distance. If the old weight is unknown or corrupt, the copy is set to the new
+one.
 
-An optimizer with copies gets one more entry in its `state_dict`, with the weights to which they belong. So its state
-fits whatever weights it is loaded beside: those of a later round, or of another worker.
+An optimizer with copies gets one more entry in its `state_dict`, with the weights to which the copies belong. So its
+state can be loaded beside any weights: those of a later round, or of another worker.
 """
 
 from __future__ import annotations
@@ -37,67 +38,92 @@ from kvstore.values.buckets import copy_all, moved
 from torch import Tensor
 
 SAVED = "weight_copies"
+"""The name of the entry that is added to the `state_dict` of an optimizer with copies."""
 VERSION = 1
-"""Of the entry `SAVED`: {'version': 1, 'entries': the names of copies in the state, 'weights': pairs of a parameter's
-name and value, 'copies': such pairs for the copies outside of the state, 'places': pairs of a parameter's name and
-the index of its master among the optimizer's parameters}."""
+"""The format version of the entry `SAVED`.
+
+The entry is {'version': 1, 'entries': the names of the copies in the state, 'weights': pairs of a parameter's name and
+value, 'copies': such pairs for the copies outside of the state, 'places': pairs of a parameter's name and the index of
+its master among the optimizer's parameters}.
+"""
 MAX_REJECTIONS = 3
-"""An entry that has differed from the weights after so many steps is not read again, which would wait for the device
-or page it to the host. Once is not enough: the script may just have changed the weights."""
+"""A state entry that has differed from the weights in this many searches after a step is not read again.
+
+Reading it would wait for the device, or page it to the host. One difference is not enough, because the script may just
+have changed the weights.
+"""
 
 
 @dataclass
 class _Known:
-    """What is known of one optimizer."""
+    """The findings about one optimizer's weight copies.
+
+    Attributes:
+        entries: The names of the state entries that are copies.
+        rejections: How often each other entry has differed from the weights.
+        masters: The optimizer's own parameters that are copies, by the name of the model's parameter.
+    """
 
     entries: set[str] = field(default_factory=set)
     rejections: Counter[str] = field(default_factory=Counter)
     masters: dict[str, Tensor] = field(default_factory=dict)
     saved: Mapping[str, Any] | None = None
-    """The entry `SAVED` of a state that was just loaded."""
+    """The entry `SAVED` of a state that has just been loaded."""
     is_aligned: bool = False
-    """Whether its copies have been compared with the weights since it was added or loaded."""
+    """Whether the copies have been compared with the weights since the optimizer was added or loaded."""
     has_trained: bool = False
-    """Whether the model has taken a step since then."""
+    """Whether the model has taken a step since the optimizer was added or loaded."""
 
 
 class _Copy(NamedTuple):
+    """One copy of a parameter, and the record of the optimizer that owns it."""
+
     name: str
-    """Of the parameter."""
+    """The name of the parameter."""
     tensor: Tensor
     entry: str | None
-    """None outside of the optimizer's state."""
+    """The copy's name in the optimizer's state, or None for a copy outside of that state."""
     owner: _Known
 
 
 class WeightCopies(StepObserver):
-    """Create it before the initial broadcast. It holds optimizers weakly."""
+    """Finds the weight copies in a model's optimizers, and moves them along when gradkv writes the weights.
+
+    Create it before the initial broadcast. It holds optimizers weakly.
+    """
 
     def __init__(self, parameters: Parameters, names: Names = None) -> None:
-        """Raises as `NamedCopies`."""
+        """Start without optimizers. `names` is the argument `weight_copies`, which `NamedCopies` validates."""
         self.named = NamedCopies(names, parameters)
         self._parameters = parameters
         self._known: weakref.WeakKeyDictionary[Any, _Known] = weakref.WeakKeyDictionary()
         self._no_optimizer = _Known()
-        """Owns the named tensors whose optimizer is unknown."""
+        """The owner of the named tensors whose optimizer is unknown."""
         self._hooks: list[Any] = []
         self._is_loading = False
         self._has_stepped_since_search = False
         self._before: dict[str, Tensor] = {}
-        """Within `following`, the earlier values of the parameters that have copies."""
+        """Within `following`, the previous values of the parameters that have copies."""
         self._initial = {
             name: checksum(tensor)
             for name, tensor in parameters.tensors.items()
             if tensor.element_size() < 4 and has_elements(tensor)
         }
-        """Until the first step. An optimizer that is added later may have masters from before the broadcast."""
+        """The checksums of the low-precision weights before the broadcast, kept until the first step.
+
+        An optimizer that is added later may have masters from before the broadcast.
+        """
 
     @property
     def optimizers(self) -> list[Any]:
         return list(self._known)
 
     def add(self, optimizer: Any) -> bool:
-        """Follow an object with an optimizer's `state` and `param_groups`. Return whether it is new."""
+        """Start tracking an object with an optimizer's `state` and `param_groups`. Return whether it was added.
+
+        It is not added if it is known already, or if the script has declared that there are no copies. Hooks on it save
+        and load the entry `SAVED`.
+        """
         if optimizer in self._known or self.named.denies_copies:
             return False
         self._known[optimizer] = _Known(set(self.named.entries))
@@ -107,19 +133,19 @@ class WeightCopies(StepObserver):
         return True
 
     def before_step(self, optimizer: Any) -> None:
-        """For `StepHooks`, in a script that has given no optimizer."""
+        """Add an unknown optimizer that steps the model's parameters. This serves scripts that have passed none."""
         if optimizer not in self._known and self._parameters.names_in(optimizer):
             self.add(optimizer)
 
     def masters_of(self, optimizer: Any) -> list[Tensor]:
-        """Return the copies that are this optimizer's parameters."""
+        """Return the weight copies that are among this optimizer's own parameters."""
         if optimizer not in self._known:
             return []
         held = set(map(id, held_by(optimizer)))
         return [tensor for tensor in self._outside_of_state(optimizer).values() if id(tensor) in held]
 
     def accounted_for(self) -> set[str]:
-        """Return the parameters that have a known copy, or none because an optimizer of torch.optim updates them."""
+        """Return the names of the parameters that have a known copy, or a plain torch.optim optimizer and so none."""
         names = {copy.name for copy in self._copies()}
         for optimizer in self._known:
             if is_plain(optimizer, self._parameters):
@@ -128,11 +154,17 @@ class WeightCopies(StepObserver):
 
     @property
     def awaits_train_mode(self) -> bool:
-        """Whether Schedule-Free's `eval` has put other weights into the model, and no call makes them the job's."""
+        """Whether Schedule-Free's `eval` has put other weights into the model, outside of `following`.
+
+        Within `following`, the call makes the model's weights the job's.
+        """
         return not self._before and bool(self._in_eval_mode())
 
     def count_step(self, is_round: bool) -> None:
-        """Call it after each step of the model. Raises as `NamedCopies.check_entries`."""
+        """Record a step of the model, after which all copies count as aligned. Call this after each step.
+
+        Raises the errors of `NamedCopies.check_entries`.
+        """
         self.named.check_entries(self.optimizers, is_round)
         self._initial = {}
         self._has_stepped_since_search = True
@@ -142,19 +174,20 @@ class WeightCopies(StepObserver):
 
     @contextmanager
     def following(self, at_start: bool = False) -> Iterator[None]:
-        """Enclose a call that may write weights.
+        """Enclose a call that may write weights, and afterwards move each copy by the change of its weight.
 
-        `at_start`: the script may have loaded the optimizer without the model. So only copies move that were nearer to
-        the earlier weights than they are to the new ones.
+        With `at_start`, the script may have loaded the optimizer without the model. So a copy moves only if it is
+        nearer to the previous weights than to the new ones.
         """
         self._identify()
         names = {copy.name for copy in self._copies()}
         before = {name: torch.empty_like(self._weight(name), device="cpu") for name in names}
         copy_all((old, self._weight(name)) for name, old in before.items())
         self._before = before
+
         try:
             yield
-        finally:  # a call that fails may have written some
+        finally:  # A call that fails may have written some weights.
             before = self._before
             self._before = {}
             copies = [copy for copy in self._copies() if copy.name in before] if before else []
@@ -166,20 +199,24 @@ class WeightCopies(StepObserver):
                 copy.owner.saved = None
 
     def align(self, weights_are_new: bool = False) -> None:
-        """Fit the copies of optimizers that were added or loaded to the weights. If those are new, fit all copies."""
+        """Make the copies of newly added or loaded optimizers match the weights, or all copies if `weights_are_new`.
+
+        This does nothing within `loading`.
+        """
         if self._is_loading:
             return
         self._identify()
         for copy in self._copies():
             if weights_are_new or not copy.owner.is_aligned:
                 self._align(copy)
+
         for known in (self._no_optimizer, *self._known.values()):
             known.saved = None
             known.is_aligned = True
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Enclose a load in several parts. `align` has to follow, and does nothing before."""
+        """Enclose a load that has several parts. `align` does nothing within the block, and must be called after it."""
         self._is_loading = True
         try:
             yield
@@ -188,7 +225,10 @@ class WeightCopies(StepObserver):
 
     @contextmanager
     def in_train_mode(self) -> Iterator[None]:
-        """Enclose a round, which needs the weights from which training continues."""
+        """Switch Schedule-Free optimizers that are in eval mode to train mode for the block.
+
+        A round needs the weights from which training continues.
+        """
         swapped = self._in_eval_mode()
         for optimizer in swapped:
             optimizer.train()
@@ -199,18 +239,25 @@ class WeightCopies(StepObserver):
                 optimizer.eval()
 
     def reset(self) -> None:
-        """Set the copies to the weights."""
+        """Overwrite all copies with the current weights, except the entry `ORIGIN`."""
         for copy in self._copies():
             if copy.entry != ORIGIN:
                 copy.tensor.copy_(self._weight(copy.name))
 
     def close(self) -> None:
+        """Remove the optimizers' hooks, and forget all optimizers and named tensors."""
         for hook in self._hooks:
             hook.remove()
         self._known.clear()
         self.named.tensors.clear()
 
     def _align(self, copy: _Copy) -> None:
+        """Make one copy consistent with its weight.
+
+        If the loaded state says which weight the copy belonged to, the copy moves by the difference. Otherwise, the
+        elements that do not round to the weight are set to it, except in `ORIGIN` and in a sequence that the script has
+        just loaded.
+        """
         weight = self._weight(copy.name)
         saved = copy.owner.saved
         old = dict(saved["weights"]).get(copy.name) if saved else None
@@ -219,15 +266,20 @@ class WeightCopies(StepObserver):
                 copy.tensor.copy_(dict(saved["copies"]).get(copy.name, old))
             _move(copy.tensor, old, weight)
             return
+
         if copy.entry == ORIGIN:
             return
-        # A sequence such as `z` that the script has loaded is taken to belong to these weights.
+
+        # A sequence such as `z` that the script has loaded is assumed to belong to these weights.
         if copy.entry is None or is_wider(copy.tensor, weight) or copy.owner.has_trained:
             weight = weight.to(copy.tensor.device)
             copy.tensor.copy_(torch.where(copy.tensor.to(weight.dtype) == weight, copy.tensor, weight))
 
     def _identify(self) -> None:
-        """What is found stays known, because a copy need not round to its parameter at all times."""
+        """Search each optimizer for state entries and masters that are copies, and add them to its record.
+
+        Earlier findings are kept, because a copy need not round to its parameter at all times.
+        """
         search = Search(self._parameters, self._initial)
         for optimizer, known in self._known.items():
             rejected = {entry for entry, count in known.rejections.items() if count >= MAX_REJECTIONS}
@@ -242,7 +294,7 @@ class WeightCopies(StepObserver):
         self._has_stepped_since_search = False
 
     def _copies(self) -> list[_Copy]:
-        """Return each copy once. Its tensor is a view of this process's elements."""
+        """Return each known copy once. Its tensor is a view of this process's elements."""
         candidates = []
         for optimizer, known in self._known.items():
             for name, state in states_of(optimizer, self._parameters) if known.entries else ():
@@ -256,15 +308,19 @@ class WeightCopies(StepObserver):
             if parameter is None or not can_be_copy(copy.tensor, parameter):
                 continue
             stored = as_stored(copy.tensor)
-            if stored.data_ptr() != as_stored(parameter).data_ptr():  # a float32 parameter may be its own master
+            if stored.data_ptr() != as_stored(parameter).data_ptr():  # A float32 parameter may be its own master.
                 copies.setdefault(stored.data_ptr(), copy._replace(tensor=stored))
         return list(copies.values())
 
     def _outside_of_state(self, optimizer: Any) -> dict[str, Tensor]:
-        """Return the optimizer's masters, and the named tensors that it trains or whose parameters it trains."""
+        """Return an optimizer's copies outside of its `state`, by parameter name.
+
+        These are its masters, and the named tensors that it trains or whose parameters it trains.
+        """
         masters = self._known[optimizer].masters
         if not self.named.tensors:
             return masters
+
         held = set(map(id, held_by(optimizer)))
         trained = self._parameters.tensors
         named = {name: one for name, one in self.named.tensors.items() if held & {id(one), id(trained.get(name))}}
@@ -272,21 +328,29 @@ class WeightCopies(StepObserver):
         return {name: one for name, one in masters.items() if id(one) not in taken} | named
 
     def _in_eval_mode(self) -> list[Any]:
+        """Return the known Schedule-Free optimizers that are in eval mode."""
         return [optimizer for optimizer in self._known if is_in_eval_mode(optimizer)]
 
     def _weight(self, name: str) -> Tensor:
+        """Return the `as_stored` view of a trained parameter."""
         return as_stored(self._parameters.tensors[name])
 
     def _on_save(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
-        """A periodic checkpoint reads the state within a round, before the copies have moved."""
+        """Add the entry `SAVED` to an optimizer's `state_dict`, if the optimizer has copies.
+
+        A periodic checkpoint reads the state within a round, before the copies have moved, so it gets the earlier
+        weights.
+        """
         known = self._known[optimizer]
         if self._is_loading and known.saved is not None:
             # A leader passes the loaded state on to its followers before its own copies have been aligned.
             state_dict[SAVED] = known.saved
             return
+
         copies = [copy for copy in self._copies() if copy.owner is known]
         if not copies:
             return
+
         places = {id(tensor): place for place, tensor in enumerate(held_by(optimizer))}
         weights = {copy.name: self._before.get(copy.name, self._weight(copy.name)) for copy in copies}
         state_dict[SAVED] = {
@@ -298,6 +362,7 @@ class WeightCopies(StepObserver):
         }
 
     def _on_load(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
+        """Take the entry `SAVED` from a state that is being loaded, and mark the optimizer's copies as unaligned."""
         known = self._known[optimizer]
         saved = state_dict.get(SAVED)
         if saved is not None:
@@ -305,6 +370,7 @@ class WeightCopies(StepObserver):
             held = held_by(optimizer)
             known.entries.update(saved["entries"])
             known.masters |= {name: held[place] for name, place in saved["places"] if place < len(held)}
+
         known.saved = saved
         known.is_aligned = False
         known.has_trained = False
@@ -312,10 +378,15 @@ class WeightCopies(StepObserver):
 
 @contextmanager
 def followed_by_masters(parameters: Parameters, optimizer: Any) -> Iterator[None]:
-    """Enclose the broadcast of a binding that averages gradients, and so writes the weights only at its start."""
+    """Enclose a binding's initial broadcast, and then align the optimizer's weight copies with the new weights.
+
+    This is for bindings that average gradients, and so write the weights only at their start. It does nothing if the
+    optimizer has no state.
+    """
     if optimizer is None or not optimizer.state:
         yield
         return
+
     copies = WeightCopies(parameters)
     copies.add(optimizer)
     try:
@@ -326,11 +397,15 @@ def followed_by_masters(parameters: Parameters, optimizer: Any) -> Iterator[None
 
 
 def _move(copy: Tensor, old: Tensor, new: Tensor) -> None:
-    """Add `new - old` to the copy. Where it rounded to `old`, it rounds to `new`."""
+    """Add `new - old` to the copy, in place. Elements that rounded to `old` round to `new` afterwards.
+
+    A result that is not finite is replaced by `new`.
+    """
     old = old.to(copy.device)
     new = new.to(copy.device)
     wide = torch.promote_types(copy.dtype, torch.float32)
     result = (new.to(wide) + (copy.to(wide) - old.to(wide))).to(copy.dtype)
+
     # A smaller weight has a finer spacing, which the master's remainder may exceed.
     stops_rounding = (copy.to(old.dtype) == old) & (result.to(new.dtype) != new)
     result = torch.where(stops_rounding | ~result.isfinite(), new.to(copy.dtype), result)
@@ -338,14 +413,16 @@ def _move(copy: Tensor, old: Tensor, new: Tensor) -> None:
 
 
 def _distance(copy: Tensor, weight: Tensor) -> float:
+    """Return the L2 distance between a copy and a weight."""
     return float((copy - weight.to(copy)).float().norm())
 
 
 def _weak_hook(method: Any) -> Any:
-    """Return a hook that does not keep the method's object, and so the model, alive."""
+    """Wrap a bound method in a state-dict hook that does not keep its object, and so the model, alive."""
     reference = weakref.WeakMethod(method)
 
     def hook(optimizer: Any, state_dict: dict[str, Any]) -> None:
+        """Call the method, unless its object has been freed."""
         bound = reference()
         if bound is not None:
             bound(optimizer, state_dict)

@@ -1,4 +1,4 @@
-"""The argument `weight_copies`."""
+"""Parses and validates the argument `weight_copies`, by which a script names its optimizer's copies."""
 
 from __future__ import annotations
 
@@ -11,30 +11,38 @@ from kvstore.errors import nearest_first
 from torch import Tensor
 
 Names: TypeAlias = str | Mapping[Any, Tensor] | Iterable[str | Mapping[Any, Tensor]] | None
-"""Entries of the optimizers' state, and mappings from a parameter or its name to its copy."""
+"""The argument's type: names of entries in the optimizers' state, and mappings from a parameter or name to its copy."""
 
 _ARGUMENT = "weight_copies"
 _ALLOWED = "names of entries in the optimizer's state, or a mapping from parameters or their names to their copies"
 
 
 class NamedCopies:
-    """Attributes:
-    entries: names in the optimizers' state.
-    tensors: copies by the name of their parameter.
-    denies_copies: whether the script has said that there are none.
+    """The weight copies that the script has named in the argument `weight_copies`.
+
+    Attributes:
+        entries: The names of entries in the optimizers' state.
+        tensors: The copies, by the name of their parameter.
+        denies_copies: Whether the script has declared, with an empty sequence, that there are no copies.
     """
 
     def __init__(self, names: Names, parameters: Parameters) -> None:
-        """Raises ParameterError: an item has another type, a key is not of the model, or a tensor does not fit."""
+        """Parse the argument `names`.
+
+        Raises ParameterError if an item has another type, a key is not a parameter of the model, or a tensor does not
+        fit.
+        """
         self._parameters = parameters
         self.entries: set[str] = set()
         self.tensors: dict[str, Tensor] = {}
+
         items: list[Any] = []
         if isinstance(names, Iterable) and not isinstance(names, str | Mapping | Tensor):
             items = list(names)
         elif names is not None:
             items = [names]
         self.denies_copies = names is not None and not items
+
         for item in items:
             if isinstance(item, str):
                 self.entries.add(item)
@@ -45,11 +53,15 @@ class NamedCopies:
         self._unchecked = set(self.entries)
 
     def check_entries(self, optimizers: list[Any], is_round: bool) -> None:
-        """Raise ParameterError for an entry that is no copy. Optimizers create their state in their first step."""
+        """Raise ParameterError if a named state entry does not fit its parameter, or is still missing at a round.
+
+        Optimizers create their state in their first step, so each entry is checked only once it exists.
+        """
         if not self._unchecked:
             return
         if not optimizers and is_round:
             raise refused(_ARGUMENT, f"{min(self._unchecked)!r} without an optimizer", "optimizer=... as well")
+
         states = [pair for optimizer in optimizers for pair in states_of(optimizer, self._parameters)]
         available = {str(entry) for _, state in states for entry in state}
         for entry in sorted(self._unchecked):
@@ -63,10 +75,12 @@ class NamedCopies:
                 raise refused(_ARGUMENT, repr(entry), f"an entry of the optimizer's state: {known}")
 
     def _add_tensors(self, copies: Mapping[Any, Any]) -> None:
+        """Validate a mapping from parameters, or their names, to copies, and add the copies to `tensors`."""
         tensors = self._all_tensors()
         names: dict[str | int, str] = {name.removeprefix("module."): name for name in tensors}
         for name, tensor in tensors.items():
             names[name] = names[id(tensor)] = name
+
         for key, copy in copies.items():
             found = names.get(key if isinstance(key, str) else id(key))
             if found is None and isinstance(key, str):
@@ -78,6 +92,7 @@ class NamedCopies:
             self.tensors[found] = copy
 
     def _check_fits(self, value: object, name: str, what: str) -> None:
+        """Raise ParameterError unless `value` can be a copy of parameter `name`. `what` names it in the message."""
         parameter = self._all_tensors()[name]
         if can_be_copy(value, parameter):
             return
@@ -86,4 +101,5 @@ class NamedCopies:
         raise refused(_ARGUMENT, f"{form} as {what} of {name!r}", allowed)
 
     def _all_tensors(self) -> dict[str, Tensor]:
+        """Return the model's trained, frozen and excluded tensors, by name."""
         return self._parameters.tensors | self._parameters.frozen | self._parameters.excluded
