@@ -1,13 +1,5 @@
 """A flat API for other languages: plain functions over integer handles, lists of keys, and buffers.
 
-    kv = flat.create("dist_sync")
-    flat.set_gradient_compression(kv, 2, ["type", "threshold"], ["2bit", "0.5"])
-    flat.init(kv, ["w"], [weights])
-    flat.push(kv, ["w"], [gradient])
-    if flat.pull(kv, ["w"], [weights]) < 0:
-        print(flat.last_error())
-    flat.free(kv)
-
 **No function raises.** On success, a function returns the requested number, or 0. On failure it returns -1 (`type`
 returns None), and `last_error()` has the message. Functions and arguments follow MXNet's C API, which `c_api/`
 implements on top of them. `kvstore.store` documents their behavior.
@@ -17,6 +9,19 @@ arrays are summed, and all pulled arrays receive the value.
 
 **Buffers** are arrays of any supported library, or objects with Python's buffer protocol, such as `array.array`. Pulled
 values are written into them.
+
+Example:
+    from array import array
+    from kvstore.bindings import flat
+
+    kv = flat.create("device")
+    flat.set_gradient_compression(kv, 2, ["type", "threshold"], ["2bit", "0.5"])
+    weights = array("f", [0.0, 0.0])
+    flat.init(kv, ["w"], [weights])
+    flat.push(kv, ["w"], [array("f", [0.7, -0.7])])
+    if flat.pull(kv, ["w"], [weights]) < 0:
+        print(flat.last_error())
+    flat.free(kv)
 """
 
 from __future__ import annotations
@@ -47,14 +52,21 @@ _failure = threading.local()
 
 
 def reported(failed: Any) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Return a decorator that makes a function return `failed` instead of raising, and sets `last_error`."""
+    """Return a decorator that makes a function return `failed` instead of raising, and sets `last_error`.
+
+    Args:
+        failed: The value that the decorated function returns after an exception.
+
+    Returns:
+        The decorator.
+    """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             try:
                 return function(*args, **kwargs)
-            except Exception as error:  # callers in other languages cannot catch exceptions
+            except Exception as error:  # Callers in other languages cannot catch exceptions.
                 _failure.text = f"{error.__class__.__name__}: {error}"
                 return cast(R, failed)
 
@@ -70,7 +82,15 @@ def last_error() -> str:
 
 @reported(-1)
 def create(name: str) -> int:
-    """Create a store as in `kvstore.create`, and return its positive handle. A distributed store joins its job."""
+    """Create a store, and return its handle. A distributed store joins its job.
+
+    Args:
+        name: The type of the store, such as "local", "device", "dist_sync" or "dist_async". `kvstore.create` lists the
+            types.
+
+    Returns:
+        A positive handle, or -1 on failure.
+    """
     store = create_store(name)
     handle = next(numbers)
     _stores[handle] = store
@@ -79,7 +99,16 @@ def create(name: str) -> int:
 
 @reported(-1)
 def free(handle: int) -> int:
-    """Complete pending pushes and leave the job. The handle is freed even if an earlier push's error is reported."""
+    """Complete the pending pushes, close the store, and leave the job.
+
+    The handle is freed even if the error of an earlier push is reported.
+
+    Args:
+        handle: The handle that `create` returned.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     store = _store(handle)
     del _stores[handle]
     store.close()
@@ -87,27 +116,60 @@ def free(handle: int) -> int:
 
 
 def free_all() -> int:
-    """Free every store of this process. Return -1 if any `free` failed."""
+    """Free every store that this process has created with `create`.
+
+    Returns:
+        0 on success, or -1 if any `free` failed.
+    """
     return min([free(handle) for handle in list(_stores)], default=0)
 
 
 @reported(-1)
 def init(handle: int, keys: Sequence[Key], values: Sequence[Any]) -> int:
-    """Create keys with rank 0's values."""
+    """Create keys with rank 0's values.
+
+    Args:
+        handle: The handle that `create` returned.
+        keys: The keys to create.
+        values: One buffer for each key. Other ranks than 0 supply only its shape and dtype.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     _store(handle).init(*_grouped(keys, values))
     return 0
 
 
 @reported(-1)
 def push(handle: int, keys: Sequence[Key], values: Sequence[Any], priority: int = 0) -> int:
-    """Add values to the sums of the next round."""
+    """Add values to the sums of the next round.
+
+    Args:
+        handle: The handle that `create` returned.
+        keys: The key of each buffer. The buffers of a repeated key are summed.
+        values: The buffers to push, each with its key's shape and dtype.
+        priority: Messages with a higher priority are sent first. It never affects results. Default: 0.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     _store(handle).push(*_grouped(keys, values), priority)
     return 0
 
 
 @reported(-1)
 def pull(handle: int, keys: Sequence[Key], outs: Sequence[Any], priority: int = 0) -> int:
-    """Write the values into `outs`."""
+    """Write the values of keys into buffers. The values include all earlier pushes of this worker.
+
+    Args:
+        handle: The handle that `create` returned.
+        keys: The key of each buffer. All buffers of a repeated key receive its value.
+        outs: The writable buffers, each with its key's shape and dtype.
+        priority: Messages with a higher priority are sent first. It never affects results. Default: 0.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     _store(handle).pull(*_grouped(keys, outs), priority)
     return 0
 
@@ -121,7 +183,19 @@ def pushpull(
     outs: Sequence[Any],
     priority: int = 0,
 ) -> int:
-    """Push and then pull in one exchange. Both lists must contain the same keys, once for each array."""
+    """Push values and then pull the results, in one exchange.
+
+    Args:
+        handle: The handle that `create` returned.
+        value_keys: The key of each buffer in `values`.
+        out_keys: The key of each buffer in `outs`. Both lists must contain the same keys.
+        values: The buffers to push. The buffers of a repeated key are summed.
+        outs: The writable buffers that receive the results.
+        priority: Messages with a higher priority are sent first. It never affects results. Default: 0.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     _store(handle).pushpull(*_grouped(value_keys, values), _by_key(out_keys, outs), priority)
     return 0
 
@@ -135,14 +209,36 @@ def broadcast(
     outs: Sequence[Any],
     priority: int = 0,
 ) -> int:
-    """Create or overwrite keys with rank 0's values, then pull them. The lists are as in `pushpull`."""
+    """Create or overwrite keys with rank 0's values, and then pull them. Every rank must call it.
+
+    Args:
+        handle: The handle that `create` returned.
+        value_keys: The key of each buffer in `values`.
+        out_keys: The key of each buffer in `outs`. Both lists must contain the same keys.
+        values: One buffer for each key. Rank 0's are stored.
+        outs: The writable buffers that receive rank 0's values.
+        priority: Messages with a higher priority are sent first. It never affects results. Default: 0.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     _store(handle).broadcast(*_grouped(value_keys, values), _by_key(out_keys, outs), priority)
     return 0
 
 
 @reported(-1)
 def set_gradient_compression(handle: int, num_params: int, keys: Sequence[str], vals: Sequence[str]) -> int:
-    """Set gradient compression. `keys` are 'type' and the codec's parameters, and `vals` their values as strings."""
+    """Compress gradients from the next push on. Every rank must call it with the same arguments.
+
+    Args:
+        handle: The handle that `create` returned.
+        num_params: The length of `keys`.
+        keys: "type", and the names of the codec's parameters.
+        vals: The value of each name in `keys`, as a string.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     if num_params != len(keys):
         raise ParameterError(f"num_params is {num_params}, but there are {len(keys)} keys", parameter="num_params")
     _store(handle).set_gradient_compression(_parameters(keys, vals))
@@ -151,7 +247,16 @@ def set_gradient_compression(handle: int, num_params: int, keys: Sequence[str], 
 
 @reported(-1)
 def set_optimizer(handle: int, keys: Sequence[str], vals: Sequence[str]) -> int:
-    """Set the optimizer. `keys` are 'name' and the optimizer's parameters, and `vals` their values as strings."""
+    """Update values with an optimizer from the next push on. Every rank must call it with the same arguments.
+
+    Args:
+        handle: The handle that `create` returned.
+        keys: "name", and the names of the optimizer's parameters.
+        vals: The value of each name in `keys`, as a string, such as "sgd" for "name".
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     params = _parameters(keys, vals)
     if "name" not in params:
         raise ParameterError("set_optimizer requires the parameter 'name', such as 'sgd'", parameter="name")
@@ -161,50 +266,106 @@ def set_optimizer(handle: int, keys: Sequence[str], vals: Sequence[str]) -> int:
 
 @reported(-1)
 def set_learning_rate(handle: int, learning_rate: float) -> int:
-    """Change the optimizer's learning rate before the next round."""
+    """Change the optimizer's learning rate before the next round.
+
+    Args:
+        handle: The handle that `create` returned.
+        learning_rate: A finite number >= 0.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     _store(handle).set_learning_rate(learning_rate)
     return 0
 
 
 @reported(-1)
 def set_updater(handle: int, updater: Updater | None) -> int:
-    """Set `updater(key, gradient, value)`, which updates values in place. Distributed stores do not support it."""
+    """Set a function that updates the values, in place of an optimizer. Distributed stores do not support it.
+
+    Args:
+        handle: The handle that `create` returned.
+        updater: A function `updater(key, gradient, value)` that changes `value` in place. It gets NumPy arrays. With
+            None, sums replace the values again.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     _store(handle).set_updater(updater)
     return 0
 
 
 @reported(None)
 def type(handle: int) -> str | None:
-    """Return the type of the store, or None if the handle is invalid."""
+    """Return the type of the store, such as "dist_sync".
+
+    Args:
+        handle: The handle that `create` returned.
+
+    Returns:
+        The type, or None if the handle is invalid.
+    """
     return _store(handle).type
 
 
 @reported(-1)
 def rank(handle: int) -> int:
-    """Return this worker's rank, from 0."""
+    """Return this worker's rank.
+
+    Args:
+        handle: The handle that `create` returned.
+
+    Returns:
+        The rank, counted from 0, or -1 on failure.
+    """
     return _store(handle).rank
 
 
 @reported(-1)
 def group_size(handle: int) -> int:
-    """Return the number of workers."""
+    """Return the number of workers in the job.
+
+    Args:
+        handle: The handle that `create` returned.
+
+    Returns:
+        The number of workers, or -1 on failure.
+    """
     return _store(handle).num_workers
 
 
 @reported(-1)
 def barrier(handle: int) -> int:
-    """Block until every worker has called it."""
+    """Block until every live worker has called this function.
+
+    Args:
+        handle: The handle that `create` returned.
+
+    Returns:
+        0 on success, or -1 on failure.
+    """
     _store(handle).barrier()
     return 0
 
 
 @reported(-1)
 def num_dead_node(handle: int, role: str | None = None, timeout: float | None = None) -> int:
-    """Return the number of dead processes in the job. `role` and `timeout` are as in `KVStore.num_dead_node`."""
+    """Return the number of dead processes in the job.
+
+    Args:
+        handle: The handle that `create` returned.
+        role: Count only this role: "scheduler", "server" or "worker". Default: None, which counts all roles.
+        timeout: The seconds without a heartbeat after which a process counts as dead. Default: None, which uses the
+            job's setting.
+
+    Returns:
+        The number of dead processes, or -1 on failure.
+    """
     return _store(handle).num_dead_node(role, timeout)
 
 
 def _store(handle: int) -> KVStore:
+    """Return the store of `handle`. Raise ParameterError if the handle is unknown or has been freed."""
     store = _stores.get(handle)
     if store is None:
         raise wrong_parameter("kvstore", "handle", handle, "a handle that create returned and that has not been freed")
@@ -218,8 +379,13 @@ def _grouped(keys: Sequence[Key], buffers: Sequence[Any]) -> tuple[list[Key], li
 
 
 def _by_key(keys: Sequence[Key], buffers: Sequence[Any]) -> dict[Key, list[Any]]:
+    """Group `buffers` by the key at the same position, viewing plain buffers as NumPy arrays without a copy.
+
+    Raises ArrayError if the lists differ in length, or if an entry is neither an array nor a buffer.
+    """
     if isinstance(keys, str) or len(keys) != len(buffers):
         raise ArrayError(f"keys and arrays must be lists of the same length, got {keys!r} and {len(buffers)} arrays")
+
     groups: dict[Key, list[Any]] = {}
     for key, buffer in zip(keys, buffers, strict=True):
         try:
@@ -227,10 +393,12 @@ def _by_key(keys: Sequence[Key], buffers: Sequence[Any]) -> dict[Key, list[Any]]
         except (TypeError, ValueError) as error:
             raise ArrayError(f"the value for key {key!r} is a {buffer.__class__.__name__}: {error}", key=key) from error
         groups.setdefault(check_key(key), []).append(array)
+
     return groups
 
 
 def _parameters(keys: Sequence[str], vals: Sequence[str]) -> dict[str, Any]:
+    """Pair parameter names with their values. Raise ParameterError if a name repeats or the lengths differ."""
     if len(keys) != len(vals) or len(set(keys)) != len(keys):
         raise ParameterError(
             f"every parameter must have one name and one value, got names {list(keys)} and {len(vals)} values"

@@ -1,26 +1,8 @@
 """Run a job on the workers of a Ray Train trainer, or on Ray tasks and actors.
 
-An actor on the driver's node runs the scheduler and the servers, so no values are lost when another node fails. Ray
-restarts a failed worker, and the replacement continues from the job's current values and round.
-
-Ray Train:
-
-    DataParallelTrainer(
-        train, backend_config=KVStoreConfig(), scaling_config=ScalingConfig(num_workers=4),
-        run_config=RunConfig(failure_config=FailureConfig(max_failures=10)),
-    ).fit()
-
-Tasks:
-
-    job = Job(workers=4)
-
-    @ray.remote(max_retries=10, retry_exceptions=True)
-    def train(rank):
-        job.enter(rank)
-        with kvstore.create("dist_sync") as kv:
-            ...
-
-    ray.get([train.remote(rank) for rank in range(4)])
+Use `KVStoreConfig` with Ray Train, and `Job` with tasks and actors. An actor on the driver's node runs the scheduler
+and the servers, so no values are lost when another node fails. Ray restarts a failed worker, and the replacement
+continues from the job's current values and round.
 """
 
 from __future__ import annotations
@@ -48,24 +30,52 @@ except (ImportError, AttributeError) as error:
     raise ImportError(text) from error
 
 PATIENCE = 180.0
-"""The least timeout, in seconds, for Ray to start the actor and for the actor to start the scheduler."""
+"""The minimum timeout, in seconds, for Ray to start the actor and for the actor to start the scheduler."""
 
 
 class Job:
-    """A job for Ray tasks and actors. Its scheduler and servers run as long as this object is referenced."""
+    """A job whose workers are Ray tasks or actors.
+
+    Creating it starts an actor on this node, which runs the scheduler and the servers as long as this object is
+    referenced. The actor reserves no Ray resources.
+
+    Args:
+        workers: The number of workers.
+        servers: The number of servers. Default: 1.
+
+    Example:
+        import numpy as np
+        import ray
+        import kvstore
+        from kvstore.bindings.ray import Job
+
+        ray.init(num_cpus=2, include_dashboard=False)
+        job = Job(workers=2)
+
+        @ray.remote(max_retries=10, retry_exceptions=True)
+        def train(rank):
+            job.enter(rank)
+            with kvstore.create("dist_sync") as kv:
+                kv.init("w", np.zeros(3, np.float32))
+                return kv.pushpull("w", np.ones(3, np.float32))
+
+        print(ray.get([train.remote(rank) for rank in range(2)]))
+    """
 
     def __init__(self, workers: int, servers: int = 1) -> None:
-        """Start the actor that runs the scheduler and servers on this node. It reserves no Ray resources."""
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         actor = ray.remote(Services).options(num_cpus=0, scheduling_strategy=here)
         self._services = actor.remote(workers, servers, ray.util.get_node_ip_address())
         self.workers = workers
 
     def enter(self, rank: int) -> None:
-        """Make `kvstore.create` join as worker `rank`. Any process that had this rank before must have exited.
+        """Set this process's environment, so that the next `kvstore.create` joins the job as worker `rank`.
+
+        Args:
+            rank: The worker's rank, from 0 to `workers - 1`. Any process that had this rank before must have exited.
 
         Raises:
-            JoinError: the scheduler did not start.
+            JoinError: The scheduler did not start in time.
         """
         timeout = max(PATIENCE, start_timeout(read_config(os.environ, ())))
         try:
@@ -79,7 +89,37 @@ class Job:
 
 @dataclass
 class KVStoreConfig(BackendConfig):  # type: ignore[misc]  # ray is not read by mypy
-    """The backend of a `DataParallelTrainer` whose workers use a store. `servers` servers run on the driver's node."""
+    """The backend configuration of a Ray Train `DataParallelTrainer` whose workers use a store.
+
+    Each worker can then call `kvstore.create("dist_sync")`. With a `FailureConfig`, Ray replaces only the worker that
+    failed.
+
+    Args:
+        servers: The number of servers, which run on the driver's node. Default: 1.
+
+    Example:
+        import tempfile
+        import numpy as np
+        import ray
+        import kvstore
+        from kvstore.bindings.ray import KVStoreConfig
+        from ray.train import FailureConfig, RunConfig, ScalingConfig
+        from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
+
+        def train():
+            with kvstore.create("dist_sync") as kv:
+                kv.init("w", np.zeros(3, np.float32))
+                print(kv.pushpull("w", np.ones(3, np.float32)))
+
+        ray.init(num_cpus=2, include_dashboard=False)
+        with tempfile.TemporaryDirectory() as folder:
+            DataParallelTrainer(
+                train,
+                backend_config=KVStoreConfig(),
+                scaling_config=ScalingConfig(num_workers=2),
+                run_config=RunConfig(storage_path=folder, failure_config=FailureConfig(max_failures=3)),
+            ).fit()
+    """
 
     servers: int = 1
 
@@ -92,7 +132,7 @@ class KVStoreConfig(BackendConfig):  # type: ignore[misc]  # ray is not read by 
 class KVStoreBackend(Backend):  # type: ignore[misc]
     """Joins all workers of a trainer to one job, including those that Ray starts later."""
 
-    has_replica_groups = True  # each worker is a group of its own, so Ray restarts only the one that died
+    has_replica_groups = True  # Each worker is a group of its own, so Ray restarts only the worker that died.
 
     def __init__(self) -> None:
         self._job: Job | None = None
@@ -109,8 +149,10 @@ class KVStoreBackend(Backend):  # type: ignore[misc]
 
 
 def _count_workers() -> int:
+    """Return the trainer's world size. It runs in a Ray Train worker."""
     return int(get_context().get_world_size())
 
 
 def _enter(job: Job) -> None:
+    """Have this Ray Train worker enter `job`, with its world rank."""
     job.enter(get_context().get_world_rank())

@@ -1,4 +1,7 @@
-"""Refuses or reports setups of an `Accelerator`, the user's or the Trainer's, in which a method would not work."""
+"""Refuses or warns of `Accelerator` setups in which gradient compression or local steps would not work.
+
+The checks serve both the user's own accelerator and the Trainer's.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +26,7 @@ log = logging.getLogger("kvstore")
 LAUNCH = "start several processes with `torchrun` or `accelerate launch`"
 _ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
 _SMALL_MODEL_BYTES = 2**24
+"""The model size in bytes up to which accelerate's initial broadcast gets no warning."""
 
 
 def check_compression(accelerator: Any, model: nn.Module) -> None:
@@ -32,6 +36,7 @@ def check_compression(accelerator: Any, model: nn.Module) -> None:
     _check_data_parallel(accelerator, model, "gradient compression")
     if accelerator.num_processes > 1:
         return
+
     if isinstance(model, nn.DataParallel):
         raise NotSupportedError(f"gradient compression does not work with DataParallel: {LAUNCH}, one per GPU")
     # Under `gradkv launch`, a process without a group is one machine of the job.
@@ -44,13 +49,19 @@ def check_compression(accelerator: Any, model: nn.Module) -> None:
 
 
 def check_compression_resumes(accelerator: Any) -> None:
-    """Raise NotSupportedError if accelerate would resume without the optimizer's state. Local steps save their own."""
+    """Raise NotSupportedError if this version of accelerate would resume without the optimizer's state.
+
+    That concerns FSDP2's sharded checkpoints. Local steps need no such check, because they save that state themselves.
+    """
     if internals.uses_fsdp2(accelerator) and accelerator.state.fsdp_plugin.state_dict_type.name == "SHARDED_STATE_DICT":
         require_version("accelerate", "1.16", "FSDP2's optimizer state in a SHARDED_STATE_DICT")
 
 
 def check_local_steps(accelerator: Any, model: nn.Module, replica_size: int | None) -> None:
-    """Raise NotSupportedError or ConfigError unless the model has replicas. Warn if they cannot split the data."""
+    """Raise NotSupportedError or ConfigError unless the model has replicas that local steps can train.
+
+    Warn if several processes have no process group, because they then all get the same batches.
+    """
     _check_data_parallel(accelerator, model, "local steps", replica_size)
     if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":
         log.warning(
@@ -65,7 +76,10 @@ def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
 
 
 def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
-    """Warn if `prepare` has sent a large model to other machines. It is too late for this run, but not for the next."""
+    """Warn if `prepare` has broadcast a large model to other machines.
+
+    The advice comes too late for this run, but not for the next.
+    """
     on_this_machine = int(os.environ.get("LOCAL_WORLD_SIZE", accelerator.num_processes))
     has_crossed = on_this_machine < accelerator.num_processes and internals.has_initial_broadcast(accelerator)
     size = sum(p.numel() * p.element_size() for ddp in ddp_around(model) for p in ddp.parameters())
@@ -78,8 +92,13 @@ def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
 
 
 def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:
-    """Raise NotSupportedError or ConfigError unless every process, or every replica under FSDP2, holds the model."""
+    """Raise NotSupportedError or ConfigError unless every process, or every replica under FSDP2, holds the model.
+
+    `method` names the feature in the message.
+    """
     internals.check(accelerator)
+
+    # `found` names the unsupported kind of parallelism, if there is one.
     kind = accelerator.distributed_type.value
     found = sharding_of(model) or (None if kind == "NO" or kind.startswith("MULTI_") else kind)
     if internals.uses_fsdp2(accelerator):
@@ -90,10 +109,12 @@ def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replic
         found = "a model that was sharded without accelerate's FSDP plugin"
     if getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1) > 1:
         found = "tensor, context or sequence parallelism"
+
     if found:
         raise NotSupportedError(
             f"{method} cannot be combined with {found} in the Trainer or accelerate: remove it from the configuration, "
             f"so that the model is wrapped in DistributedDataParallel. To shard the model within each machine, use "
             f"FSDP2: `fsdp_version: 2` in accelerate's configuration, or TrainingArguments(fsdp=True)"
         )
+
     check_mesh(accelerator, model, replica_size)

@@ -40,13 +40,18 @@ _WITHOUT_DISPATCHING = "Accelerator(dataloader_config=DataLoaderConfiguration(di
 
 
 def skip_initial_broadcast(accelerator: Any) -> None:
-    """Have `accelerator.prepare` send only the weights that differ between processes, instead of the whole model.
+    """Have `accelerator.prepare` send only the weights that differ between processes, not the whole model.
 
     All processes still start with rank 0's parameters and buffers. Call it on every process, before `prepare`.
 
+    Args:
+        accelerator: The script's `accelerate.Accelerator`.
+
     Raises:
-        ConfigError: a model has been prepared already.
-        MismatchError: (from `prepare`) as `kvstore.bindings.torch.wrap_in_ddp`.
+        ParameterError: `accelerator` is not an `Accelerator`.
+        ConfigError: A model has been prepared already.
+        MismatchError: (from `prepare`) The ranks' parameters differ in number, shape or dtype, or in which of them are
+            trained.
     """
     _check_accelerator(accelerator)
     internals.check(accelerator)
@@ -60,31 +65,61 @@ def compress_gradients(
 ) -> None:
     """Replace the all-reduce of a model's gradients by a compressed one.
 
-    Call it on every process, after `accelerator.prepare` and before `accelerator.load_state`, once for each model.
-    In a single process it only logs a warning. Under `gradkv launch`, also call `share_data`.
+    Call it on every process, after `accelerator.prepare` and before `accelerator.load_state`, once for each model. In a
+    single process it only logs a warning. Under `gradkv launch`, also call `share_data`.
 
     Args:
-        model: what `accelerator.prepare` returned.
-        compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
+        accelerator: The script's `accelerate.Accelerator`.
+        model: The module that `accelerator.prepare` returned.
+        compression_params: The codec: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto", "bits": 4}`. `gradkv codecs` lists the codecs. Default: `{"type": "auto"}`, which sends
+            two bits per element.
+        exempt: One shell pattern or several, such as `"lm_head.*"`. Parameters whose names match are sent uncompressed.
+            Default: ().
 
     Raises:
-        NotSupportedError: the model is under neither DDP nor FSDP2, for example under DeepSpeed or FSDP1.
-        ConfigError: DDP has a communication hook already, FSDP2 has no replicas, or several processes were started
-            without a process group.
+        ParameterError: An argument or a parameter of the codec is invalid, or a pattern matches no parameter.
+        UnknownNameError: The codec is not registered.
+        NotSupportedError: The model is under neither DDP nor FSDP2, for example under DeepSpeed or FSDP1.
+        ConfigError: DDP has a communication hook already, FSDP2 has no replicas, the model uses local steps, or several
+            processes were started without a process group.
+
+    Example:
+        # torchrun --standalone --nproc-per-node 2 example.py
+        import torch
+        from accelerate import Accelerator
+        from kvstore.bindings.accelerate import compress_gradients, share_data, skip_initial_broadcast
+
+        accelerator = Accelerator(cpu=True)
+        skip_initial_broadcast(accelerator)
+        model = torch.nn.Linear(8, 1)
+        model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+        compress_gradients(accelerator, model)
+
+        torch.manual_seed(0)  # every process has the same dataset
+        loader = share_data(accelerator, torch.utils.data.DataLoader(torch.randn(128, 8), batch_size=8))
+        for inputs in loader:
+            accelerator.backward(model(inputs).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+        accelerator.end_training()
     """
     _check_arguments(accelerator, model)
     checks.check_compression(accelerator, model)
+
     extension = Extension.of(accelerator)
     module = unwrapped(model)
     compressor = Compressor(compression_params, exempt, number=extension.count(Compressor))
     if isinstance(extension.cycles.get(module), LocalTraining):
         raise ConfigError("this model uses local steps, which compress what they send: remove compress_gradients")
+
     remedy = "pass the model that accelerator.prepare returned" if accelerator.num_processes > 1 else checks.LAUNCH
     prepared = internals.prepared(accelerator)
     schedulers = [wrapper.scheduler for wrapper in prepared.schedulers]
     training = Training(
         model, accelerator.device, remedy, optimizers=lambda: prepared.optimizers, schedulers=schedulers
     )
+
     if compressor.start(training):
         extension.add(module, compressor)
         _skip_later_broadcasts(accelerator, model)
@@ -94,30 +129,40 @@ def compress_gradients(
 def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
     """Return a prepared loader of this process's share of the training data, for use with `compress_gradients`.
 
-    Under `gradkv launch`, `accelerator.prepare` shards a loader only within each machine. This shards it over all
-    processes of the job, which get equally many batches. Prepared schedulers then take one step for each of those
+    Under `gradkv launch`, `accelerator.prepare` shards a loader only within each machine. This function shards it over
+    all processes of the job, which get equally many batches. Prepared schedulers then take one step for each of those
     processes, as they do under one `torchrun`. Without `gradkv launch` it just prepares the loader.
 
     Args:
-        loader: a DataLoader of the whole dataset, prepared or not.
-        seed: of the order of samples under `gradkv launch`.
+        accelerator: The script's `accelerate.Accelerator`.
+        loader: A `DataLoader` of the whole dataset, prepared or not.
+        seed: The seed of the order of samples under `gradkv launch`. Default: 0.
+
+    Returns:
+        The loader to train on.
 
     Raises:
-        ConfigError: the loader has a sampler of its own, or the accelerator has `split_batches`.
-        MismatchError: the machines differ in their dataset's length or their batch size.
-        NotSupportedError: machines may join or leave the job.
+        ConfigError: The loader has a sampler of its own, or the accelerator has `split_batches`.
+        MismatchError: The machines differ in their dataset's length or their batch size.
+        NotSupportedError: Machines may join or leave the job.
     """
     _check_accelerator(accelerator)
     internals.check(accelerator)
+
     job = find_job()
     prepared = internals.prepared(accelerator)
     is_prepared = any(loader is other for other in prepared.loaders)
     if job is None:
         return loader if is_prepared else accelerator.prepare_data_loader(loader)
+
     shard = prepare_shard(job, accelerator, unprepared(accelerator, loader), seed)
-    if is_prepared:  # `save_state` numbers the loaders, and `shard` has been appended
+
+    # `save_state` numbers the loaders, so move the appended `shard` to the place of the loader that it replaces.
+    if is_prepared:
         prepared.loaders.pop()
         prepared.loaders[prepared.loaders.index(loader)] = shard
+
+    # Have present and future schedulers take one step for each process of the job.
     patches = Extension.of(accelerator).patches
     follow_job = partial(internals.step_for_all_processes, patches, accelerator, job.layout.world_size)
     for scheduler in prepared.schedulers:
@@ -132,25 +177,59 @@ def use_local_steps(
     """Let replicas train independently, and synchronize their models every `sync_every` steps of `optimizer`.
 
     A replica is one machine, or one process if the job has a single machine. Call this on every process, after
-    `accelerator.prepare` and before `accelerator.load_state`. Call `finish` on the result after the last step, or
-    train on the loader of its `share_data`. In a single process it only logs a warning.
+    `accelerator.prepare` and before `accelerator.load_state`. Call `finish` on the result after the last step, or train
+    on the loader of its `share_data`. In a single process it only logs a warning.
 
-    Periodic checkpoints include the prepared optimizers and schedulers, and all else that `save_state` would.
+    Periodic checkpoints include the prepared optimizers and schedulers, and everything else that `save_state` saves.
 
     Args:
-        model, optimizer: what `accelerator.prepare` returned. Of several optimizers, pass the one that steps last.
-        sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`, except `ddp`.
+        accelerator: The script's `accelerate.Accelerator`.
+        model: The module that `accelerator.prepare` returned.
+        optimizer: The optimizer that `accelerator.prepare` returned. Of several optimizers, pass the one that steps
+            last.
+        sync_every: The number of optimizer steps between rounds, or "auto" for the shortest round whose communication
+            can overlap with training. Default: None, which means 100.
+        **settings: Further settings, which `kvstore.bindings.torch.LocalSteps` describes: `delay`, `fragments`,
+            `outer_lr`, `outer_momentum`, `outer_merge`, `auto_scale`, `compression_params`, `balance`,
+            `round_deadline`, `outlier_factor`, `cpu_offload`, `run_name`, `kvstore`, `replica_size`, `auto_resume`,
+            `exclude`, `weight_copies`, `sync_frozen` and `detect_edits`, and the aliases `every`, `learning_rate` and
+            `momentum`.
+
+    Returns:
+        The handle of the run. It follows the optimizer's steps automatically.
 
     Raises:
+        ParameterError: An argument or a setting is invalid.
         NotSupportedError: DeepSpeed, FSDP1 or model parallelism is enabled.
-        ConfigError: FSDP2 has no replicas, or another model of this accelerator uses local steps. Else
-            as `kvstore.bindings.torch.LocalSteps`.
+        ConfigError: FSDP2 has no replicas, the model uses `compress_gradients`, or this accelerator uses local steps
+            already.
+        MismatchError: The settings or the model differ from those of the other workers, or of the job's checkpoint.
+
+    Example:
+        # torchrun --standalone --nproc-per-node 2 example.py
+        import torch
+        from accelerate import Accelerator
+        from kvstore.bindings.accelerate import use_local_steps
+
+        accelerator = Accelerator(cpu=True)
+        model = torch.nn.Linear(8, 1)
+        loader = torch.utils.data.DataLoader(torch.randn(320, 8), batch_size=8)
+        model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters()), loader)
+        local = use_local_steps(accelerator, model, optimizer, sync_every=10)
+
+        for inputs in loader:
+            accelerator.backward(model(inputs).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+        local.finish()
+        accelerator.end_training()
     """
     _check_arguments(accelerator, model)
     cycle = LocalTraining(settings | {"sync_every": sync_every})
     checks.check_local_steps(accelerator, model, cycle.settings.replica_size)
     if not any(optimizer is prepared for prepared in internals.prepared(accelerator).optimizers):
         raise refused("optimizer", type(optimizer).__name__, "an optimizer that accelerator.prepare returned")
+
     extension = Extension.of(accelerator)
     module = unwrapped(model)
     if extension.count(LocalTraining):
@@ -162,6 +241,7 @@ def use_local_steps(
         raise ConfigError("local steps compress what they send: remove compress_gradients for this model")
 
     def replica_state() -> list[ReplicaState]:
+        """Return the state that differs between replicas: the current optimizers, the schedulers and the scaler."""
         prepared = internals.prepared(accelerator)
         return [ReplicaState(prepared.optimizers, prepared.schedulers, accelerator.scaler)]
 
@@ -175,6 +255,7 @@ def use_local_steps(
         ddp=_ddp_of(accelerator, model),
     )
     started = cycle.start(training)
+
     if started:
         extension.add(module, cycle)
         _skip_later_broadcasts(accelerator, model)
@@ -183,20 +264,53 @@ def use_local_steps(
         internals.after_prepare(
             extension.patches, accelerator, "prepare_optimizer", lambda _: cycle.update_optimizers()
         )
+
         internals.before_backward(extension.patches, accelerator, cycle.record_loss)
         internals.save_state_of_first_replica(extension.patches, accelerator)
         _warn_of_setup(internals.prepared(accelerator), module, cycle.local)
+
+        # Include the optimizers, the schedulers and accelerate's other state in periodic checkpoints.
         cycle.register(internals.prepared(accelerator).optimizers)
         register_scheduler = partial(_register_scheduler, accelerator, cycle)
         for scheduler in internals.prepared(accelerator).schedulers:
             register_scheduler(scheduler)
         internals.after_prepare(extension.patches, accelerator, "prepare_scheduler", register_scheduler)
         include_state(accelerator, cycle, extension.patches)
+
     return LocalStepsHandle(accelerator, module, optimizer, cycle if started else None)
 
 
 class LocalStepsHandle(FixedSettings):
-    """What `use_local_steps` returns. It counts the optimizer's steps itself."""
+    """The handle of a run with local steps, which `use_local_steps` returns. Do not construct it yourself.
+
+    It hooks the optimizer's step, so the training loop has no `step` of its own to call.
+
+    Args:
+        accelerator: The script's `accelerate.Accelerator`.
+        module: The model, without its wrappers.
+        optimizer: The prepared optimizer whose steps are counted.
+        local: The life cycle of the run, or None in a single process.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import torch
+        from accelerate import Accelerator
+        from kvstore.bindings.accelerate import use_local_steps
+
+        accelerator = Accelerator(cpu=True)
+        model = torch.nn.Linear(8, 1)
+        model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+        local = use_local_steps(accelerator, model, optimizer, sync_every=10)
+
+        torch.manual_seed(0)  # every process has the same dataset
+        loader = local.share_data(torch.utils.data.DataLoader(torch.randn(320, 8), batch_size=8), epochs=2)
+        for epoch in range(2):
+            for inputs in loader:  # the end of the last pass calls local.finish()
+                accelerator.backward(model(inputs).square().mean())
+                optimizer.step()
+                optimizer.zero_grad()
+        print(local.steps)
+    """
 
     def __init__(self, accelerator: Any, module: nn.Module, optimizer: Any, local: LocalTraining | None) -> None:
         self._cycle = local
@@ -205,16 +319,18 @@ class LocalStepsHandle(FixedSettings):
         self._accelerator = accelerator
         self._optimizer = optimizer
         self._extension = extension = Extension.of(accelerator)
+
         patches = extension.patches
         internals.around_update(patches, accelerator, optimizer, self._before_step, self._step)
         if local is not None:
-            warn = partial(_warn_if_unfinished, local.divergence)  # a bound method would keep the model until the exit
+            # A bound method would keep the model alive until the process exits.
+            warn = partial(_warn_if_unfinished, local.divergence)
             atexit.register(warn)
             patches.callback(atexit.unregister, warn)
 
     @property
     def steps(self) -> int:
-        """The number of optimizer steps so far, those before `accelerator.load_state` included."""
+        """The number of optimizer steps so far, including the steps before a checkpoint that was loaded."""
         return self._steps if self._cycle is None else self._cycle.local.steps
 
     @property
@@ -240,25 +356,42 @@ class LocalStepsHandle(FixedSettings):
         divide_accumulation: bool | None = None,
         accumulation_steps: int | None = None,
     ) -> JobLoader | SingleProcessLoader:
-        """Return the loader to train on; see `kvstore.bindings.torch.LocalSteps.share_data`. Its end calls `finish`.
+        """Divide a loader's data among the processes that are present, and return the loader to train on.
 
-        Call it on every process, after `accelerator.prepare` and before `accelerator.load_state`. The prepared
-        schedulers end with the job, if they were created as accelerate expects: with `epochs` for the steps of the
-        unprepared loader, with `steps` for that number times `accelerator.num_processes`.
+        Call it on every process, after `accelerator.prepare` and before `accelerator.load_state`. When the job's data
+        ends, the loader calls `finish`. `kvstore.bindings.torch.LocalSteps.share_data` describes how the data is
+        divided.
+
+        The prepared schedulers end with the job, if they were created as accelerate expects: with `epochs` for the
+        steps of the unprepared loader, with `steps` for that number times `accelerator.num_processes`.
 
         Args:
-            loader: the training loader, prepared or not.
-            scheduler: further schedulers, which were not prepared.
-            divide_accumulation: True sets `accelerator.gradient_accumulation_steps` to the job's number in each step.
-                None is as False, but the job logs once what True would gain.
-            accumulation_steps: the batches of a step, for a loop that accumulates without telling the accelerator.
+            loader: A `DataLoader` of the whole dataset, prepared or not.
+            epochs: End the job after this many passes over the data. Each pass over the result is one epoch of the job.
+                Give either `epochs` or `steps`. Default: None.
+            steps: End the job at this optimizer step. One pass over the result lasts until then. Default: None.
+            scheduler: One or several further schedulers, which were not prepared. They follow the job's progress too.
+                Default: ().
+            seed: The seed of the order of samples. Default: 0.
+            divide_accumulation: True lets the machines divide the batches of a step among them, and sets
+                `accelerator.gradient_accumulation_steps` to the job's number in each step. Default: None, which acts
+                like False, except that the job logs once what True would gain.
+            accumulation_steps: The number of batches in a step, for a loop that accumulates without telling the
+                accelerator. Default: None, which is `accelerator.gradient_accumulation_steps`.
+
+        Returns:
+            An iterable of this process's batches, on the accelerator's device.
 
         Raises:
-            ConfigError: the accelerator has `split_batches`. Otherwise as `LocalSteps.share_data`.
+            ParameterError: An argument is invalid, or the loader cannot be shared.
+            MismatchError: The data, `epochs`, `steps` or `seed` differs between processes, or the job has resumed with
+                other data.
+            ConfigError: The accelerator has `split_batches`, the data is shared already, or training has begun.
         """
         accelerator = self._accelerator
         cycle = self._cycle
         patches = self._extension.patches
+
         of_accelerator = accelerator.gradient_accumulation_steps
         if accumulation_steps is None:
             accumulation_steps = of_accelerator
@@ -268,10 +401,12 @@ class LocalStepsHandle(FixedSettings):
             reason = "with divide_accumulation" if settings.divides else "unless that is 1"
             allowed = f"the accelerator's gradient_accumulation_steps, {of_accelerator}, {reason}"
             raise refused("accumulation_steps", accumulation_steps, allowed)
+
         if cycle is None:
             alone = SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
             internals.replace_skipping(patches, accelerator, alone, alone.skipping)
             return alone
+
         check_shared_data(accelerator)
         given = loader
         loader = unprepared(accelerator, loader)
@@ -285,49 +420,84 @@ class LocalStepsHandle(FixedSettings):
             divide_accumulation=divides,
         )
         passes_of(shared).limits.add(settings.steps_of(given))
+
+        # Set the prepared schedulers from the job's progress. They count one step for each process.
         for prepared in internals.prepared(accelerator).schedulers:
             if prepared.step_with_optimizer and is_schedule(prepared.scheduler):
                 position = shared.position_in(steps * accelerator.num_processes if steps else settings.steps_of(loader))
                 if not shared.ends_by_data:
                     position = partial(_accelerated_position, cycle.local, accelerator.num_processes)
                 cycle.handle.schedules.drive(prepared.scheduler, position)
+
         self._loader = of_job = JobLoader(accelerator, shared, self._extension.before_training, cycle)
-        internals.replace_skipping(patches, accelerator, of_job, lambda _: of_job)  # the job has the position
+        internals.replace_skipping(patches, accelerator, of_job, lambda _: of_job)  # The job knows the position.
         internals.before_backward(patches, accelerator, of_job.before_backward)
         return of_job
 
     def register_average(self, average: Any) -> None:
-        """See `kvstore.bindings.torch.LocalSteps.register_average`. Call it before `accelerator.load_state`."""
+        """Include a moving average of the weights in checkpoints, and have `finish` make it equal in all processes.
+
+        Call it before `accelerator.load_state`.
+
+        Args:
+            average: An object with `state_dict` and `load_state_dict`, or a list or dict of tensors.
+
+        Raises:
+            ParameterError: `average` holds no tensors, or its tensors are sharded.
+        """
         if self._cycle is None:
-            Average(average)  # so that a trial in one process finds a wrong argument
+            Average(average)  # Validate the argument, so that a trial in one process finds a mistake.
         else:
             self._cycle.local.register_average(average)
 
     def register_export(self, save: Callable[[str], object]) -> None:
-        """See `kvstore.bindings.torch.LocalSteps.register_export`."""
+        """Have `gradkv export` give the files that `save` writes, such as a model and its tokenizer.
+
+        In a job with periodic checkpoints, `finish` calls `save` in all processes of one process group, each with an
+        empty folder. The first process's files are exported.
+
+        Args:
+            save: A function that takes the path of a folder, and writes the final model into it.
+
+        Raises:
+            ParameterError: `save` is not callable.
+        """
         if self._cycle is None:
-            registered_save(save)  # so that a trial in one process finds a wrong argument
+            registered_save(save)  # Validate the argument, so that a trial in one process finds a mistake.
         else:
             self._cycle.local.register_export(save)
 
     def finish(self) -> None:
-        """Synchronize now, so that all processes have one model. Call it on every process; training may continue."""
+        """Run a last, shorter round, so that all processes have one model.
+
+        Call it on every process. Training may continue afterwards.
+        """
         if self._cycle is not None:
             self._extension.before_training()
             self._cycle.finish()
-        if self._loader is not None:  # as the machines have done that did not leave their last pass early
+
+        # Machines that did not leave their last pass early have already done this.
+        if self._loader is not None:
             self._loader.finish_at_last_step()
 
     def _before_step(self) -> None:
+        """Prepare for the optimizer's update: begin the step in the life cycle, and set the schedulers.
+
+        If replicas in one process group may take different numbers of steps, it also decouples their loader.
+        """
         if self._cycle is not None:
             self._extension.before_training()
-            self._cycle.begin_step()  # without a `JobLoader`, this is the first sign of the next step
+            self._cycle.begin_step()  # Without a `JobLoader`, this is the first sign of the next step.
             if self._cycle.uneven_settings and self._cycle.local.group_spans_replicas:
                 self._decouple_loader(self._cycle.uneven_settings[0])
             self._cycle.handle.schedules.before_update()
 
     def _decouple_loader(self, setting: str) -> None:
-        """Replicas reach a batch at different steps, so a loader that waits for all of them would block a round."""
+        """Stop the active loader from synchronizing its random generators among all processes.
+
+        With `setting`, replicas reach a batch at different steps, so a loader that waits for all of them would block a
+        round. Raises ConfigError if rank 0 dispatches the loader's batches.
+        """
         loader = internals.active_loader(self._accelerator)
         if internals.dispatches_batches(loader):
             raise ConfigError(
@@ -337,6 +507,7 @@ class LocalStepsHandle(FixedSettings):
         internals.stop_synchronizing_generators(self._extension.patches, loader)
 
     def _step(self) -> None:
+        """Count an optimizer step that has just ended, and pass it on to the life cycle and the shared loader."""
         self._steps += 1
         if self._cycle is not None:
             self._cycle.step()
@@ -350,6 +521,7 @@ def _warn_if_unfinished(divergence: Divergence) -> None:
 
 
 def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -> None:
+    """Include a prepared scheduler in periodic checkpoints, and record how often it steps per optimizer step."""
     if is_schedule(prepared.scheduler):
         stride = 1
         if prepared.step_with_optimizer and not prepared.split_batches:
@@ -360,12 +532,15 @@ def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -
 
 
 def _accelerated_position(local: LocalSteps, processes: int) -> int:
-    """A prepared scheduler takes one step for each process."""
+    """Return the position of a prepared scheduler, which takes one step per process in each optimizer step."""
     return local.steps * processes
 
 
 def _skip_later_broadcasts(accelerator: Any, model: nn.Module) -> None:
-    """A script may prepare its model again, or further models."""
+    """Have later calls of `prepare` send only differing weights, and warn if it has broadcast a large model.
+
+    A script may prepare its model again, or prepare further models.
+    """
     checks.warn_of_initial_broadcast(accelerator, model)
     internals.replace_initial_broadcast(accelerator, Extension.of(accelerator).own_tensors)
 
@@ -376,13 +551,14 @@ def _check_accelerator(accelerator: Any) -> None:
 
 
 def _check_arguments(accelerator: Any, model: nn.Module) -> None:
+    """Raise ParameterError unless `accelerator` is an `Accelerator` and `model` is a module."""
     _check_accelerator(accelerator)
     if not isinstance(model, nn.Module):
         raise refused("model", type(model).__name__, "the module that accelerator.prepare returned")
 
 
 def _ddp_of(accelerator: Any, model: nn.Module) -> list[nn.Module] | None:
-    """Return `Training.ddp`."""
+    """Return the DDP wrappers around `model`, or None if there may be a wrapper that `model` does not show."""
     wrappers = ddp_around(model)
     if wrappers or accelerator.num_processes == 1 or internals.uses_fsdp2(accelerator):
         return wrappers
@@ -391,14 +567,21 @@ def _ddp_of(accelerator: Any, model: nn.Module) -> list[nn.Module] | None:
 
 
 def _warn_of_setup(prepared: internals.Prepared, module: nn.Module, local: LocalSteps) -> None:
+    """Warn of a setup that defeats local steps or their resume.
+
+    The cases are a loader that dispatches batches between replicas, trainable parameters in another prepared model, and
+    an optimizer that has already taken steps.
+    """
     if local.group_spans_replicas:
         checks.warn_of_dispatching(prepared.loaders, _WITHOUT_DISPATCHING)
+
     own = set(module.parameters())
     if any(p.requires_grad and p not in own for model in prepared.models for p in model.parameters()):
         log.warning(
             "another prepared model has trainable parameters, which local steps do not synchronize, and which DDP "
             "all-reduces in every step: prepare one module that contains all models"
         )
+
     if any(state.get("step", 0) for optimizer in prepared.optimizers for state in optimizer.state.values()):
         log.warning(
             "the optimizer has already taken steps. To resume local steps from a checkpoint, call "

@@ -36,14 +36,41 @@ _SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
 
 
 class CompressionCallback(CommunicationCallback[Compressor]):
-    """Replaces the Trainer's all-reduce of gradients by a compressed one. In a single process it only logs a warning.
+    """A Trainer callback that replaces the all-reduce of gradients by a compressed one.
 
-    Add it with `CompressionCallback().attach(trainer)`.
+    Add it with `attach`. It needs no servers. In a single process it only logs a warning.
 
     Args:
-        compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
-        share_data: under `gradkv launch`, shard the training data over the processes of all machines. The Trainer
-            shards it only within each machine. It changes nothing without `gradkv launch`.
+        compression_params: The codec: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto", "bits": 4}`. `gradkv codecs` lists the codecs. Default: `{"type": "auto"}`, which sends
+            two bits per element.
+        exempt: One shell pattern or several, such as `"lm_head.*"`. Parameters whose names match are sent uncompressed.
+            Default: ().
+        share_data: Under `gradkv launch`, shard the training data over the processes of all machines. The Trainer
+            shards it only within each machine. It changes nothing without `gradkv launch`. Default: False.
+
+    Raises:
+        ParameterError: A parameter of the codec is invalid, the codec needs servers, or (from `train`) a pattern
+            matches no parameter.
+        UnknownNameError: The codec is not registered.
+        NotSupportedError: (from `train`) The model is under neither DDP nor FSDP2, but for example DeepSpeed or
+            DataParallel. Or this version of transformers lacks something that the callback needs.
+        ConfigError: (from `train`) DDP has a communication hook already, FSDP2 has no replicas, or several processes
+            have no process group.
+        MismatchError: (from `train`) The machines differ in their steps, or in `average_tokens_across_devices`.
+
+    Example:
+        # torchrun --standalone --nproc-per-node 2 example.py
+        from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+        from kvstore.bindings.huggingface import CompressionCallback
+
+        model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_head=1, n_embd=16, n_positions=8))
+        data = [{"input_ids": [i, i + 1, i + 2], "labels": [i, i + 1, i + 2]} for i in range(64)]
+        args = TrainingArguments("output", num_train_epochs=1, use_cpu=True, save_strategy="no", report_to="none")
+
+        trainer = Trainer(model, args, train_dataset=data)
+        CompressionCallback().attach(trainer)
+        trainer.train()
     """
 
     def __init__(
@@ -53,6 +80,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         self._share_data = share_data
 
     def _prepare(self, trainer: Any) -> None:
+        """Also choose FSDP2's mesh, and with `share_data` have the Trainer's loader sharded over the job."""
         super()._prepare(trainer)
         choose_mesh(trainer.accelerator)
         if self._share_data and trainer not in _SHARDING_TRAINERS:
@@ -60,25 +88,22 @@ class CompressionCallback(CommunicationCallback[Compressor]):
             around_train_loader(Patches(), trainer, partial(_loader_of_job, trainer))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Register the hook, and load its state if the Trainer resumes.
+        """Check the setup, register the compressing hook, and load its state if the Trainer resumes.
 
-        Raises:
-            NotSupportedError: the model is under neither DDP nor FSDP2, but for example DeepSpeed or DataParallel; or
-                this version of transformers lacks something that the callback needs.
-            ConfigError: DDP has a communication hook already, FSDP2 has no replicas, or several processes have no
-                process group.
-            MismatchError: the machines differ in their steps, or in `average_tokens_across_devices`.
+        The class's docstring lists the errors.
         """
         self._close()
         run = self._new_run(state)
         if run is None:
             raise ConfigError("CompressionCallback needs a Trainer: in a loop of your own, use codec_hook")
+
         trainer = run.trainer
         if callbacks_of(trainer, LocalStepsCallback):
             raise ConfigError("LocalStepsCallback compresses what it sends: remove CompressionCallback")
         checks.check_compression(trainer.accelerator, trainer.model_wrapped)
         if run.resumed_from is not None:
             checks.check_compression_resumes(trainer.accelerator)
+
         training = Training(
             trainer.model_wrapped,
             args.device,
@@ -93,13 +118,14 @@ class CompressionCallback(CommunicationCallback[Compressor]):
             )
             if run.resumed_from is not None:
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)
+
             everyone = self._cycle.job_channel()
             if everyone is not None:
                 _count_tokens_of_job(run, everyone)
             self._extend(run)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Leave the Trainer as it was. The hook stays on the model, for the next call of `train`."""
+        """Undo the callback's changes to the Trainer. The hook stays on the model, for the next call of `train`."""
         self._close()
 
 
@@ -117,6 +143,7 @@ def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
     processes = trainer.accelerator.num_processes
 
     def get_batch_samples(method: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+        """Return a step's batches, and this machine's token count as if the job's tokens were spread evenly."""
         batches, machine_tokens = method(*args, **kwargs)
         if machine_tokens is None:  # the loss is a mean over the batch
             return batches, None

@@ -52,31 +52,66 @@ from kvstore.local_steps.settings import FixedSettings, Interface, Interval, set
 log = logging.getLogger("kvstore")
 
 _HYPERPARAMETERS = ("lr_scheduler_type", "warmup_steps", "warmup_ratio", "max_grad_norm", "label_smoothing_factor")
+"""The fields of `TrainingArguments` that are compared between machines. A difference gets a warning."""
 _OF_OPTIMIZER = ("learning_rate", "weight_decay", "adam_beta1", "adam_beta2")
-"""These are compared too, since the optimizer may have the values of the Trainer's checkpoint already."""
+"""The optimizer's fields of `TrainingArguments`, which are compared too.
+
+Comparing the optimizers is not enough, since they may already have the values of the Trainer's checkpoint.
+"""
 
 
 class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
-    """Lets replicas train independently, and synchronizes their models every `sync_every` optimizer steps.
+    """A Trainer callback that lets replicas train independently, and synchronizes them every `sync_every` steps.
+
+    Add it with `attach`. Only trainable parameters are sent, such as LoRA adapters. Training always ends with one model
+    on all processes. In a single process the callback only logs a warning.
 
     Under `torchrun` or `accelerate launch`, a replica is one machine, or one process if the job has a single machine.
-    Under `gradkv launch`, it is one worker with its own Trainer, of one process or several; frozen parameters are not
-    sent then, so a worker with other ones is refused. In a single process the callback only logs a warning.
-
-    Only trainable parameters are sent, such as LoRA adapters. Training always ends with one model on all processes.
-    Add it with `LocalStepsCallback(sync_every="auto").attach(trainer)`.
+    Under `gradkv launch`, it is one worker with its own Trainer, of one process or several. Frozen parameters are not
+    sent then, so a worker with other frozen parameters is refused.
 
     Args:
-        sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`. `every` is an alias of `sync_every`.
-            `optimizer` and `ddp` come from the Trainer.
+        every: An alias of `sync_every`. Default: None.
+        sync_every: The number of optimizer steps between rounds, or "auto" for the shortest round whose communication
+            can overlap with training. Default: None, which means 100.
         share_data: True divides the training data among the processes that are present, and ends the job and its
             schedule when they have seen it `num_train_epochs` times, or at `max_steps`. Give every Trainer the whole
-            dataset. With False the Trainer shards the data over its own process group only.
-        divide_accumulation: lets the machines divide `gradient_accumulation_steps` among them. None means True with
-            `share_data`, `sync_every="auto"` and `num_train_epochs`. With True, `max_steps` means one machine's data.
+            dataset. With False, the Trainer shards the data over its own process group only. Default: False.
+        divide_accumulation: True lets the machines divide `gradient_accumulation_steps` among them, and `max_steps`
+            then measures one machine's data. It needs `share_data`. Default: None, which means True with `share_data`,
+            `sync_every="auto"` and `num_train_epochs`.
         gather_within_replica: True limits all of the accelerator's collectives within a training step to the replica.
-            That is wrong for code that needs the values of all ranks, for example to index them by its rank. By
-            default it applies only to the methods of TRL's SFT, DPO, KTO and reward trainers.
+            That is wrong for code that needs the values of all ranks, for example to index them by its rank. Default:
+            False, which limits only the methods of TRL's SFT, DPO, KTO and reward trainers.
+        **settings: Further settings, which `kvstore.bindings.torch.LocalSteps` describes: `delay`, `fragments`,
+            `outer_lr`, `outer_momentum`, `outer_merge`, `auto_scale`, `compression_params`, `balance`,
+            `round_deadline`, `outlier_factor`, `cpu_offload`, `run_name`, `kvstore`, `replica_size`, `auto_resume`,
+            `exclude`, `weight_copies`, `sync_frozen` and `detect_edits`, and the aliases `learning_rate` and
+            `momentum`. Here `sync_frozen` defaults to None, and `run_name` to the Trainer's `output_dir`. The optimizer
+            and the DDP wrapper come from the Trainer.
+
+    Raises:
+        ParameterError: A setting is unknown or invalid. The codec, and settings that depend on the codec or the model,
+            are checked only in `train`.
+        NotSupportedError: (from `train`) DeepSpeed, FSDP1 or model parallelism is enabled. Or this version of
+            transformers lacks something that the callback needs.
+        ConfigError: (from `train`) FSDP2 has no replicas, or `share_data` is set but the callback was not added by
+            `attach`.
+        MismatchError: (from `train`) The settings or the model differ from those of the other workers, or of the job's
+            checkpoint.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+        from kvstore.bindings.huggingface import LocalStepsCallback
+
+        model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_head=1, n_embd=16, n_positions=8))
+        data = [{"input_ids": [i, i + 1, i + 2], "labels": [i, i + 1, i + 2]} for i in range(160)]
+        args = TrainingArguments("output", num_train_epochs=1, use_cpu=True, save_strategy="no", report_to="none")
+
+        trainer = Trainer(model, args, train_dataset=data)
+        LocalStepsCallback(sync_every=5, share_data=True).attach(trainer)
+        trainer.train()
     """
 
     def __init__(
@@ -91,8 +126,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
     ) -> None:
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.TRAINER))
         entry_points.install()
-        self._share_data, self._divides = self._cycle.settings.share_data, self._cycle.settings.divide_accumulation
+
+        self._share_data = self._cycle.settings.share_data
+        self._divides = self._cycle.settings.divide_accumulation
         self._gather_within_replica = self._cycle.settings.gather_within_replica
+
         self._data: SharedData | None = None
         self._started = False
         self._is_in_step = self._is_epoch_empty = False
@@ -103,6 +141,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         """The step at which the replicas' state was staged before they were merged."""
 
     def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, which has the settings but takes no part in the current run."""
         return (
             super().__getstate__() | {"_started": False} | dict.fromkeys(["_collectives", "_data", "_flow", "_report"])
         )
@@ -128,14 +167,20 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     @contextlib.contextmanager
     def _training(self, trainer: Any) -> Iterator[None]:
+        """Enclose one call of the Trainer's `train`: install the patches of shared data, and report exceptions.
+
+        It does nothing in a single process, or if this callback has been removed from the Trainer.
+        """
         if not self._cycle.has_store or self not in callbacks_of(trainer, LocalStepsCallback):
             yield
             return
+
         with Patches() as patches:
             if self._share_data:
                 self._data = patches.enter_context(contextlib.closing(SharedData(trainer, patches, self._divides)))
                 around_event(patches, trainer, "on_step_end", self._data.end_step)
             around_event(patches, trainer, "on_train_begin", partial(self._begin_training, trainer))
+
             try:
                 with self._noting_exception():
                     yield
@@ -144,7 +189,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     @contextlib.contextmanager
     def _noting_exception(self) -> Iterator[None]:
-        """Tell the job of an exception, since the process may outlive it, as a notebook's kernel does."""
+        """Report an exception in the block to the job, and re-raise it.
+
+        The process may outlive the exception, as a notebook's kernel does.
+        """
         try:
             yield
         except BaseException:
@@ -153,37 +201,42 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             raise
 
     def _begin_training(self, trainer: Any, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Wrap the `on_train_begin` event: prepare the shared data, then run `event` with the progress bars last."""
         if self._data is not None:
             self._data.before_callbacks()
         return begin_with_bars_last(trainer, partial(event, *args, **kwargs))
 
     def _prepare(self, trainer: Any) -> None:
+        """Also choose FSDP2's mesh, for replicas of `replica_size` processes."""
         super()._prepare(trainer)
         choose_mesh(trainer.accelerator, self._cycle.settings.replica_size)
 
     def _own_tensors(self, module: torch.nn.Module) -> set[int]:
+        """Return the `id` of each tensor that the initial broadcast skips.
+
+        These are the excluded tensors, and with `sync_frozen=False` also the frozen parameters and the buffers.
+        """
         own = super()._own_tensors(module)
         if self._cycle.settings.sync_frozen is False:
             own |= {id(tensor) for _, tensor in named_tensors(module) if not tensor.requires_grad}
         return own
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
-        """Join the job, and load this replica's state if the Trainer resumes.
+        """Join the job, load this replica's state if the Trainer resumes, and patch the Trainer for this run.
 
-        Raises:
-            NotSupportedError: DeepSpeed, FSDP1 or model parallelism is enabled; or this version of transformers lacks
-                something that the callback needs.
-            ConfigError: FSDP2 has no replicas.
-            KVStoreError: as `kvstore.bindings.torch.LocalSteps`.
+        The class's docstring lists the errors.
         """
         if self._share_data and self._data is None and self._cycle.has_store:
             raise ConfigError("share_data=True has to replace the Trainer's loader: use callback.attach(trainer)")
+
+        # Forget the previous run.
         self._close()
         first = not self._started
         self._started = False
         self._collectives = None
         self._before_finish = None
         self._flow = self._report = None
+
         run = self._new_run(state)
         if run is None:
             log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
@@ -199,36 +252,48 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 optimizers=partial(optimizers_of, run.trainer),
                 ddp=ddp_around(run.trainer.model_wrapped),
             )
+
         run_name = None if run is None else configured_output_dir(args)
         self._started = self._cycle.start(training, sync_frozen=None, run_name=run_name)
         if not self._started:
             return
-        local, self._run = self._cycle.local, run  # if restoring fails, the next run closes this one
+
+        # Keep the run now, so that the next run closes it if restoring fails.
+        local = self._cycle.local
+        self._run = run
         if args.world_size > 1:
-            TRAINING_UNFINISHED.set()  # the Trainer has no event for an exception
+            TRAINING_UNFINISHED.set()  # The Trainer has no event for an exception.
         elif first:
             warn_of_shared_gpus(args, local)
+
         if local.group_spans_replicas:
             check_common_steps(args, state, self._cycle.settings)
         else:
             self._register_buffers(args, model)
+
         self._cycle.handle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
         self._cycle.handle.add_hyperparameters({f"args.{name}": getattr(args, name, None) for name in _OF_OPTIMIZER})
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
+
+        # Patch the Trainer for the duration of this run.
         if run is not None:
             follow_trainer(self._cycle.handle.final_model, run.trainer)
             self._flow = StepFlow(run, self._cycle, self._data, self)
             if local.num_replicas > 1 and not local.group_spans_replicas:
                 self._report = FinalReport(run, self._cycle)
             self._extend(run)
-            if self._attached is None:  # then `_training` does not enclose the loop
+
+            # Without `attach`, `_training` does not enclose the loop.
+            if self._attached is None:
                 run.around_epoch(self._noting_exception()(operator.call))
             if self._data is None:
                 self._cycle.handle.add_hyperparameters({LAST_STEP: state.max_steps})
+
             around_event(run, run.trainer, "on_step_begin", self._begin_step)
-            if self._data is not None and not compares_completions(args):  # GRPO's loss need not fall
+            if self._data is not None and not compares_completions(args):  # GRPO's loss need not fall.
                 run.around_training_step(self._record_loss)
             run.save_first_replica()
+
             if local.group_spans_replicas:
                 loader = others.get("train_dataloader")
                 self._collectives = DeferredCollectives(
@@ -238,24 +303,35 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                     self._cycle.handle.replica_group,
                     self._gather_within_replica,
                 )
+
             warn_of_evaluation(args, state, self._cycle.settings.sync_every)
 
     def _register_buffers(self, args: Any, model: Any) -> None:
-        """Include them in periodic checkpoints, as `sync_frozen=True` would."""
+        """Include the model's buffers in periodic checkpoints, as `sync_frozen=True` would.
+
+        It does nothing if the user has set `sync_frozen`, or in a single-process Trainer without shared data.
+        """
         if "sync_frozen" in self._cycle.given or not persistent_buffers(model):
             return
-        # The entries of a checkpoint are numbered, and those of a released script of one process have no buffers.
+
+        # The entries of a checkpoint are numbered. Released versions wrote no entry for the buffers of a single-process
+        # Trainer, and their checkpoints must still load.
         if self._share_data or args.world_size > 1:
             self._cycle.register([unwrapped(model)])
 
     def _resume(self, run: TrainerRun | None, state: Any, optimizer: Any, scheduler: Any) -> None:
-        """Continue from where the job is, which need not be the checkpoint that this Trainer has loaded."""
+        """Register the optimizer and the scheduler, restore their state, and move the Trainer to the job's step.
+
+        The job's step need not be that of the checkpoint which this Trainer has loaded.
+        """
         cycle = self._cycle
         cycle.register(filter(None, [optimizer]))
         if self._data is None:
             cycle.register(filter(None, [scheduler]))
         else:
             self._data.start(cycle)
+
+        # The state comes either from the Trainer's checkpoint or from the job's periodic checkpoint.
         if run is not None:
             found = None if run.resumed_from is None else str(run.resumed_from)
             saved = cycle.include_framework_state(partial(self._save_state, run.trainer))
@@ -264,18 +340,22 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             else:
                 cycle.check_last_step(state.max_steps)
                 load_state(run.trainer, saved)
+
             if self._data is None and cycle.local.steps != state.global_step:
                 continue_data_at(run, cycle.local.steps)
             run.skip_to(cycle.local.steps)
         elif cycle.local.steps:
             state.global_step = cycle.local.steps
+
         if self._data is not None:
             self._data.start_schedule(cycle)
 
     def _save_state(self, trainer: Any) -> dict[str, Any]:
+        """Return the Trainer's state for a periodic checkpoint."""
         return save_state(trainer, None if self._report is None else self._report.added)
 
     def _begin_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Wrap the `on_step_begin` event: begin the step in the life cycle and the `StepFlow`, then run `event`."""
         self._cycle.begin_step()
         self._is_in_step = True
         self._is_epoch_empty = False
@@ -284,28 +364,34 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         return event(*args, **kwargs)
 
     def _record_loss(self, training_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run the Trainer's `training_step`, record its loss for the job's check, and return the loss."""
         loss = training_step(*args, **kwargs)
         self._cycle.record_loss(loss)
         return loss
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """The Trainer stops itself after an epoch without a batch."""
+        """Note that the epoch has had no batch yet, because the Trainer stops itself after an empty epoch."""
         self._is_epoch_empty = True
 
     def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Follow a callback that has replaced the Trainer's optimizer."""
+        """Pass on the Trainer's current optimizer, which another callback may have replaced."""
         if self._started:
             self._cycle.update_optimizers()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Count the step, also one that the gradient scaler skipped. A round waits for the other replicas."""
+        """Count the step, also one that the gradient scaler skipped, and run a round if one is due.
+
+        A round may wait for the other replicas. If another machine has stopped training, this Trainer is stopped too.
+        """
         self._is_in_step = False
         if self._started:
             self._cycle.step()
             if self._cycle.local.should_stop:
                 control.should_training_stop = True
+
         if self._report is not None:
             self._report.after_step()
+
         if self._run is not None and self._flow is not None:
             self._flow.after_step(control)
             # Automatic rounds may be only a few steps apart, and a collective in each would make the replicas wait.
@@ -320,7 +406,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._report.after_evaluation()
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Synchronize after the last epoch, before the Trainer evaluates and saves."""
+        """Merge the replicas after the last epoch, before the Trainer evaluates and saves."""
         if control.should_log:
             self._flush()
         is_last_epoch = self._data is None and math.ceil(state.epoch) >= state.num_train_epochs
@@ -328,7 +414,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._finish_resumably(self._run)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Make sure that all processes have one model, and leave the Trainer as it was."""
+        """Make sure that all processes have one model, and undo the callback's changes to the Trainer."""
         is_merged = self._run is not None and self._cycle.handle.final_model.is_finished
         try:
             self._agree_on_final_model(args)
@@ -337,11 +423,12 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                 raise
             # The last round is over, so the script can still save a trained model.
             log.warning("the job has ended after its last round, so this machine keeps its own final model: %s", error)
+
         TRAINING_UNFINISHED.clear()
         self._close()
 
     def _agree_on_final_model(self, args: Any) -> None:
-        """Give all processes the first one's model, which may be its best checkpoint, and export that."""
+        """Give all processes the first process's model, which may be its best checkpoint, and export that model."""
         # The export has to be the last collective: if the link fails during it, a later one would raise.
         ends_with_finish = self._run is not None and self._admits_joiners()
         if ends_with_finish:
@@ -363,7 +450,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         return (store if isinstance(store, StoreView) else store.checkpoints).workers_replaceable
 
     def _needs_best_model_broadcast(self, args: Any) -> bool:
-        """Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that setting."""
+        """Return whether any replica has `load_best_model_at_end`, so that the models may differ again.
+
+        Each process may have loaded another checkpoint as the best. Separate Trainers may differ in the setting, so
+        among them this is a collective.
+        """
         local = self._cycle.local
         has_loaded = bool(args.load_best_model_at_end)
         if local.group_spans_replicas:
@@ -371,41 +462,58 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         return self._cycle.holds_on_any_replica(has_loaded, "load_best_model_at_end")
 
     def _finish_resumably(self, run: TrainerRun) -> None:
-        """Merge the replicas. A checkpoint of this step gets the merged model, but resumes from the separate ones.
+        """Merge the replicas, after staging their separate states if the Trainer may save at this step.
 
-        So training that was stopped and resumed equals training that was never stopped.
+        A checkpoint of this step gets the merged model, but resumes from the separate ones. So training that was
+        stopped and resumed equals training that was never stopped.
         """
         args = run.trainer.args
         step = run.trainer.state.global_step
         may_save = (args.save_strategy != "no" or run.trainer.control.should_save) and not args.save_only_model
+
         if may_save and self._before_finish != step:
             try:
                 self._stage(run)
             except Exception:
-                self._finish()  # a full disk on this machine must not cost the job its last round
+                self._finish()  # A full disk on this machine must not cost the job its last round.
                 raise
             self._before_finish = step
+
         self._finish()
 
     def _finish(self) -> None:
-        """Finish once per step: it is a collective, and separate Trainers reach it by different numbers of events."""
+        """Flush the deferred collectives, and run the last round if the replicas have trained since they were merged.
+
+        Finishing is a collective, and separate Trainers reach it by different numbers of events, so it must happen only
+        once per step.
+        """
         self._flush()
         if self._cycle.unfinished:
             (self._report or self._cycle).finish(self._is_stop_asked())
 
     def _is_stop_asked(self) -> bool:
-        """The Trainer also sets `should_training_stop` itself: at its last step, and if its data has run out."""
+        """Return whether a callback or the script has stopped the training.
+
+        The Trainer also sets `should_training_stop` itself, at its last step and if its data has run out. Those cases
+        do not count. Without a Trainer, the result is True.
+        """
         if self._run is None:
             return True
+
         state = self._run.trainer.state
         control = self._run.trainer.control
         is_at_own_end = self._data is None and state.global_step >= state.max_steps
         return bool(control.should_training_stop and not (is_at_own_end or self._is_epoch_empty))
 
     def _before_save(self) -> None:
+        """Write the state of local steps into the Trainer's checkpoint, after merging the replicas if training stops.
+
+        If a peer is lost meanwhile, it only logs a warning, so that the Trainer still saves this machine's model.
+        """
         run = self._run
         assert run is not None
         self._flush()
+
         try:
             # An evaluation, or a callback after ours, may have asked for the stop. Within a step, its end will finish.
             if run.trainer.control.should_training_stop and not self._is_in_step:
@@ -420,14 +528,19 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             log.warning("%s gets only this machine's model, without the state of local steps: %s", self._saved, error)
 
     def _stage_checkpoint(self, run: TrainerRun) -> None:
+        """Stage this process's files, unless `_finish_resumably` has staged them at this step.
+
+        In a process group that spans the replicas, it then waits for all of them.
+        """
         if self._before_finish == run.trainer.state.global_step:
             return
         self._stage(run)
         if self._cycle.local.group_spans_replicas:
-            self._cycle.local.kvstore.barrier()  # unlike the process group's barrier, it survives a slow download
+            self._cycle.local.kvstore.barrier()  # Unlike the process group's barrier, it survives a slow download.
 
     def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
-        if "train_loss" in logs:  # the final summary includes the last round
+        """Add the communication metrics to `logs`. For the final summary, finish first and correct its figures."""
+        if "train_loss" in logs:  # The final summary includes the last round.
             self._finish()
             if self._data is not None:
                 self._data.correct_summary(logs)
@@ -436,9 +549,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         super()._add_metrics(interval, logs)
 
     def _flush(self) -> None:
+        """Run the collectives that `DeferredCollectives` has postponed, if any."""
         if self._collectives is not None:
             self._collectives.flush()
 
 
 def _replica_state(trainer: Any) -> list[ReplicaState]:
+    """Return the Trainer's state that differs between replicas: its optimizer, scheduler and scaler."""
     return [ReplicaState([trainer.optimizer], [trainer.lr_scheduler], trainer.accelerator.scaler)]

@@ -1,4 +1,7 @@
-"""What both callbacks do: check the strategy, count steps, log metrics, and keep a state in checkpoints."""
+"""The base class of both Lightning callbacks.
+
+It checks the strategy, counts steps, logs metrics, and keeps the callback's state in checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,16 @@ from kvstore.runtime.interrupts import count_as_uncaught
 log = logging.getLogger("kvstore")
 
 VERSION = 1
-"""Of a callback's entry in `checkpoint['callbacks']`, which is {'version': 1, 'state': a result of `save_dict`}."""
+"""The format version of a callback's entry in `checkpoint['callbacks']`.
+
+The entry is {'version': 1, 'state': a result of `save_dict`}.
+"""
 USE_DDP = "use Trainer(strategy='ddp') with several devices or nodes"
 Cycle = TypeVar("Cycle", bound=LifeCycle)
 
 
 class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # Lightning is not read by mypy
-    """Translates the events of `Trainer.fit` into calls of a life cycle.
+    """A Lightning callback that translates the events of `Trainer.fit` into calls of a `LifeCycle`.
 
     It starts in `on_train_start`. By then Lightning has wrapped the model and restored its optimizers, and the Tuner,
     which runs the training loop without callbacks, has finished.
@@ -39,21 +45,24 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         self._reset()
 
     def _start(self, trainer: Any, training: Training) -> bool:
-        """Begin a training run; see `LifeCycle.start`."""
+        """Start the life cycle for a training run. Return False if it trains in a single process and does nothing."""
         return self._cycle.start(training)
 
     def _trains_alone(self, trainer: Any) -> bool:
+        """Return whether this process has no others to train with."""
         return bool(trainer.world_size == 1)
 
     def _step(self) -> None:
+        """Count an optimizer step in the life cycle."""
         self._cycle.step()
 
     def _after_batch(self, trainer: Any, batch_idx: int) -> None:
-        """Called after each batch and its `LifeCycle.step`, if any, and before the metrics are logged."""
+        """A hook for subclasses, which runs after each batch and its `_step`, and before the metrics are logged."""
 
     def _reset(self) -> None:
+        """Forget the current run, including any checkpoint entry that has not been applied."""
         self._module: weakref.ref[Any] | None = None
-        """What the current or last run trains, if it has several ranks."""
+        """The LightningModule of the current or last run, or None if that run has only one process."""
         self._metrics: IntervalMetrics | None = None
         self._loaded: dict[str, Any] | None = None
         """The entry of a checkpoint that Lightning has read, until it is applied."""
@@ -61,16 +70,26 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         self._frozen: list[tuple[str, Any]] = []
 
     def __getstate__(self) -> dict[str, Any]:
-        """Copies, as `ddp_spawn` makes them, have the settings but no part in a run."""
+        """Return the state for a copy, as `ddp_spawn` makes one. A copy has the settings, but no part in a run."""
         return vars(self) | {"_cycle": copy.copy(self._cycle), "_module": None, "_metrics": None, "_frozen": []}
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Replace DDP's initial broadcast. Before `fit`, also reset the callback and check the Trainer.
+
+        Raises:
+            ConfigError: The Trainer has two of these callbacks or a DDP communication hook, or would train alone
+                although it is one of several workers.
+            NotSupportedError: The strategy is neither DDP nor a single device, or this version of Lightning lacks a
+                needed member.
+        """
         if trainer.world_size > 1:
             internals.replace_initial_broadcast(trainer, partial(_own_tensors, trainer))
         if stage != "fit":
-            if self._module is not None:  # a checkpoint during validation or testing has the state of the last run
+            # A checkpoint during validation or testing has the state of the last run.
+            if self._module is not None:
                 internals.watch_slurm_signal(trainer)
             return
+
         self._reset()
         name = type(self).__name__
         strategy = trainer.strategy
@@ -79,6 +98,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
                 "a Trainer takes one CompressionCallback or one LocalStepsCallback: keep only one. LocalStepsCallback "
                 "already compresses what it sends"
             )
+
         if self._trains_alone(trainer):
             if (workers := os.environ.get("DMLC_NUM_WORKER", "1")) != "1":
                 raise ConfigError(
@@ -86,21 +106,25 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
                     f"train alone: start it with python or torchrun instead of gradkv launch, and {USE_DDP}"
                 )
             return
+
         is_plain = is_instance(strategy, "DDPStrategy", "SingleDeviceStrategy")
         if not is_plain or is_instance(strategy, "DeepSpeedStrategy", "XLAStrategy", "SingleDeviceXLAStrategy"):
             raise NotSupportedError(
                 f"{name} does not support {type(strategy).__name__}: {USE_DDP}. For a model that must be sharded, use "
                 f"FSDP2 in a loop of your own, with kvstore.bindings.torch.average_shards or LocalSteps"
             )
+
         internals.check(trainer)
         internals.watch_slurm_signal(trainer)
         if internals.has_comm_hook(trainer):
             raise ConfigError(f"{name} cannot be combined with DDPStrategy(ddp_comm_hook=...): remove one of them")
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        """Record the parameters that are frozen when Lightning wraps the model, for `_warn_of_unfrozen`."""
         self._frozen = [(name, tensor) for name, tensor in pl_module.named_parameters() if not tensor.requires_grad]
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Start the life cycle, apply the state of a loaded checkpoint, and begin measuring the metrics."""
         strategy = trainer.strategy
         training = Training(
             strategy.model,
@@ -114,16 +138,19 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         if not self._start(trainer, training):
             self._reset()
             return
+
         self._module = weakref.ref(pl_module)
         self._apply_loaded(trainer)
         self._metrics = IntervalMetrics(self._cycle, time.monotonic())
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        """Apply any newly loaded checkpoint, and warn if a parameter has been unfrozen."""
         if self._module is not None:
-            self._apply_loaded(trainer)  # a LearningRateFinder may restore a checkpoint in the middle of a run
+            self._apply_loaded(trainer)  # A LearningRateFinder may restore a checkpoint in the middle of a run.
             self._warn_of_unfrozen(trainer)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        """Count a step if the batch ended with an optimizer step, and log the metrics if Lightning logs now."""
         if self._module is None:
             return
         # In manual optimization global_step advances once for each optimizer, and not at all for unwrapped ones.
@@ -131,18 +158,22 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         if stepped:
             self._step()
         self._after_batch(trainer, batch_idx)
+
         self._global_step = trainer.global_step
         if stepped and internals.logs_now(trainer):
             self._log(trainer)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        """Log the metrics once more, if anything was sent since the last log."""
         self._log(trainer, only_if_sent=True)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Treat a Ctrl-C as uncaught, although Lightning catches it."""
         if isinstance(exception, KeyboardInterrupt):
             count_as_uncaught(exception)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Add the life cycle's state to `checkpoint`. A loaded entry that is not applied yet is saved unchanged."""
         if self._loaded is not None:
             checkpoint["callbacks"][self.state_key] = self._loaded
         elif self._module is not None and self._module() is pl_module:
@@ -150,33 +181,49 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
             checkpoint["callbacks"][self.state_key] = {"version": VERSION, "state": state}
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        entry = checkpoint["callbacks"].pop(self.state_key, None)  # Lightning would deep-copy it
+        """Take this callback's entry out of `checkpoint`, and keep it until `_apply_loaded`.
+
+        Outside `fit`, the entry and the last run are forgotten. A checkpoint after step 0 that has no entry counts as
+        an entry without state.
+        """
+        # Remove the entry, because Lightning would deep-copy it.
+        entry = checkpoint["callbacks"].pop(self.state_key, None)
         if trainer.state.fn != "fit":
-            self._module = self._loaded = None  # the model now has weights that our state does not belong to
+            # The model now has weights that our state does not belong to.
+            self._module = self._loaded = None
             return
+
         if entry is not None:
             check_version(entry, VERSION, f"the checkpoint's entry {self.state_key!r}")
         if entry is not None or checkpoint.get("global_step"):
             self._loaded = entry or {"version": VERSION, "state": None}
 
     def _apply_loaded(self, trainer: Any) -> None:
+        """Restore the life cycle from the loaded checkpoint entry, if there is one, and note `global_step`."""
         if self._loaded is not None:
             self._cycle.restore_dict(self._loaded["state"])
             self._loaded = None
         self._global_step = trainer.global_step
 
     def _log(self, trainer: Any, only_if_sent: bool = False) -> None:
+        """Send the metrics since the last log to the Trainer's loggers.
+
+        `only_if_sent` skips them if no bytes were sent.
+        """
         if self._metrics is None:
             return
         metrics = self._metrics.read(time.monotonic())
         if metrics["gradkv/sent_bytes"] or not only_if_sent:
-            for logger in trainer.loggers:  # the step is that of `self.log`, and of Lightning's own monitors
+            # Use the same step as `self.log` and Lightning's own monitors.
+            for logger in trainer.loggers:
                 logger.log_metrics(metrics, step=internals.logging_step(trainer))
 
     def _warn_of_unfrozen(self, trainer: Any) -> None:
+        """Warn once if a parameter was unfrozen after DDP wrapped the model, so that DDP does not average it."""
         name = next((name for name, tensor in self._frozen if tensor.requires_grad), None)
         if name is None:
             return
+
         self._frozen = []
         if trainer.world_size > 1 and trainer.strategy.model.process_group.size() > 1:
             log.warning(
@@ -188,13 +235,17 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
 
 
 def _own_tensors(trainer: Any, module: Any) -> set[int]:
-    """Ask the callback that the Trainer has now."""
+    """Return the `id` of each tensor of `module` that the Trainer's current callback keeps out of broadcasts."""
     ours = [callback for callback in trainer.callbacks if isinstance(callback, CommunicationCallback)]
     return {tensor for callback in ours for tensor in callback._cycle.own_tensors(module)}
 
 
 def stateful_objects(trainer: Any, per_replica: bool = False) -> list[Any]:
-    """`per_replica`: only those that differ between replicas. Lightning saves only rank 0's."""
+    """Return the Trainer's optimizers, learning-rate schedulers and gradient scaler.
+
+    With `per_replica`, only the `ReduceLROnPlateau` schedulers are included, so that the result has just the objects
+    that differ between replicas. Lightning saves only rank 0's.
+    """
     schedulers = [one.scheduler for one in trainer.lr_scheduler_configs if one.reduce_on_plateau or not per_replica]
     scaler = getattr(trainer.precision_plugin, "scaler", None)
     return [*trainer.optimizers, *schedulers, *([] if scaler is None else [scaler])]

@@ -21,20 +21,44 @@ _SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
 
 
 class CompressionCallback(CommunicationCallback[Compressor]):
-    """Compresses the gradients that DDP all-reduces in every step, on any device. It needs no servers.
+    """A Lightning callback that compresses the gradients which DDP all-reduces in every step.
+
+    It works on any device, and needs no servers.
 
     Args:
-        compression_params: the codec, as for `kvstore.bindings.torch.codec_hook`. The default sends two bits per
-            element; `{'type': 'auto', 'bits': 4}` sends four.
-        exempt: shell patterns such as 'head.*'. Parameters of the LightningModule whose names match are sent
-            uncompressed.
-        share_data: under `gradkv launch`, shard the training data over the processes of all machines. Lightning shards
-            it only within each machine. It changes nothing without `gradkv launch`.
+        compression_params: The codec: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto", "bits": 4}`. `gradkv codecs` lists the codecs. Default: `{"type": "auto"}`, which sends
+            two bits per element.
+        exempt: One shell pattern or several, such as `"head.*"`. Parameters of the LightningModule whose names match
+            are sent uncompressed. Default: ().
+        share_data: Under `gradkv launch`, shard the training data over the processes of all machines. Lightning shards
+            it only within each machine. It changes nothing without `gradkv launch`. Default: False.
 
     Raises:
-        ParameterError, UnknownNameError: as `codec_hook`.
-        NotSupportedError: (from `fit`) the strategy is not DDP.
+        ParameterError: A parameter of the codec is invalid, the codec needs servers, or (from `fit`) a pattern matches
+            no parameter.
+        UnknownNameError: The codec is not registered.
+        NotSupportedError: (from `fit`) The strategy is not DDP.
         ConfigError: (from `fit`) DDP has another communication hook.
+
+    Example:
+        import lightning.pytorch as pl
+        import torch
+        from kvstore.bindings.lightning import CompressionCallback
+
+        class Model(pl.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.net = torch.nn.Linear(8, 1)
+
+            def training_step(self, inputs):
+                return self.net(inputs).square().mean()
+
+            def configure_optimizers(self):
+                return torch.optim.AdamW(self.parameters())
+
+        trainer = pl.Trainer(accelerator="cpu", devices=2, max_epochs=1, callbacks=[CompressionCallback()])
+        trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(128, 8), batch_size=8))
     """
 
     def __init__(
@@ -49,18 +73,25 @@ class CompressionCallback(CommunicationCallback[Compressor]):
 
     @property
     def state_key(self) -> str:
+        """The name of this callback's entry in Lightning's checkpoints."""
         return "gradkv.CompressionCallback"
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Check the Trainer. With `share_data` under `gradkv launch`, have its train loader sharded over the job."""
         super().setup(trainer, pl_module, stage)
         if stage == "fit" and self._share_data and find_job() is not None and trainer not in _SHARDING_TRAINERS:
             internals.wrap_loader_preparation(trainer, partial(_loader_of_job, trainer))
             _SHARDING_TRAINERS.add(trainer)
 
     def _trains_alone(self, trainer: Any) -> bool:
+        """Return whether the Trainer has one process, and `gradkv launch` has no other workers."""
         return super()._trains_alone(trainer) and not has_other_workers()
 
     def _start(self, trainer: Any, training: Training) -> bool:
+        """Register the hook. Under `gradkv launch`, also check that all machines will take the same steps.
+
+        Returns False in a single process.
+        """
         if not super()._start(trainer, training):
             return False
         if find_job() is not None:
@@ -70,11 +101,13 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         return True
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        """On a machine without DDP, also give all machines the same weights before the first forward pass."""
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
         if self._stands_in_for_ddp:
             self._cycle.before_forward()
 
     def on_after_backward(self, trainer: Any, pl_module: Any) -> None:
+        """On a machine without DDP, average the gradients over the job after a step's last backward pass."""
         if self._stands_in_for_ddp and not internals.is_accumulating(trainer):
             self._cycle.after_backward()
 
@@ -85,7 +118,10 @@ class CompressionCallback(CommunicationCallback[Compressor]):
 
 
 def _loader_of_job(trainer: Any, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
-    """Return a loader as Lightning prepares it, or for training sharded over the job if a callback asks for that."""
+    """Return `loader` as Lightning's `prepare` returns it, or sharded over the job.
+
+    It is sharded only for training under `gradkv launch`, and only if a `CompressionCallback` has `share_data`.
+    """
     is_wanted = any(isinstance(each, CompressionCallback) and each._share_data for each in trainer.callbacks)
     job = find_job()
     if job is None or not is_wanted or mode != "train":

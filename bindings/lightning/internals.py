@@ -50,6 +50,7 @@ from kvstore.torch_internals import warn_of_missing
 
 _SLURM_HANDLER = "_slurm_sigusr_handler_fn"
 _OF_DDP = ("_ddp_comm_hook", "_layer_sync")
+"""The private members that `check` requires of a DDP strategy."""
 _OF_TRAINER = (
     "_checkpoint_connector.dump_checkpoint",
     "_data_connector._prepare_dataloader",
@@ -64,7 +65,9 @@ _OF_TRAINER = (
     "fit_loop.epoch_loop._batches_that_stepped",
     f"_signal_connector.{_SLURM_HANDLER}",
 )
+"""The private members that `check` requires of the Trainer."""
 _OF_CALLBACKS = {"Timer": "_interval", "ModelCheckpoint": "_train_time_interval"}
+"""The private member that `check` requires of Lightning's own callbacks, by class name."""
 
 _in_slurm_handler: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 """For each Trainer that `watch_slurm_signal` has patched: whether its handler is running."""
@@ -73,7 +76,7 @@ _WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
 
 
 def check(trainer: Any) -> None:
-    """Raise NotSupportedError if this version of Lightning lacks one of the members."""
+    """Raise NotSupportedError if this version of Lightning lacks a private member that the callbacks need."""
     package = _package(trainer)
     require(package, trainer, *_OF_TRAINER)
     if _is_ddp(trainer):
@@ -83,10 +86,12 @@ def check(trainer: Any) -> None:
 
 
 def check_version(trainer: Any, oldest: str, use: str) -> None:
+    """Raise NotSupportedError, naming the feature `use`, if the Trainer's Lightning is older than `oldest`."""
     require_version(_package(trainer), oldest, use)
 
 
 def _package(trainer: Any) -> str:
+    """Return the name of the package that the Trainer comes from: "lightning" or "pytorch_lightning"."""
     return type(trainer.fit_loop).__module__.partition(".")[0]
 
 
@@ -101,11 +106,13 @@ def has_comm_hook(trainer: Any) -> bool:
 def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collection[int]]) -> None:
     """Have `fit` and evaluations send only the weights that differ, for as long as the Trainer's strategy lives.
 
-    `own_tensors`: as `LifeCycle.own_tensors`. Later calls do nothing.
+    `own_tensors(module)` returns the `id` of each tensor that keeps its rank's values. Later calls do nothing, and so
+    does a call for a strategy other than DDP.
     """
     strategy = trainer.strategy
     if not _is_ddp(trainer) or strategy in _WITHOUT_BROADCAST:
         return
+
     ddp_module = sys.modules[type(trainer.fit_loop).__module__.partition(".loops.")[0] + ".strategies.ddp"]
     missing = first_missing(strategy, "configure_ddp", "_ddp_kwargs")
     missing = missing or first_missing(ddp_module, "_sync_module_states")
@@ -114,6 +121,7 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
         return
 
     def configure_ddp(method: Callable[[], None]) -> None:
+        """Let Lightning create DDP without its broadcast, and then send the weights that differ."""
         options = strategy._ddp_kwargs
         with Patches() as patches:
             patches.set(strategy, "_ddp_kwargs", without_broadcast(options))
@@ -122,9 +130,11 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
             synchronize(ddp, options, own_tensors(ddp.module))
 
     def before_evaluation(module: Any) -> None:
+        """Give all ranks rank 0's weights, in place of Lightning's `_sync_module_states`."""
         synchronize_unwrapped(module, strategy.root_device, own_tensors(module))
 
     def setup(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run the strategy's `setup` with `_sync_module_states` replaced by `before_evaluation`."""
         with Patches() as patches:
             patches.set(ddp_module, "_sync_module_states", before_evaluation)
             method(*args, **kwargs)
@@ -135,13 +145,16 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
 
 
 def is_accumulating(trainer: Any) -> bool:
-    """Whether DDP would leave the gradients of this batch unsynchronized."""
+    """Return whether this batch only accumulates gradients, so that DDP would not synchronize them."""
     require(_package(trainer), trainer, "fit_loop._should_accumulate")
     return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
 
 
 def wrap_loader_preparation(trainer: Any, wrapper: Callable[..., Any]) -> None:
-    """Have `wrapper(prepare, loader, shuffle, mode)` add the distributed sampler, for as long as the Trainer lives."""
+    """Have `wrapper(prepare, loader, shuffle, mode)` prepare the Trainer's loaders, for as long as it lives.
+
+    `prepare` is Lightning's own method, which adds the distributed sampler.
+    """
     require(_package(trainer), trainer, "_data_connector._prepare_dataloader")
     Patches().wrap(trainer._data_connector, "_prepare_dataloader", wrapper)
 
@@ -151,10 +164,12 @@ def syncs_batchnorm(trainer: Any) -> bool:
 
 
 def logs_now(trainer: Any) -> bool:
+    """Return whether Lightning writes to its loggers in the current step."""
     return bool(trainer._logger_connector.should_update_logs)
 
 
 def logging_step(trainer: Any) -> int:
+    """Return the step under which `self.log` records values, which may differ from `global_step`."""
     return int(trainer.fit_loop.epoch_loop._batches_that_stepped)
 
 
@@ -175,7 +190,8 @@ def watch_slurm_signal(trainer: Any) -> None:
     """
 
     def handler(method: Callable[..., None], *args: Any) -> None:
-        was_running = _in_slurm_handler[trainer]  # a second signal may interrupt the handler
+        """Run Lightning's signal handler, and mark it as running meanwhile."""
+        was_running = _in_slurm_handler[trainer]  # A second signal may interrupt the handler.
         _in_slurm_handler[trainer] = True
         try:
             method(*args)
@@ -188,12 +204,15 @@ def watch_slurm_signal(trainer: Any) -> None:
 
 
 def saves_on_all_ranks(trainer: Any) -> bool:
-    """Whether all ranks save this checkpoint at the same step: not so after an exception, or on Slurm's signal."""
+    """Return whether all ranks are saving the current checkpoint at the same step.
+
+    They are not after an exception, or in the handler of Slurm's requeue signal.
+    """
     return not trainer.interrupted and not _in_slurm_handler.get(trainer, False)
 
 
 def dump_checkpoint(trainer: Any) -> dict[str, Any]:
-    """Return what `save_checkpoint` would write. It refers to the tensors of the model and the optimizers."""
+    """Return the dict that `save_checkpoint` would write. It shares the tensors of the model and the optimizers."""
     return dict(trainer._checkpoint_connector.dump_checkpoint(weights_only=False))
 
 
@@ -224,9 +243,13 @@ def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callabl
 
 
 def if_nothing_to_train(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:
-    """Call `callback` if the training loop is about to be skipped. It runs after all if the callback moves it back."""
+    """Call `callback` if Lightning is about to skip the training loop because nothing is left to train.
+
+    The loop runs after all if the callback moves the Trainer's progress back.
+    """
 
     def run(method: Callable[[], None]) -> None:
+        """Call `callback` if the fit loop would be skipped, and then run the loop's own `run`."""
         trainer.fit_loop.setup_data()
         if trainer.fit_loop.skip:
             callback()
@@ -236,9 +259,10 @@ def if_nothing_to_train(patches: Patches, trainer: Any, callback: Callable[[], N
 
 
 def skip_truncated_checkpoint(patches: Patches, trainer: Any, callback: Callable[[str], None]) -> None:
-    """If `ckpt_path` fails to load because it is truncated, pass it to `callback`, and go on as without one."""
+    """If `ckpt_path` fails to load because it is truncated, pass it to `callback`, and continue without it."""
 
     def resume_start(method: Callable[..., None], checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Read the checkpoint. If it is truncated, start without one and report its path to `callback`."""
         try:
             method(checkpoint_path, *args, **kwargs)
         except Exception:
@@ -265,7 +289,7 @@ def keep_train_loader_whole(patches: Patches, trainer: Any) -> None:
 
 
 def steps_take_iterator(trainer: Any) -> bool:
-    """Whether `training_step` draws its batches itself."""
+    """Return whether `training_step` takes `dataloader_iter`, and so draws its batches itself."""
     return is_instance(trainer.fit_loop._data_fetcher, "_DataLoaderIterDataFetcher")
 
 
@@ -282,7 +306,10 @@ def end_epoch(trainer: Any) -> None:
 
 
 def validate_every(trainer: Any, batches: float | None) -> None:
-    """With infinity, Lightning validates after an epoch's last batch, whichever that is."""
+    """Make Lightning validate after every `batches` training batches.
+
+    With infinity, it validates after an epoch's last batch, whichever that is.
+    """
     trainer.val_check_batch = batches
 
 
@@ -295,7 +322,7 @@ def forget_restart(trainer: Any) -> None:
 
 
 def set_epoch(trainer: Any, epoch: int, is_in_epoch: bool) -> None:
-    """Set `current_epoch`. `is_in_epoch`: that epoch has begun."""
+    """Set the Trainer's `current_epoch`. With `is_in_epoch`, also mark that epoch as begun."""
     progress = trainer.fit_loop.epoch_progress
     progress.reset()
     progress.increment_by(epoch)
@@ -305,15 +332,17 @@ def set_epoch(trainer: Any, epoch: int, is_in_epoch: bool) -> None:
 
 
 def steps_between_checkpoints(model_checkpoint: Any) -> int:
-    """Return its argument `every_n_train_steps`, or 0."""
+    """Return the `every_n_train_steps` of a `ModelCheckpoint`, or 0 if it has none."""
     return int(getattr(model_checkpoint, "_every_n_train_steps", 0))
 
 
 def save_every(patches: Patches, model_checkpoint: Any, steps: int) -> None:
+    """Set the `every_n_train_steps` of a `ModelCheckpoint` until `patches` is closed."""
     patches.set(model_checkpoint, "_every_n_train_steps", steps)
 
 
 def log_every(patches: Patches, trainer: Any, steps: int) -> None:
+    """Set the Trainer's `log_every_n_steps` until `patches` is closed."""
     patches.set(trainer, "log_every_n_steps", steps)
 
 
@@ -326,7 +355,10 @@ def set_max_steps(trainer: Any, steps: int) -> None:
 
 
 def set_estimates(patches: Patches, trainer: Any, steps: Callable[[], int], batches: Callable[[], int]) -> None:
-    """Have these functions give `estimated_stepping_batches` and `num_training_batches`."""
+    """Make `estimated_stepping_batches` return `steps()`, and `num_training_batches` return `batches()`.
+
+    That lasts until `patches` is closed.
+    """
     patches.override(
         trainer,
         estimated_stepping_batches=property(lambda _: steps()),
@@ -335,7 +367,11 @@ def set_estimates(patches: Patches, trainer: Any, steps: Callable[[], int], batc
 
 
 def keep_estimates_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
-    """Whenever this scheduler steps, the Trainer has the estimates, accumulation and `max_steps` that it has now."""
+    """Patch `scheduler.step`, so that it sees the Trainer as it is now, before the job changes it.
+
+    During each such step, the Trainer computes its own estimates, from the `accumulate_grad_batches` and `max_steps`
+    that it has at this call.
+    """
     trainer_class = type(trainer)
     accumulation = trainer.accumulate_grad_batches
     max_steps = trainer.max_steps
@@ -343,17 +379,27 @@ def keep_estimates_for(patches: Patches, trainer: Any, scheduler: Any) -> None:
 
     @functools.wraps(method)
     def step(*args: Any, **kwargs: Any) -> Any:
+        """Run the scheduler's `step` with the Trainer's original class, accumulation and `max_steps`."""
         with Patches() as during:
             during.set_class(trainer, trainer_class)
             during.set(trainer, "accumulate_grad_batches", accumulation)
             during.set(trainer.fit_loop.epoch_loop, "max_steps", max_steps)
             return method(*args, **kwargs)
 
-    patches.override(scheduler, step=step)  # an attribute would become a part of its `state_dict`
+    # An instance attribute would become a part of the scheduler's `state_dict`.
+    patches.override(scheduler, step=step)
 
 
 def set_step(trainer: Any, step: int, batch_steps: int, accumulation: int, is_in_batch: bool) -> None:
-    """Set `global_step`, the loggers' step and `total_batch_idx`. `is_in_batch`: the step's batch has not ended."""
+    """Set `global_step`, the loggers' step and `total_batch_idx` to match a step of the job.
+
+    Args:
+        trainer: The Trainer to change.
+        step: The job's step.
+        batch_steps: How far `global_step` advances in one step of the job.
+        accumulation: The number of batches in one step.
+        is_in_batch: Whether the step's batch has not ended yet, so that Lightning will still count it.
+    """
     epoch_loop = trainer.fit_loop.epoch_loop
     epoch_loop._batches_that_stepped = step - int(is_in_batch)
     batches = epoch_loop.batch_progress.total
@@ -362,6 +408,7 @@ def set_step(trainer: Any, step: int, batch_steps: int, accumulation: int, is_in
 
 
 def set_global_step(trainer: Any, global_step: int) -> None:
+    """Set `trainer.global_step`, through the progress counter of automatic or manual optimization."""
     epoch_loop = trainer.fit_loop.epoch_loop
     progress = epoch_loop.manual_optimization.optim_step_progress
     if trainer.lightning_module.automatic_optimization:

@@ -15,8 +15,11 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 
 
 def fixed_intervals(trainer: Any, batch_steps: int) -> list[int]:
-    """Return the intervals, in steps of the job, at which Lightning saves or validates."""
-    # An interval, and how far its counter advances in a step.
+    """Return the intervals, in steps of the job, at which Lightning saves or validates.
+
+    `batch_steps` is how far `global_step` advances in one step of the job.
+    """
+    # Each pair is an interval, and how far its counter advances in a step.
     counts = [(steps, batch_steps) for _, steps in _checkpoint_intervals(trainer)]
     if trainer.check_val_every_n_epoch is None and isinstance(trainer.val_check_interval, int):
         counts.append((trainer.val_check_interval, trainer.accumulate_grad_batches))
@@ -24,9 +27,17 @@ def fixed_intervals(trainer: Any, batch_steps: int) -> list[int]:
 
 
 def follow_one_machine(patches: Patches, trainer: Any, local: LocalSteps, loader: SharedLoader) -> None:
-    """Have each interval end at the share of the data at which it does on one machine."""
+    """Have Lightning save, log and validate after the same shares of the data as it would on one machine.
+
+    This is for a job that divides the accumulation, whose steps vary in size. The Trainer's intervals are replaced
+    until `patches` is closed.
+    """
 
     def remainder_of(steps: int, is_common: bool) -> Callable[[int], int]:
+        """Return a function of the job's step that gives 0 if an interval of `steps` ends there, and 1 otherwise.
+
+        With `is_common`, no straggler skips such a step.
+        """
         share = loader.share_of(steps)
         loader.count_intervals(share, is_common)
         return lambda step: int(not loader.ends_interval(step, share))
@@ -35,6 +46,7 @@ def follow_one_machine(patches: Patches, trainer: Any, local: LocalSteps, loader
         internals.save_every(patches, callback, Interval(steps, remainder_of(steps, is_common=True)))
     if steps := trainer.log_every_n_steps:
         internals.log_every(patches, trainer, Interval(steps, remainder_of(steps, is_common=False)))
+
     if isinstance(batches := trainer.val_check_interval, int):
         of_step = remainder_of(math.ceil(batches / trainer.accumulate_grad_batches), is_common=True)
         patches.callback(internals.validate_every, trainer, batches)
@@ -44,5 +56,6 @@ def follow_one_machine(patches: Patches, trainer: Any, local: LocalSteps, loader
 
 
 def _checkpoint_intervals(trainer: Any) -> list[tuple[Any, int]]:
+    """Return each `ModelCheckpoint` that saves by steps, paired with its `every_n_train_steps`."""
     savers = [callback for callback in trainer.callbacks if is_instance(callback, "ModelCheckpoint")]
     return [(saver, steps) for saver in savers if (steps := internals.steps_between_checkpoints(saver))]

@@ -34,31 +34,71 @@ from kvstore.local_steps.settings import Delay, FixedSettings, Interface, Interv
 log = logging.getLogger("kvstore")
 
 _COMMUNICATING_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
+"""The names of the optimizer classes that communicate among all ranks, and so are refused."""
 _AVERAGING_CALLBACKS = ("StochasticWeightAveraging", "WeightAveraging")
+"""The names of Lightning's callbacks that replace the weights by their average when training ends."""
 
 
 class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
-    """Trains replicas independently, and synchronizes them every `sync_every` optimizer steps (DiLoCo).
+    """A Lightning callback that trains replicas independently, and synchronizes them every `sync_every` steps.
 
-    DDP keeps averaging gradients within a replica. When training ends between two rounds, a last, shorter round gives
-    all ranks the same model, before the last validation and checkpoint.
+    This is DiLoCo. DDP keeps averaging gradients within a replica. When training ends between two rounds, a last,
+    shorter round gives all ranks the same model, before the last validation and checkpoint.
 
     Args:
-        sync_every: optimizer steps between rounds, or "auto". With manual optimization, each batch counts as one step.
-        share_data: divide the train loader's data among the workers that are present; see `LocalSteps.share_data`.
-            `max_epochs` or `max_steps` then ends the whole job, and the schedulers follow its progress.
-        divide_accumulation: lets the machines divide `accumulate_grad_batches` among them. None means True with
-            `share_data`, `sync_every="auto"` and `max_epochs`. With True, `max_steps` means one machine's data.
-        replica_size: processes per replica. None: those of one machine, or one if the job has a single machine.
-        compression_params, outer_lr, outer_momentum, outer_merge, delay, fragments: as for `kvstore.LocalSteps`.
-        settings: other keyword arguments of `kvstore.bindings.torch.LocalSteps`, except `kvstore`. `optimizer` and
-            `ddp` come from the Trainer.
+        sync_every: The number of optimizer steps between rounds, or "auto" for the shortest round whose communication
+            can overlap with training. With manual optimization, each batch counts as one step. Default: 100.
+        share_data: True divides the train loader's data among the workers that are present. `max_epochs` or `max_steps`
+            then ends the whole job, and the schedulers follow its progress. Default: False.
+        divide_accumulation: True lets the machines divide `accumulate_grad_batches` among them, and `max_steps` then
+            measures one machine's data. It needs `share_data`. Default: None, which means True with `share_data`,
+            `sync_every="auto"` and `max_epochs`.
+        replica_size: The number of processes in a replica. Default: None, which makes each machine a replica, or each
+            process if the job has a single machine.
+        compression_params: The codec for the rounds: its name, or a mapping with its `type` and parameters. None sends
+            full precision. Default: `{"type": "auto"}`, which sends two bits per element.
+        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1, or
+            0.7 if a nonzero `outer_momentum` is given without `outer_merge`.
+        outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is
+            on. Otherwise it is 0 without other `outer_*` settings, and up to 0.9 with them.
+        outer_merge: How the servers merge the pseudo-gradients: "scaled", "spectral" or "mean". Default: None, which
+            means "scaled", or "mean" if `outer_lr` or `outer_momentum` is given or the codec uses error feedback.
+        delay: The number of steps that overlap with a round, less than `sync_every`, or "auto" to follow the measured
+            duration of the rounds. Default: None, which means 0, or "auto" with `sync_every="auto"`.
+        fragments: The number of groups of parameters that synchronize in turn. Default: None, which means 1, or 3 if
+            `delay="auto"` needs them.
+        **settings: Further settings, which `kvstore.bindings.torch.LocalSteps` describes: `auto_scale`, `balance`,
+            `round_deadline`, `outlier_factor`, `cpu_offload`, `run_name`, `auto_resume`, `exclude`, `weight_copies`,
+            `sync_frozen` and `detect_edits`, and the aliases `learning_rate` and `momentum`. Here `run_name` defaults
+            to the Trainer's `default_root_dir`. The optimizers and the DDP wrapper come from the Trainer.
 
     Raises:
-        NotSupportedError: (from `fit`) the strategy is not DDP, or an optimizer communicates in every step.
+        ParameterError: A setting is unknown or invalid. The codec is checked only in `fit`.
+        NotSupportedError: (from `fit`) The strategy is not DDP, or an optimizer communicates in every step.
         ConfigError: (from `fit`) DDP has a communication hook, `sync_batchnorm` is set, an option of the Trainer
-            cannot hold with `share_data`, or `balance` or `round_deadline` is set in a process group that spans the
-            replicas. Else as `kvstore.bindings.torch.LocalSteps`.
+            conflicts with `share_data`, or `balance` or `round_deadline` is set in a process group that spans the
+            replicas.
+        MismatchError: (from `fit`) The settings or the model differ from those of the other workers, or of the job's
+            checkpoint.
+
+    Example:
+        import lightning.pytorch as pl
+        import torch
+        from kvstore.bindings.lightning import LocalStepsCallback
+
+        class Model(pl.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.net = torch.nn.Linear(8, 1)
+
+            def training_step(self, inputs):
+                return self.net(inputs).square().mean()
+
+            def configure_optimizers(self):
+                return torch.optim.AdamW(self.parameters())
+
+        trainer = pl.Trainer(accelerator="cpu", devices=2, max_epochs=1, callbacks=[LocalStepsCallback(10)])
+        trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(320, 8), batch_size=8))
     """
 
     def __init__(
@@ -79,10 +119,12 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         if "kvstore" in settings:
             raise refused("kvstore", repr(settings["kvstore"]), "no value under Lightning: the callback joins the job")
         super().__init__(LocalTraining(settings_among(locals()) | settings, Interface.LIGHTNING))
-        self._shares_data, self._divides = self._cycle.settings.share_data, self._cycle.settings.divide_accumulation
+        self._shares_data = self._cycle.settings.share_data
+        self._divides = self._cycle.settings.divide_accumulation
 
     @property
     def state_key(self) -> str:
+        """The name of this callback's entry in Lightning's checkpoints."""
         return "gradkv.LocalStepsCallback"
 
     @property
@@ -92,30 +134,37 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
     @property
     def loader(self) -> SharedLoader | None:
-        """With `share_data`, the loader of the current or last run, which tells the job's epoch and last step."""
+        """With `share_data`, the loader of the current or last run, which has the job's epoch and last step."""
         return self._cycle.loader
 
     def _reset(self) -> None:
+        """Forget the current run, including its patches, its progress and the state of its checkpoint."""
         super()._reset()
         self._patches = Patches()
         self._progress: JobProgress | None = None
         self._initial_state: OptimizerState | None = None
-        """From before Lightning has restored a checkpoint, until the job has decided where to resume."""
+        """The optimizers' state from before Lightning restored a checkpoint.
+
+        It is kept until the job has decided where to resume.
+        """
         self._truncated: str | None = None
-        """The checkpoint that Lightning could not read. The job decides whether it can do without."""
+        """The path of the checkpoint that Lightning could not read. The job decides whether it can do without it."""
 
     def __getstate__(self) -> dict[str, Any]:
         of_run = {"_patches": Patches(), "_progress": None, "_initial_state": None}
         return super().__getstate__() | of_run
 
     def _trains_alone(self, trainer: Any) -> bool:
+        """Return whether the Trainer has one process, and no launcher has given it a job."""
         return super()._trains_alone(trainer) and not _has_scheduler()
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        self._patches.close()  # those of a `fit` that never began to train, as under the Tuner
+        """Check the Trainer, and before `fit` patch it for shared data and for resuming from the job's state."""
+        self._patches.close()  # Remove the patches of a `fit` that never began to train, as under the Tuner.
         super().setup(trainer, pl_module, stage)
         if stage != "fit" or self._trains_alone(trainer):
             return
+
         if self._shares_data:
             shared_data.check(trainer)
             internals.keep_train_loader_whole(self._patches, trainer)
@@ -124,32 +173,43 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             internals.skip_truncated_checkpoint(self._patches, trainer, partial(setattr, self, "_truncated"))
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        """If a checkpoint is being loaded, copy the optimizers' state before Lightning overwrites it."""
         super().on_fit_start(trainer, pl_module)
         if self._loaded is not None:
             self._initial_state = OptimizerState(trainer)
 
     def _ask_the_job(self, trainer: Any, pl_module: Any) -> None:
-        """This machine's checkpoint is that of a finished run, but the job may be at another step."""
+        """Join the job although Lightning sees nothing left to train, and end the run if the job agrees.
+
+        This machine's checkpoint is that of a finished run, but the job may be at another step.
+        """
         if self._loaded is not None and self in trainer.callbacks:
             self.on_train_start(trainer, pl_module)
             if internals.has_nothing_to_train(trainer):
                 self.on_train_end(trainer, pl_module)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Start the run, unless `_ask_the_job` has already started it."""
         if self._module is None:
             super().on_train_start(trainer, pl_module)
 
     def _start(self, trainer: Any, training: Training) -> bool:
+        """Check the Trainer, join the job, resume at its step, and patch Lightning's saving and its SIGTERM broadcast.
+
+        Returns False, with a warning, in a single process.
+        """
         cycle = self._cycle
-        if self._trains_alone(trainer):  # also under torchrun
+        if self._trains_alone(trainer):  # This can also happen under torchrun.
             warn_of_single_process(training.remedy)
             return False
+
         _check(trainer)
         if self._shares_data and trainer.global_step and self._loaded is None:
             raise ConfigError(
                 f"this Trainer is at step {trainer.global_step}, but with share_data=True only a checkpoint tells "
                 "which samples are left: pass ckpt_path, or create a new Trainer"
             )
+
         TRAINING_UNFINISHED.clear()
         cycle.start(training, run_name=str(trainer.default_root_dir))
         if cycle.local.group_spans_replicas:
@@ -159,9 +219,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
                     "and its collectives need all at the same step: remove it, or give each machine a process group "
                     "of its own with gradkv launch -- torchrun --standalone"
                 )
+
         cycle.handle.add_hyperparameters({"gradient_clip_val": trainer.gradient_clip_val or 0})
         if self._has_separate_replicas and not self._shares_data:
             check_same_end(trainer, cycle)
+
         self._enter_job(trainer)
         # No hook of ours runs between EarlyStopping and ModelCheckpoint.
         internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
@@ -176,17 +238,24 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         return self._cycle.local.num_replicas > 1 and not self._cycle.local.group_spans_replicas
 
     def _enter_job(self, trainer: Any) -> None:
-        """Continue where the job is. Lightning has restored this machine's checkpoint already, if it has found one."""
+        """Register the Trainer's state, share its data if asked, and continue at the job's step.
+
+        Lightning has already restored this machine's checkpoint, if it has found one. That state is used only if the
+        job resumes from it.
+        """
         cycle = self._cycle
         local = self._cycle.local
         loaded = self._loaded
         self._loaded = None
+
+        # Set aside the optimizer state that Lightning has restored, until the job has chosen a checkpoint.
         restored_state = OptimizerState(trainer)
         positions = [stateful.last_epoch for stateful in filter(is_schedule, stateful_objects(trainer))]
         initial_state = self._initial_state or restored_state
         self._initial_state = None
         if initial_state is not restored_state:
             initial_state.restore()
+
         cycle.register(stateful_objects(trainer))
         if self._shares_data:
             shared_data.share(cycle, trainer, self._patches, batch_steps(trainer), self._divides)
@@ -199,6 +268,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             checkpoint = self._truncated
             flaw = f"{checkpoint} is incomplete (it is truncated)"
             log.warning("%s", flaw)
+
         if cycle.resumes_from_framework(checkpoint) and first_checkpoint_loads(cycle, flaw):
             step = own_step = trainer.global_step // batch_steps(trainer)
             if not local.group_spans_replicas:
@@ -209,7 +279,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             # A checkpoint without our state restarts the count of rounds, unless the job's step is all that is shared.
             needs_step = self._shares_data or self._has_separate_replicas
             cycle.restore_dict(None if loaded is None else loaded["state"], step if needs_step else 0)
-            if not is_at_jobs_step:  # the optimizers have the first replica's rates now, and the schedulers do not
+
+            # The optimizers have the first replica's rates now, but the schedulers do not.
+            if not is_at_jobs_step:
                 initial_state.restore_schedules()
                 cycle.handle.adopt_schedules(positions)
         else:
@@ -221,23 +293,26 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._progress = JobProgress(trainer, local, cycle.loader, self._patches)
         if self._shares_data or not is_at_jobs_step:
             self._progress.begin_at_jobs_count()
-            cycle.unfinished = True  # a worker that joins at the very end gets the final model from `finish`
+            cycle.unfinished = True  # A worker that joins at the very end gets the final model from `finish`.
         else:
             self._progress.keep_lightnings_count()
             if cycle.uneven_settings:
                 self._progress.take_over()
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        """Also begin the step in the life cycle."""
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
         if self._module is not None:
             self._cycle.begin_step()
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        """Record the batch's loss, and then count the step."""
         if self._module is not None and isinstance(outputs, Mapping):
             self._cycle.record_loss(outputs.get("loss"))
         super().on_train_batch_end(trainer, pl_module, outputs, batch, batch_idx)
 
     def _apply_loaded(self, trainer: Any) -> None:
+        """Apply the state of a checkpoint that Lightning has read, if any, and update the `JobProgress` after it."""
         has_loaded = self._loaded is not None
         super()._apply_loaded(trainer)
         if has_loaded and self._progress is not None:
@@ -248,37 +323,48 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._progress.before_epoch()
 
     def _step(self) -> None:
+        """Count a step, which may run a round, and then update Lightning's counters from the job's."""
         super()._step()
         if self._progress is not None:
             self._progress.after_step()
 
     def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
-        if self._module is not None:  # a callback may have replaced the optimizers, for example to unfreeze layers
+        """Pass on the Trainer's current optimizers."""
+        # A callback may have replaced the optimizers, for example to unfreeze layers.
+        if self._module is not None:
             self._cycle.update_optimizers()
 
     def _after_batch(self, trainer: Any, batch_idx: int) -> None:
-        self._cycle.unfinished = True  # buffers change without an optimizer step too
+        """Follow another machine's stop, and merge the replicas if this batch is the last of the training."""
+        self._cycle.unfinished = True  # Buffers change without an optimizer step too.
         trainer.should_stop |= self._cycle.local.should_stop
-        has_own_length = self.loader is None  # otherwise the number of batches is only an estimate
+
+        # With shared data, the number of batches is only an estimate.
+        has_own_length = self.loader is None
         last_batch = trainer.is_last_batch or (has_own_length and batch_idx + 1 == trainer.num_training_batches)
         if 0 <= trainer.max_steps <= trainer.global_step or (last_batch and _is_last_epoch(trainer)):
             self._finish()
         self._finish_if_stopping(trainer)
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        """Merge the replicas if training is about to stop, so that the last validation sees the final model."""
         if trainer.state.fn == "fit":
             self._finish_if_stopping(trainer)
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        if _is_last_epoch(trainer):  # some iterators do not know in advance which batch is their last
+        """Merge the replicas after the last epoch."""
+        # Some iterators do not know in advance which batch is their last.
+        if _is_last_epoch(trainer):
             self._finish()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        """Merge the replicas if that has not happened yet, and remove the patches."""
         self._finish()
         self._patches.close()
         super().on_train_end(trainer, pl_module)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        """Remove the patches, and give all processes one model again after callbacks have averaged the weights."""
         self._patches.close()
         self._progress = None
         if self._module is None:
@@ -287,15 +373,17 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         local = self._cycle.local
         if trainer.world_size > 1:
             equalize(pl_module, trainer.strategy.root_device, local.excluded.values())
+
         averages = any(is_instance(callback, *_AVERAGING_CALLBACKS) for callback in trainer.callbacks)
         if averages and self._has_separate_replicas:
             device = pl_module.device
-            pl_module.to(trainer.strategy.root_device)  # Lightning has moved it to the CPU
+            pl_module.to(trainer.strategy.root_device)  # Lightning has moved it to the CPU.
             local.set_weights()
             local.finish()
             pl_module.to(device)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Mark the training as unfinished, report the exception to the job, and remove the patches."""
         super().on_exception(trainer, pl_module, exception)
         TRAINING_UNFINISHED.set()
         if self.local is not None:
@@ -303,6 +391,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
         self._patches.close()
 
     def _finish_if_stopping(self, trainer: Any) -> None:
+        """Merge the replicas if `trainer.should_stop` is set, and `min_epochs` and `min_steps` allow the stop."""
         may_stop = trainer.current_epoch >= (trainer.min_epochs or 0) and trainer.global_step >= (
             trainer.min_steps or 0
         )
@@ -310,6 +399,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
             self._finish()
 
     def _finish(self) -> None:
+        """Run the last round, if a run is active and the replicas have trained since they were merged."""
         if self._module is not None and self._cycle.unfinished:
             self._cycle.finish()
             if self._progress is not None:
@@ -317,7 +407,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining], FixedSettings):
 
 
 def _has_scheduler() -> bool:
-    """Whether this process belongs to a job already, as under `gradkv launch` and `join`."""
+    """Return whether the environment names a job's scheduler, as under `gradkv launch` and `join`."""
     return bool(os.environ.get(ENVIRONMENT["root_uri"]))
 
 
@@ -326,18 +416,23 @@ def _is_last_epoch(trainer: Any) -> bool:
 
 
 def _check(trainer: Any) -> None:
-    """Refuse or report what would make replicas communicate in every step."""
+    """Refuse or warn of Trainer options that would make replicas communicate in every step.
+
+    `sync_batchnorm` and communicating optimizers raise errors. Callbacks that stop or save by the clock get a warning.
+    """
     if internals.syncs_batchnorm(trainer):
         raise ConfigError(
             "Trainer(sync_batchnorm=True) exchanges statistics among all ranks in every step, which defeats local "
             "steps: remove it, or use CompressionCallback"
         )
+
     for optimizer in trainer.optimizers:
         if is_instance(optimizer, *_COMMUNICATING_OPTIMIZERS):
             raise NotSupportedError(
                 f"{type(optimizer).__name__} communicates among all ranks, but LocalStepsCallback needs an "
                 f"independent optimizer for each replica: return a plain optimizer from configure_optimizers"
             )
+
     for callback in trainer.callbacks if trainer.is_global_zero else ():
         if internals.stops_by_clock(callback):
             _warn_of_clock("max_time", "max_steps, or Timer(duration, interval='epoch')")
@@ -346,6 +441,7 @@ def _check(trainer: Any) -> None:
 
 
 def _warn_of_clock(option: str, alternative: str) -> None:
+    """Warn that the time-based `option` needs a broadcast in every step, and suggest `alternative`."""
     log.warning(
         "with %s, Lightning broadcasts from rank 0 after every step, so each local step waits for the network's "
         "latency: on a slow network use %s",

@@ -1,4 +1,7 @@
-"""`OptimizerState` undoes Lightning's restoring of optimizers, which precedes the job's decision where to resume."""
+"""`OptimizerState` can undo Lightning's restoring of the optimizers from a checkpoint.
+
+Lightning restores them before the job has decided where to resume.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from kvstore.bindings.torch.checkpoint.registered import is_schedule
 
 
 class OptimizerState:
-    """The present state of a Trainer's optimizers and schedulers. It refers to the optimizers' tensors."""
+    """A snapshot of a Trainer's optimizers and schedulers. It refers to the optimizers' tensors without copying."""
 
     def __init__(self, trainer: Any) -> None:
         self._states = {optimizer: dict(optimizer.state) for optimizer in trainer.optimizers}
@@ -19,6 +22,7 @@ class OptimizerState:
         ]
 
     def restore(self) -> None:
+        """Put the snapshot back into all optimizers, their parameter groups and the schedulers."""
         for optimizer, state in self._states.items():
             optimizer.state.clear()
             optimizer.state.update(state)
@@ -27,17 +31,22 @@ class OptimizerState:
             scheduler.load_state_dict(state)
 
     def restore_schedules(self) -> None:
-        """Restore only the schedulers that follow the step, and their rates: many compute a rate from the last one."""
+        """Restore only the schedulers that follow the step, and the settings of their optimizers' groups.
+
+        The learning rates are included because many schedulers compute a rate from the last one.
+        """
         for scheduler, state in self._schedulers:
             if is_schedule(scheduler):
                 scheduler.load_state_dict(state)
                 self._restore_settings(scheduler.optimizer)
 
     def _restore_settings(self, optimizer: Any) -> None:
+        """Restore the learning rate and the other settings of each of the optimizer's saved groups."""
         saved = self._settings.get(optimizer, ())
-        for group, settings in zip(optimizer.param_groups, saved, strict=False):  # fine-tuning adds groups
+        for group, settings in zip(optimizer.param_groups, saved, strict=False):  # Fine-tuning adds groups.
             group.update(settings)
 
 
 def _settings(group: dict[str, Any]) -> dict[str, Any]:
+    """Return a parameter group's entries other than its parameters."""
     return {name: value for name, value in group.items() if name != "params"}

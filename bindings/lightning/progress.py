@@ -20,9 +20,13 @@ log = logging.getLogger("kvstore")
 
 
 class JobProgress:
-    """Lightning counts by itself until `take_over`, or until the job's step jumps. From then on the job counts.
+    """Keeps one Trainer's step, epoch and schedulers at those of the job, during one run.
 
-    The job's epoch is that of the shared loader. Without one, an epoch is as many steps as a pass over Lightning's.
+    Lightning keeps its own count until `take_over` is called, or until the job's step jumps. From then on, the counters
+    are overwritten after each step.
+
+    The job's epoch is that of the shared loader. Without one, an epoch has as many steps as a pass over Lightning's own
+    loader.
     """
 
     def __init__(self, trainer: Any, local: LocalSteps, loader: SharedLoader | None, patches: Patches) -> None:
@@ -36,19 +40,24 @@ class JobProgress:
         """The step at which the job's count was 0. A second `fit` of one Trainer continues Lightning's count."""
         self._accumulation: int = trainer.accumulate_grad_batches
         self._positions: dict[Any, Callable[[], int]] = {}
+
+        # Keep stragglers from skipping the steps at which Lightning saves or validates.
         if loader is not None and loader.divides_accumulation:
             follow_one_machine(patches, trainer, local, loader)
         else:
             for interval in fixed_intervals(trainer, self._batch_steps):
                 handle_of(local).visit_multiples(interval)
+
         self._val_check_batch = trainer.val_check_batch
         self._moves_max_steps = loader is not None and loader.ends_by_data and trainer.max_steps >= 0
         if self._moves_max_steps:
             patches.callback(internals.set_max_steps, trainer, trainer.max_steps)
+
         self._patches = patches
         self._has_jobs_estimates = False
         if loader is not None and loader.ends_by_data:
-            # Their positions count one machine's steps, and a lambda may read the estimates whenever it is called.
+            # The schedulers' positions count one machine's steps, and a lambda may read the estimates whenever it is
+            # called.
             for config in trainer.lr_scheduler_configs:
                 if is_schedule(config.scheduler):
                     internals.keep_estimates_for(patches, trainer, config.scheduler)
@@ -58,12 +67,16 @@ class JobProgress:
         self._first_step = self._trainer.global_step // self._batch_steps - self._local.steps
 
     def begin_at_jobs_count(self) -> None:
-        """Begin the run at the job's step and epoch, whatever Lightning has restored."""
+        """Begin the run at the job's step and epoch, whatever Lightning has restored.
+
+        Without shared data, it warns if that step is in the middle of an epoch.
+        """
         self.take_over()
         internals.forget_restart(self._trainer)
         internals.set_step(self._trainer, self._step, self._batch_steps, self._accumulation, is_in_batch=False)
         self._follow_last_step()
         internals.set_epoch(self._trainer, self._epoch(), is_in_epoch=False)
+
         if self._loader is None and (trained := self._step % (steps_per_epoch(self._trainer) or math.inf)):
             log.warning(
                 "the job continues %d steps into an epoch, but Lightning starts the train loader from its beginning, "
@@ -73,13 +86,18 @@ class JobProgress:
             )
 
     def take_over(self) -> None:
-        """Raises ConfigError if the step does not tell when the job ends."""
+        """Let the job's count drive the Trainer from now on, and set the schedulers to the job's position.
+
+        Raises ConfigError if training ends by `max_epochs`, but the loader has no length from which to derive the
+        epoch.
+        """
         trainer = self._trainer
         if self._loader is None and trainer.max_epochs >= 0 and steps_per_epoch(trainer) is None:
             raise ConfigError(
                 f"this worker continues at the job's step {self._step}, but the train loader has no length, so it "
                 "cannot tell the job's epoch: use max_steps instead of max_epochs"
             )
+
         self._is_in_charge = True
         for config in trainer.lr_scheduler_configs:
             if (position := self._position_of(config)) is not None:
@@ -87,7 +105,11 @@ class JobProgress:
         self._set_schedulers()
 
     def after_step(self) -> None:
-        """Call it in `on_train_batch_end`, after `LocalSteps.step`."""
+        """Copy the job's step and epoch into the Trainer, if the job is in charge or its step has just jumped.
+
+        It also sets the schedulers, and ends Lightning's epoch if the job's has ended. Call it in `on_train_batch_end`,
+        after `LocalSteps.step`.
+        """
         trainer = self._trainer
         has_jumped = self._local.steps != self._last_step + 1
         self._last_step = self._local.steps
@@ -95,25 +117,33 @@ class JobProgress:
             self.take_over()
         if not self._is_in_charge:
             return
+
         internals.set_step(trainer, self._step, self._batch_steps, self._accumulation, is_in_batch=True)
         self._follow_last_step()
-        self._set_schedulers()  # for loggers and checkpoints, which read the rate before the next optimizer step
+        self._set_schedulers()  # Loggers and checkpoints read the rate before the next optimizer step.
+
         if self._epoch() > trainer.current_epoch:
             internals.set_epoch(trainer, self._epoch() - 1, is_in_epoch=True)
             internals.end_epoch(trainer)
             if trainer.check_val_every_n_epoch is not None and trainer.val_check_batch is not None:
-                internals.validate_every(trainer, math.inf)  # now, although Lightning has counted fewer batches
+                # Validate now, although Lightning has counted fewer batches.
+                internals.validate_every(trainer, math.inf)
 
     def before_epoch(self) -> None:
+        """Restore the validation interval, and with shared data and `max_epochs` install the job's estimates once."""
         if self._is_in_charge:
             internals.validate_every(self._trainer, self._val_check_batch)
         if self._loader is not None and self._trainer.max_epochs > 0 and not self._has_jobs_estimates:
             self._show_jobs_estimates(self._loader)
 
     def _show_jobs_estimates(self, loader: SharedLoader) -> None:
-        """Let the estimates count as `global_step` does. With `max_steps`, Lightning's follows `_follow_last_step`.
+        """Make `estimated_stepping_batches` and `num_training_batches` follow the job's last step.
 
-        Not before the first epoch: a table that the script builds from them would be too short once a machine leaves.
+        They then count as `global_step` does. With `max_steps` this is not needed, because Lightning's estimate follows
+        `_follow_last_step`.
+
+        Do not call it before the first epoch: a table that the script builds from the estimates would be too short once
+        a machine leaves.
         """
         trainer = self._trainer
         self._has_jobs_estimates = True
@@ -125,21 +155,26 @@ class JobProgress:
         )
 
     def after_finish(self) -> None:
-        """The last round may have moved the step too: under `balance`, or in a worker that came too late for it."""
+        """Update `global_step` if the last round has moved the job's step.
+
+        That happens under `balance`, or in a worker that came too late for the round.
+        """
         if self._local.steps != self._last_step:
             self._last_step = self._local.steps
             internals.set_global_step(self._trainer, self._step * self._batch_steps)
 
     def after_restore(self) -> None:
-        """Lightning has restored a checkpoint in the middle of the run, and the job with it."""
+        """Accept the job's step after a checkpoint was restored in the middle of the run, so that it is no jump."""
         self._last_step = self._local.steps
 
     def _follow_last_step(self) -> None:
+        """Set the Trainer's `max_steps` to the job's last step, if `max_steps` measures one machine's data."""
         if self._moves_max_steps and self._loader is not None:
             internals.set_max_steps(self._trainer, self._loader.total_steps * self._batch_steps)
 
     @property
     def _step(self) -> int:
+        """The job's step, offset by the steps of this Trainer's earlier `fit` calls."""
         return self._first_step + self._local.steps
 
     def _epoch(self) -> int:
@@ -149,6 +184,7 @@ class JobProgress:
             length = steps_per_epoch(self._trainer)
             epoch = self._trainer.current_epoch if length is None else self._step // length
             return epoch if max_epochs < 0 else min(epoch, max_epochs)
+
         if max_epochs < 0:
             return math.floor(self._loader.epoch)
         if self._local.steps >= self._loader.total_steps:
@@ -156,20 +192,27 @@ class JobProgress:
         return min(math.floor(self._loader.epoch), max_epochs - 1)
 
     def _position_of(self, config: Any) -> Callable[[], int] | None:
-        """Return a function for the number of steps that this scheduler should have taken. None: that is unknown."""
+        """Return a function that gives the number of steps that the scheduler of `config` should have taken.
+
+        Returns None if that is unknown: the scheduler does not follow the step count, or the script steps it manually.
+        """
         trainer = self._trainer
         loader = self._loader
         stretches = loader is not None and loader.ends_by_data
         if not is_schedule(config.scheduler):
             return None
+
         if config.interval == "step":
             if loader is not None and stretches:
                 stretched = loader.position_in(trainer.estimated_stepping_batches)
                 return lambda: stretched() // config.frequency
             return lambda: self._step // config.frequency
+
         if trainer.lightning_module.automatic_optimization:
             return lambda: self._epoch() // config.frequency
-        if stretches:  # 'epoch' is the default, so it does not say when the script steps the scheduler
+
+        # 'epoch' is the default interval, so it does not say when the script steps the scheduler.
+        if stretches:
             log.warning(
                 "the script steps its %s itself, so that schedule may not end with the job: if it steps in every "
                 "batch, return it from configure_optimizers with 'interval': 'step'",
@@ -178,6 +221,7 @@ class JobProgress:
         return None
 
     def _set_schedulers(self) -> None:
+        """Set each scheduler whose position is known to that position, and have `LocalSteps` keep it there."""
         for scheduler, position in self._positions.items():
             handle_of(self._local).schedules.drive(scheduler, position)
 
@@ -188,7 +232,7 @@ def batch_steps(trainer: Any) -> int:
 
 
 def steps_per_epoch(trainer: Any) -> int | None:
-    """Return the steps of a pass over Lightning's own loader, if that has a length."""
+    """Return the optimizer steps in a pass over Lightning's own loader, or None if that has no length."""
     if trainer.num_training_batches == math.inf:
         return None
     steps: int = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)

@@ -20,10 +20,13 @@ from kvstore.errors import ConfigError
 
 
 class Fetcher:
-    """Takes the place of Lightning's fetcher. It reads no batch ahead, and one iterator serves all epochs."""
+    """A replacement for Lightning's data fetcher, which yields the batches of a `SharedLoader`.
+
+    It reads no batch ahead, and one iterator serves all epochs.
+    """
 
     done = False
-    """Only a step shows whether an epoch has ended, since the job's plan may change in it."""
+    """Always False. Only a step shows whether an epoch has ended, since the job's plan may change in it."""
 
     def __init__(self, loader: SharedLoader, trainer: Any) -> None:
         self.fetched = self._step_ends_at = 0
@@ -32,25 +35,33 @@ class Fetcher:
         self._batches: Iterator[Any] = loader.batches()
 
     def __iter__(self) -> Fetcher:
+        """Reset the batch count for a new epoch. The batches continue where the last epoch ended."""
         self.fetched = self._step_ends_at = 0
         return self
 
     def __next__(self) -> tuple[Any, int, int]:
-        """Return a batch, its index, and the index of its loader."""
+        """Return a batch, its index in the epoch, and the index of its loader, which is 0.
+
+        If the job divides the accumulation, the first batch of a step also sets the Trainer's
+        `accumulate_grad_batches`.
+        """
         batch = next(self._batches)
         if self._loader.divides_accumulation and self.fetched == self._step_ends_at:
             internals.set_accumulation(self._trainer, counted_from(self.fetched, self._loader.accumulation_steps))
             self._step_ends_at += self._loader.accumulation_steps
+
         self.fetched += 1
         return batch, self.fetched - 1, 0
 
     def teardown(self) -> None:
-        self._batches = iter(())  # ends the loader's worker processes
+        """Drop the iterator, which ends the loader's worker processes."""
+        self._batches = iter(())
 
 
 def check(trainer: Any) -> None:
-    """Raise ConfigError for an option of the Trainer that cannot hold when the job divides the data."""
+    """Raise ConfigError for an option or a callback of the Trainer that conflicts with shared data."""
     internals.check_version(trainer, "2.6", "shared data")
+
     has_epochs = trainer.max_epochs >= 0
     has_steps = trainer.max_steps >= 0
     if trainer.fast_dev_run:
@@ -67,6 +78,7 @@ def check(trainer: Any) -> None:
     if isinstance(trainer.val_check_interval, float) and trainer.val_check_interval != 1.0:
         remedy = "give a number of batches, since the length of an epoch changes with the job's workers"
         raise _refused(f"val_check_interval={trainer.val_check_interval}", remedy)
+
     for callback in trainer.callbacks:
         if is_instance(callback, "GradientAccumulationScheduler"):
             raise _refused(type(callback).__name__, "set a constant accumulate_grad_batches")
@@ -75,12 +87,25 @@ def check(trainer: Any) -> None:
 
 
 def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int, divides: bool | None) -> SharedLoader:
-    """Hand the Trainer's loader to the job. `batch_steps`: how far `global_step` advances in one step of the job."""
+    """Hand the Trainer's loader to the job, make Lightning train on the job's batches, and return the shared loader.
+
+    Args:
+        cycle: The started life cycle.
+        trainer: The Trainer, whose `max_epochs` or `max_steps` ends the job.
+        patches: Undoes the changes to the Trainer when it is closed.
+        batch_steps: How far `global_step` advances in one step of the job.
+        divides: The setting `divide_accumulation`.
+
+    Raises:
+        ConfigError: The loader, the `training_step` or a scheduler does not work with shared data.
+    """
     loader = trainer.train_dataloader
     if not isinstance(loader, DataLoader):
         remedy = "train on one torch.utils.data.DataLoader; ConcatDataset and StackDataset combine datasets"
         raise _refused(f"a train loader of type {type(loader).__name__}", remedy)
-    if isinstance(loader.sampler, DistributedSampler):  # `estimated_stepping_batches` would depend on the machine
+
+    # With a `DistributedSampler`, `estimated_stepping_batches` would depend on the machine.
+    if isinstance(loader.sampler, DistributedSampler):
         raise _refused("a DistributedSampler in the train loader", "remove it, since the job divides the data")
     if internals.steps_take_iterator(trainer):
         raise _refused("training_step(dataloader_iter)", "let it take a batch")
@@ -95,7 +120,8 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     accumulation = trainer.accumulate_grad_batches
     shared = cycle.share_data(loader, accumulation_steps=accumulation, divide_accumulation=divides, **end)
     explain_step_limit(cycle, trainer.max_steps)
-    patches.callback(internals.set_accumulation, trainer, accumulation)  # the fetcher may change it
+
+    patches.callback(internals.set_accumulation, trainer, accumulation)  # The fetcher may change it.
     internals.replace_fetcher(patches, trainer, Fetcher(shared, trainer))
     if isinstance(trainer.val_check_interval, float):
         internals.validate_every(trainer, math.inf)
@@ -103,4 +129,5 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
 
 
 def _refused(what: str, remedy: str) -> ConfigError:
+    """Return the error that `share_data=True` cannot be combined with `what`."""
     return ConfigError(f"LocalStepsCallback(share_data=True) cannot be combined with {what}: {remedy}")

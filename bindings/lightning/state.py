@@ -11,15 +11,23 @@ from torch import Tensor
 from kvstore.bindings.lightning import internals
 
 _OF_JOB = ("optimizer_states", "lr_schedulers", "loops")
+"""The entries of Lightning's checkpoint that the job saves itself."""
 _OF_SCRIPT = ("hyper_parameters", "hparams_type", "datamodule_hyper_parameters", "datamodule_hparams_type")
+"""The entries of Lightning's checkpoint that come from the script's arguments, and so are not saved."""
 _CALLBACK, _WEIGHTS = "callback ", "weights "
 """Prefixes of the parts that hold one callback's state, or the names of the model's own tensors in an entry."""
 
 
 def save_state(trainer: Any) -> dict[str, Any]:
+    """Return the Trainer's state for a periodic checkpoint, as parts by name.
+
+    The parts are the entries of Lightning's checkpoint, with one part for each callback. The model's own tensors, the
+    optimizers, the schedulers, the loops and the hyperparameters are left out.
+    """
     checkpoint = internals.dump_checkpoint(trainer)
     weights = trainer.lightning_module.state_dict()
     parts = {_CALLBACK + key: state for key, state in checkpoint.pop("callbacks", {}).items()}
+
     for name, entry in checkpoint.items():
         if name in (*_OF_JOB, *_OF_SCRIPT):
             continue
@@ -28,13 +36,19 @@ def save_state(trainer: Any) -> dict[str, Any]:
             parts[_WEIGHTS + name] = own
             entry = {key: value for key, value in entry.items() if key not in own}
         parts[name] = entry
+
     return parts
 
 
 def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
-    """Call the hooks that `ckpt_path` would. What the parts lack comes from the present state."""
+    """Restore the parts of `save_state`, by calling the hooks that a resume from `ckpt_path` would call.
+
+    Entries that the parts lack come from the Trainer's present state. Without parts, it does nothing.
+    """
     if not parts:
         return
+
+    # Rebuild a whole checkpoint from the parts, with the model's present weights.
     module = trainer.lightning_module
     datamodule = trainer.datamodule
     checkpoint = internals.dump_checkpoint(trainer)
@@ -55,6 +69,7 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
             inner.set_extra_state(checkpoint["state_dict"][key])
     if datamodule is not None and type(datamodule).__qualname__ in parts:
         datamodule.load_state_dict(checkpoint[type(datamodule).__qualname__])
+
     for callback in trainer.callbacks:
         callback.on_load_checkpoint(trainer, module, checkpoint)
     for callback in trainer.callbacks:
@@ -63,6 +78,7 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
 
 
 def _is_same(value: Any, weight: Any) -> bool:
+    """Return whether `value` is the model's tensor `weight` and not a copy. A sparse tensor counts as the same."""
     if not (isinstance(value, Tensor) and isinstance(weight, Tensor)):
         return False
     return bool(value.is_sparse or value.data_ptr() == weight.data_ptr())

@@ -11,6 +11,7 @@ from kvstore.errors import ConfigError, MismatchError
 
 
 def last_step_of(trainer: Any) -> int | None:
+    """Return the step of the job at which `max_steps` or `max_epochs` stops this Trainer, or None if unknown."""
     limits = []
     if trainer.max_steps >= 0:
         limits.append(math.ceil(trainer.max_steps / batch_steps(trainer)))

@@ -54,7 +54,9 @@ __all__ = [
     "wrap_in_ddp",
 ]
 
-if not TYPE_CHECKING:  # type checkers would accept any name
+# Type checkers would accept any name if they saw `__getattr__`.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
+        """Resolve a name that earlier releases exported from this module."""
         return moved_member(__name__, name)

@@ -25,19 +25,32 @@ log = logging.getLogger("kvstore")
 
 
 def broadcast_parameters(params: Source, root_rank: int = 0, kvstore: Store = "dist_sync") -> None:
-    """Broadcast rank 0's values in place: `broadcast_parameters(net.state_dict())`. Every rank must call it.
+    """Overwrite a model's tensors with rank 0's values, in place. Every rank must call it.
 
     Args:
-        params: a module, its `state_dict()` or its `named_parameters()`. Tensors may have any dtype.
-        root_rank: must be 0; it exists for compatibility with Horovod.
+        params: A module, its `state_dict()` or its `named_parameters()`. Tensors may have any dtype.
+        root_rank: It must be 0, and exists for compatibility with Horovod. Default: 0.
+        kvstore: A store, or the name of one. Default: "dist_sync".
 
     Raises:
         ParameterError: `root_rank` is not 0, or `params` contains an object that is not a tensor.
-        ConfigError: the model is on the meta device.
+        ConfigError: The model is on the meta device.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import torch
+        from kvstore.bindings.torch import broadcast_optimizer_state, broadcast_parameters
+
+        model = torch.nn.Linear(8, 1)
+        optimizer = torch.optim.AdamW(model.parameters())
+        broadcast_parameters(model.state_dict())
+        broadcast_optimizer_state(optimizer)
     """
     _check_root(root_rank)
     tensors = dict(named_tensors(params))
-    if all(tensor.is_meta for tensor in tensors.values()):  # single ones may be offloaded, and are left alone
+
+    # Single tensors on the meta device may be offloaded, and are left alone.
+    if all(tensor.is_meta for tensor in tensors.values()):
         check_materialized(tensors)
     broadcast_tensors(open_store(kvstore), tensors)
 
@@ -45,21 +58,23 @@ def broadcast_parameters(params: Source, root_rank: int = 0, kvstore: Store = "d
 def broadcast_optimizer_state(
     optimizer: torch.optim.Optimizer, root_rank: int = 0, kvstore: Store = "dist_sync"
 ) -> None:
-    """Broadcast the state and settings of rank 0's optimizer. Every rank must call it.
+    """Give every rank the state and the settings of rank 0's optimizer. Every rank must call it.
 
     Use it, for example, after only rank 0 has read a checkpoint.
 
     Args:
-        optimizer: a `DistributedOptimizer` or a torch.optim optimizer.
-        root_rank: must be 0; it exists for compatibility with Horovod.
+        optimizer: A `DistributedOptimizer`, or an optimizer of `torch.optim`.
+        root_rank: It must be 0, and exists for compatibility with Horovod. Default: 0.
+        kvstore: A store, or the name of one. Default: "dist_sync".
 
     Raises:
         ParameterError: `root_rank` is not 0.
-        CheckpointError: the optimizers differ, or their state cannot be serialized.
+        CheckpointError: The optimizers differ, or their state cannot be serialized.
     """
     _check_root(root_rank)
     store = open_store(kvstore)
     local = getattr(optimizer, "wrapped", optimizer)
+
     own = serialize(local) if store.rank == 0 else None
     data = store.group.broadcast_bytes(own, "the optimizer's state")
     if data is None:
@@ -76,17 +91,24 @@ def equalize_workers(
     stale: Collection[str] = (),
     any_precision: bool = False,
 ) -> list[str]:
-    """`equalize` among the store's current workers, which are at the same round. Return the names that differed.
+    """Make `tensors` equal, in place, among the store's current workers, and return the names that differed.
+
+    All these workers must call it at the same round.
 
     Args:
-        unknown_to_joiners: untrained tensors that have changed since the job began. In a job that workers may join,
-            the servers get them even if all current workers have them.
-        stale, any_precision: as for `equalize`.
+        store: The store whose workers take part.
+        tensors: The tensors, by name.
+        topic: Names the tensors in messages.
+        unknown_to_joiners: The names of untrained tensors that have changed since the job began. In a job that workers
+            may join, the servers get them even if all current workers have them.
+        stale: The names for which this worker's values are used only if no other worker has good ones.
+        any_precision: Whether floating-point dtypes may differ between the workers.
     """
     if not tensors or store.num_workers == 1:
         return []
     if not store.checkpoints.workers_replaceable:
         return equalize(store.group_at_round(), tensors, topic, stale=stale, any_precision=any_precision).differed
+
     differed, is_root = equalize(store.group_at_round(), tensors, topic, unknown_to_joiners, stale, any_precision)
     if is_root:
         # Later joiners pull the frozen parameters from the keys of the initial broadcast. There is none with

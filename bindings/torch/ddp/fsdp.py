@@ -6,7 +6,8 @@ has to be read from FSDP2's parameter group.
 FSDP2 adds that tensor to the gradients as soon as the hook returns. Waiting for the mean would stop backward at each
 module. So FSDP2 is given zeros, and the means are added at the end of backward.
 
-Under HSDP the hook runs after FSDP2's own all-reduce. So the parameter group gets a mesh that only shards.
+Under HSDP the hook runs after FSDP2's own all-reduce. To turn that off, the parameter group gets a mesh that only
+shards.
 """
 
 from __future__ import annotations
@@ -42,34 +43,55 @@ from torch import Tensor, nn
 def average_shards(
     model: nn.Module, process_group: Any = None, compression_params: Compression = AUTO, *, exempt: Patterns = ()
 ) -> Reducer:
-    """Average the gradients of machines that each hold the whole model, sharded among their devices by `fully_shard`::
+    """Compress the all-reduce of gradients between machines that each shard the whole model by `fully_shard`.
 
-        mesh = init_device_mesh("cuda", (2, 8), mesh_dim_names=("machines", "devices"))
-        for layer in model.layers:
-            fully_shard(layer, mesh=mesh)
-        fully_shard(model, mesh=mesh)
-        average_shards(model)
+    This replaces HSDP's all-reduce. Once backward has summed a shard within the machine, the devices that have this
+    shard average it as `codec_hook` does. The call overwrites all weights with those of the first machine.
 
-    This replaces HSDP's all-reduce. A model that is sharded over `mesh["devices"]` alone needs
-    `process_group=mesh["machines"].get_group()`.
-
-    Once backward has summed a shard within the machine, the devices that have this shard average it as `codec_hook`
-    does. All begin with the weights of the first machine, in place. `set_requires_all_reduce(False)` accumulates
-    gradients within the machine. Like FSDP2, this leaves `ignored_params` alone.
+    `set_requires_all_reduce(False)` accumulates gradients within the machine. Like FSDP2, this function leaves
+    `ignored_params` alone.
 
     Args:
-        model: from `fully_shard`, with all its weights in memory.
-        process_group: the devices with the same shard; of any backend. None: those of HSDP's mesh.
-        compression_params, exempt: as for `codec_hook`.
+        model: A module that `fully_shard` has sharded, with all its weights in memory.
+        process_group: The ranks that have the same shard, in a group of any backend. A model that is sharded over
+            `mesh["devices"]` alone needs `mesh["machines"].get_group()`. Default: None, which takes them from HSDP's
+            mesh.
+        compression_params: The codec: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto", "bits": 4}`. `gradkv codecs` lists the codecs. Default: `{"type": "auto"}`, which sends
+            two bits per element.
+        exempt: One shell pattern or several, such as `"lm_head.*"`. Parameters whose names match are sent uncompressed.
+            Default: ().
 
     Returns:
-        An object with `state_dict`, `load_state_dict`, `stats` and `bytes_sent`, like those of `codec_hook`.
+        An object with `state_dict`, `load_state_dict`, `stats` and `bytes_sent`, like the result of `codec_hook`.
 
     Raises:
-        ParameterError: nothing in `model` was sharded, or `process_group` mixes shards.
-        NotSupportedError: FSDP2 does not average with this backend and version of PyTorch; or the process group is
-            only one machine of a `gradkv launch` job.
-        ConfigError: the model is on the meta device, or has another all-reduce hook. Else as `codec_hook`.
+        ParameterError: Nothing in `model` was sharded, `process_group` mixes shards, the codec is invalid or needs
+            servers, or a pattern matches no parameter.
+        UnknownNameError: The codec is not registered.
+        NotSupportedError: FSDP2 does not average with this backend and version of PyTorch. Or the process group is only
+            one machine of a `gradkv launch` job.
+        ConfigError: The model is on the meta device, or has another all-reduce hook.
+
+    Example:
+        # torchrun --standalone --nproc-per-node 2 example.py
+        import torch
+        from torch.distributed.device_mesh import init_device_mesh
+        from torch.distributed.fsdp import fully_shard
+        from kvstore.bindings.torch import average_shards
+
+        # Two machines with eight GPUs each would use "cuda" and (2, 8).
+        mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("machines", "devices"))
+        model = torch.nn.Linear(8, 8)
+        fully_shard(model, mesh=mesh)
+        average_shards(model)
+        optimizer = torch.optim.AdamW(model.parameters())
+
+        for step in range(10):
+            model(torch.randn(32, 8)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        torch.distributed.destroy_process_group()
     """
     sharded = parameter_groups(model)
     if not sharded:
@@ -78,19 +100,23 @@ def average_shards(
         raise ConfigError("this model has another all-reduce hook, and FSDP2 takes only one: remove that hook")
     policy = parse_policy(compression_params)
     refuse_sharding_under_launch()
+
+    # After a forward pass, a module may still show its unsharded parameters.
     for group in sharded:
-        group.module.reshard()  # after a forward pass, a module may still show its unsharded parameters
+        group.module.reshard()
     names = Names(model, exempt)
     parameters = [parameter for group in sharded for parameter in group.parameters()]
     shards = {names.name(parameter): parameter for parameter in parameters}
     check_materialized(shards)
     process_group = _replicas(sharded, process_group)
     check_averaging(model)
+
     channel, machine = connect(process_group, sharded[0].device)
     reducer = Reducer(policy, channel.rank, channel.size, machine, names.exempt)
     reducer.connect_by(lambda: channel)
     equalize(channel, shards, "average_shards")
-    channel.bytes_sent = 0  # it counts the traffic of training
+    channel.bytes_sent = 0  # Count only the traffic of training.
+
     for group in sharded:
         group.stop_replicating()
         group.module.set_all_reduce_hook(_ShardHook(group, names, reducer))
@@ -98,18 +124,25 @@ def average_shards(
 
 
 def _replicas(sharded: Sequence[ParameterGroup], given: Any) -> Any:
-    """Return the group of the ranks that have this rank's shards. Raises ParameterError if `given` is another."""
+    """Return the process group of the ranks that have the same shards as this rank.
+
+    That is `given`, or else the group over which HSDP replicates, or else the default group. Raises ParameterError if
+    it contradicts the model's mesh or contains ranks with different shards, or if a module is not sharded.
+    """
     native = [each.replicas for each in sharded if each.replicas is not None]
     group = given
     if given is None:
         group = next(iter(native), dist.group.WORLD)
+
     ranks = dist.get_process_group_ranks(group)
     shown = "None"
     if given is not None:
         shown = f"the ranks {ranks}"
+
     for replicas in map(dist.get_process_group_ranks, native):
         if replicas != ranks:
             raise refused("process_group", shown, f"the ranks {replicas}, over which the model's mesh replicates")
+
     for each in sharded:
         if each.shards is None:
             raise refused("model", "a module that is only replicated", "one that fully_shard has sharded")
@@ -120,11 +153,15 @@ def _replicas(sharded: Sequence[ParameterGroup], given: Any) -> Any:
                 "mesh of machines x devices"
             )
             raise refused("process_group", shown, expected)
+
     return group
 
 
 class _ShardHook:
-    """Averages the shards of one module's gradients, which lie one after the other in a flat tensor."""
+    """FSDP2's all-reduce hook for one module, which averages the gradient shards over the machines.
+
+    The shards of the module's parameters lie one after the other in a flat tensor.
+    """
 
     def __init__(self, group: ParameterGroup, names: Names, reducer: Reducer) -> None:
         self._name = group.name
@@ -136,6 +173,10 @@ class _ShardHook:
         self._accumulated: Tensor | None = None
 
     def __call__(self, shards: Tensor) -> None:
+        """Average the flat `shards`, including any that were accumulated earlier.
+
+        With `set_requires_all_reduce(False)`, keep them for a later pass instead, and give FSDP2 zeros.
+        """
         if self._accumulated is not None:
             if self._accumulated.shape != shards.shape:
                 raise NotSupportedError(
@@ -144,18 +185,28 @@ class _ShardHook:
                 )
             shards += self._accumulated
             self._accumulated = None
+
         if self._group.requires_all_reduce():
             self._average(shards)
         else:
             self._accumulated = shards.clone()
-            shards.zero_()  # FSDP2 adds it to the parameters' gradients
+            shards.zero_()  # FSDP2 adds it to the parameters' gradients.
 
     def _average(self, shards: Tensor) -> None:
-        if self._job is not None:  # a module may run twice in one backward pass, and its residuals need one order
+        """Submit the flat `shards` to the compressed all-reduce.
+
+        If possible, FSDP2 gets zeros, and the means are added to the gradients at the end of backward. Otherwise it
+        waits, and `shards` holds the means on return.
+        """
+        # A module may run twice in one backward pass, and its residuals must be updated in order.
+        if self._job is not None:
             futures.wait([self._job])
+
         group = self._group
         if group.replicas is not None and group.has_divisor():
-            shards *= group.replicas.size()  # the divisor is meant for the sum over HSDP's replicas, not for their mean
+            # FSDP2's divisor is meant for the sum over HSDP's replicas, not for their mean.
+            shards *= group.replicas.size()
+
         trained = []
         shapes = {}
         members = list(zip(self._own_names, group.parameters(), group.padded_shapes(), strict=True))
@@ -169,31 +220,39 @@ class _ShardHook:
             exempt = not self._names.exempt.isdisjoint(shapes)
             self._reducer.wait(self._reducer.submit(shards, [whole._replace(exempt=exempt)]))
             return
+
         gradients = [self._names.gradient(name, shape, shards) for name, shape in shapes.items()]
         if not self._can_add_later(shards):
             self._reducer.wait(self._reducer.submit(shards, gradients))
             return
+
         mean = shards.clone()
-        shards.fill_(-0.0)  # adding to it changes no bit, whereas 0.0 + -0.0 is 0.0
+        shards.fill_(-0.0)  # Adding to -0.0 changes no bit, whereas 0.0 + -0.0 is 0.0.
         self._job = self._reducer.submit(mean, gradients)
         means = mean.split([gradient.n for gradient in gradients])
         add = partial(_add_to_gradients, partial(self._reducer.wait, self._job), means, trained)
         at_end_of_pass(add)
 
     def _can_add_later(self, shards: Tensor) -> bool:
-        """Whether a backward pass is running, in which FSDP2 neither divides the shards nor shows them to a hook."""
+        """Return whether the means may be added to the gradients at the end of backward.
+
+        That needs a running backward pass, in which FSDP2 neither divides the shards later nor shows them to a gradient
+        hook.
+        """
         hooked = any(map(may_have_gradient_hook, self._group.parameters()))
         return is_in_backward() and not self._group.divides_after_hook(shards) and not hooked
 
 
 def _add_to_gradients(wait: Callable[[], None], means: Sequence[Tensor], parameters: Sequence[Any]) -> None:
     """Wait for the means of the parameters' padded shards, and add them as FSDP2 would have."""
-    if means[0].is_cuda:  # the host runs ahead of backward's kernels, whose time is not communication
+    # The host runs ahead of backward's kernels, whose time must not count as communication.
+    if means[0].is_cuda:
         torch.cuda.current_stream(means[0].device).synchronize()
     wait()
+
     synchronize = partial(torch.get_device_module(means[0].device).synchronize, means[0].device)
-    synchronize()  # FSDP2 has written the gradients on a stream of its own
+    synchronize()  # FSDP2 has written the gradients on a stream of its own.
     for mean, parameter in zip(means, parameters, strict=True):
         gradient = parameter.grad.detach().to_local()
         gradient += mean[: gradient.numel()].view(gradient.shape).to(gradient)
-    synchronize()  # that stream may reuse the memory of the means
+    synchronize()  # That stream may reuse the memory of the means.

@@ -42,48 +42,79 @@ def codec_hook(
     model: nn.Module | None = None,
     exempt: Patterns = (),
 ) -> CodecHook:
-    """Return a hook that averages each bucket over a process group by a compressed all-reduce::
-
-        ddp = torch.nn.parallel.DistributedDataParallel(net)
-        ddp.register_comm_hook(None, codec_hook())
+    """Return a DDP communication hook that averages the gradients by a compressed all-reduce, without servers.
 
     The ranks of each machine sum their gradients uncompressed, and each encodes a share of the sum for the other
     machines. In a job on one machine, each rank compresses its own gradients.
 
     Under `gradkv launch -- torchrun --standalone`, each machine has a process group of its own. The hook then averages
-    over all machines through the job's store, and gives them the first one's weights before the first forward pass.
+    over all machines through the job's store, and gives them the first machine's weights before the first forward pass.
     Shard the data by `rank_in_job`.
 
     Results are bit-identical on all ranks. NaN and infinity propagate, as in plain DDP. Create one hook per model; the
     process group need not exist yet. `codec_hook(process_group, compression_params)` works too.
 
     Args:
-        compression_params: the default sends two bits per element. `gradkv codecs` lists the others.
-        process_group: the one that DDP uses, of any backend. None: that of `model` if it is a DDP, else the default.
-        model: the module that is trained, or its DDP wrapper. It gives parameters their names.
-        exempt: shell patterns such as 'lm_head.*'. Parameters of `model` whose names match are sent uncompressed.
+        compression_params: The codec: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto", "bits": 4}`. `gradkv codecs` lists the codecs. Default: `{"type": "auto"}`, which sends
+            two bits per element.
+        process_group: The group that DDP uses, of any backend. Default: None, which is the group of `model` if that is
+            a DDP wrapper, and otherwise the default group.
+        model: The module that is trained, or its DDP wrapper. It gives the parameters their names, which `exempt`
+            needs. Default: None, which numbers them.
+        exempt: One shell pattern or several, such as `"lm_head.*"`. Parameters whose names match are sent uncompressed.
+            Default: ().
+
+    Returns:
+        The hook, for `register_comm_hook`. Its `state_dict()` and `load_state_dict(state)` save and restore the codec's
+        state. `bytes_sent` and `stats()` report this rank's traffic.
 
     Raises:
-        ParameterError, UnknownNameError: as `KVStore.set_gradient_compression`; also for codecs that need servers, and
-            for a pattern that matches nothing.
-        PeerLostError, OperationTimeoutError: (from `backward`) another rank has exited, or does not participate.
-        MismatchError: (from `backward`) the ranks differ in these arguments, or in the states that they loaded.
-        NonFiniteError: (from `backward`, on all ranks) with 'on_nonfinite': 'refuse', NaN or infinity in a gradient of
-            one rank. DDP cannot continue after that.
-        NotSupportedError, CheckpointError: (from the first forward pass under `gradkv launch`) the job's machines may
-            change or it has periodic checkpoints; the machines have loaded different checkpoints.
+        ParameterError: A parameter of the codec is invalid, the codec needs servers, or a pattern matches no parameter.
+        UnknownNameError: The codec is not registered.
+        PeerLostError: (from `backward`) Another rank has exited.
+        OperationTimeoutError: (from `backward`) Another rank does not take part.
+        MismatchError: (from `backward`) The ranks differ in these arguments, or in the states that they loaded.
+        NonFiniteError: (from `backward`, on all ranks) The codec has `"on_nonfinite": "refuse"`, and one rank's
+            gradient has NaN or infinity. DDP cannot continue after that.
+        NotSupportedError: (from the first forward pass under `gradkv launch`) The job's machines may change, or it has
+            periodic checkpoints.
+        CheckpointError: (from the first forward pass under `gradkv launch`) The machines have loaded different
+            checkpoints.
+
+    Example:
+        # torchrun --standalone --nproc-per-node 2 example.py
+        import torch
+        from kvstore.bindings.torch import codec_hook
+
+        torch.distributed.init_process_group("gloo")
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(256, 256))
+        hook = codec_hook()
+        model.register_comm_hook(None, hook)
+        optimizer = torch.optim.AdamW(model.parameters())
+
+        for step in range(10):
+            model(torch.randn(32, 256)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        print(hook.bytes_sent)
+        torch.distributed.destroy_process_group()
     """
     if isinstance(process_group, Mapping | str) and not isinstance(compression_params, Mapping | str):
         compression_params, process_group = process_group, compression_params
     if process_group is None and isinstance(model, DistributedDataParallel):
         process_group = model.process_group
+
     hook = CodecHook(compression_params, process_group, Names(model, exempt), model)
     _warn_of_lightning_on_cpus()
     return hook
 
 
 def _warn_of_lightning_on_cpus() -> None:
-    """Lightning drops the hook without calling it, so the only chance to say so is when it is made."""
+    """Warn that Lightning ignores a DDP hook without CUDA, if this script appears to use Lightning on CPUs.
+
+    Lightning drops the hook without calling it, so the only chance to warn is when the hook is created.
+    """
     imported = any(name in sys.modules for name in ("lightning.pytorch", "pytorch_lightning"))
     if imported and not dist.is_initialized() and not torch.cuda.is_available():
         log.warning(
@@ -93,58 +124,79 @@ def _warn_of_lightning_on_cpus() -> None:
 
 
 class CodecHook:
-    """What `codec_hook` returns: a communication hook for DDP, with the state that a resumed run needs."""
+    """The DDP communication hook that `codec_hook` returns, with the codec state that a resumed run needs.
+
+    It connects to the other ranks when DDP passes it the first bucket. Under `gradkv launch`, it joins the job before
+    the first forward pass, and averages all gradients at the end of each backward pass.
+    """
 
     def __init__(
         self, compression_params: Compression, process_group: Any, names: Names, model: nn.Module | None = None
     ) -> None:
-        """`model`: as for `codec_hook`."""
+        """Validate the arguments of `codec_hook`, without communicating.
+
+        `model` is the trained module or its DDP wrapper. It is kept by weak reference, to recognize the wrapper later.
+        """
         self._policy = parse_policy(compression_params)
         if process_group is not None and not isinstance(process_group, dist.ProcessGroup):
             raise refused(
                 "process_group", repr(process_group), "a process group of which this rank is a member, or None"
             )
         assert self._policy.default is not None
-        self.__name__ = self.__qualname__ = "codec_hook"  # DDP and Lightning read these
+
+        # DDP and Lightning read these names.
+        self.__name__ = self.__qualname__ = "codec_hook"
         self._compression_params = codec_fields(compression_params)
         self._given_group = self._group = process_group
         self._names = names
         self._loaded = Saved(self._policy.default.type)
+
         self._reducer: Reducer | None = None
         self._jobs: list[futures.Future[None]] = []
         self._wait_seconds = 0.0
         self._muon_watcher: MuonWatcher | None = None
+
         if dist.is_initialized():
             self._policy.check_workers(dist.get_world_size(process_group))
+
         self._model = None if model is None else weakref.ref(model)
         self._job_average: JobAverage | None = None
         self._is_average_queued = False
         self._watcher = _ForwardWatcher(self) if has_other_workers() else None
-        """Under `gradkv launch`, until it is known whether the process group is the whole job."""
+        """Watches forward passes under `gradkv launch`, until it is known whether the process group is the whole job.
+        """
 
     def __call__(self, state: Any, bucket: Any) -> Any:
-        """Begin the all-reduce of a bucket. As in PyTorch's own hooks, `state` may be the process group."""
+        """Begin the all-reduce of a DDP bucket, and return a future of its mean.
+
+        As in PyTorch's own hooks, `state` may be the process group. Under `gradkv launch`, the bucket is returned
+        unchanged, and the gradients are averaged at the end of backward.
+        """
         flat = bucket.buffer()
         if self._watcher is not None:
             self._check_unseen_wrapper(state)
         if self._job_average is not None:
             return self._defer_to_end_of_backward(bucket)
+
         if flat.is_sparse:
             name = self._names.name(*bucket.parameters())
             job: futures.Future[Any] = self._connected(state, flat).submit_rows(name, flat.detach())
         else:
             flat, gradients = self._names.read(bucket)
             job = self._connected(state, flat).submit(flat, gradients)
+
+        # Keep the all-reduces that are in flight or have failed, for the check at the end of backward.
         self._jobs = [*(other for other in self._jobs if not other.done() or other.exception()), job]
         if bucket.is_last():
             self._finish_step(flat.device)
         return _torch_future(job, bucket.buffer())
 
-    __call__.__annotations__.clear()  # DDP compares annotations with its own types, and fails where they are text
+    # DDP compares the annotations with its own types, and fails if they are strings.
+    __call__.__annotations__.clear()
 
     @property
     def bytes_sent(self) -> int:
-        """The bytes that this rank has sent to other machines, headers included. On one machine: to other ranks."""
+        """The bytes, including headers, that this rank has sent to other machines, or on one machine to other ranks."""
         return 0 if self._reducer is None else self._reducer.bytes_sent
 
     def stats(self) -> dict[str, Any]:
@@ -171,12 +223,15 @@ class CodecHook:
         If the ranks are grouped into machines differently now, they take over the residuals, but the bits differ.
 
         Raises:
-            CheckpointError: the state is damaged, or belongs to another codec or rank; nothing has changed. Another
-                model's state raises it from `backward`, and so does another rank's if there is no process group yet.
+            CheckpointError: The state is damaged, or belongs to another codec or rank. Nothing has changed. Another
+                model's state raises this error from `backward`, and so does another rank's if there is no process group
+                yet.
         """
         if self._reducer is not None:
             self._reducer.load_state_dict(state)
             return
+
+        # The hook is not connected yet, so keep the state for the reducer that it will create.
         loaded = Saved.parse(state, self._policy.all_params()[0].type)
         knows_rank = self._group is not None or (dist.is_initialized() and dist.get_world_size() == loaded.world_size)
         if knows_rank and self._watcher is None:
@@ -184,32 +239,40 @@ class CodecHook:
         self._loaded = loaded
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Launchers that spawn processes copy the hook into them."""
+        """Pickle the hook as its arguments and its `state_dict`, for launchers that copy it into spawned processes."""
         return CodecHook, (self._compression_params, self._given_group, self._names), self.state_dict()
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         self.load_state_dict(state)
 
     def _start_without_ddp(self, model: nn.Module) -> None:
-        """For frameworks, in a process that is a machine of a job. They call `_average_over_job` after backward."""
+        """Join the job with a model that has no DDP wrapper, in a process that is a whole machine of the job.
+
+        The framework that calls this must call `_average_over_job` after each backward pass.
+        """
         job = find_job()
         assert job is not None
         self._start_in_job(job, model)
 
     def _before_forward(self, ddp: DistributedDataParallel) -> None:
-        """If this wrapper has the hook, join the job's other machines, if there are any."""
+        """If `ddp` is the wrapper that has this hook, join the job's other machines, if any, and stop watching."""
         model = None if self._model is None else self._model()
         is_registered = any(hook is self for hook in comm_hooks(ddp))
         is_wrapped_by_script = bool(comm_hooks(ddp)) and any(part is model for part in ddp.modules())
         if not (is_registered or is_wrapped_by_script):
             return
+
         if (job := _job_around(ddp.process_group)) is not None:
             check_ddp(ddp)
             self._start_in_job(job, ddp)
         self._stop_watching()
 
     def _check_unseen_wrapper(self, state: Any) -> None:
-        """DDP calls the hook, although `_before_forward` has not recognized its wrapper."""
+        """Handle a call from a DDP wrapper that `_before_forward` has not recognized.
+
+        Raises ConfigError if the hook has to average over the machines of a job. Otherwise it stops watching forward
+        passes.
+        """
         if _job_around(self._group_for(state)) is not None:
             raise ConfigError(
                 "under `gradkv launch`, codec_hook has to give all machines the same weights before the first forward "
@@ -223,6 +286,7 @@ class CodecHook:
         self._watcher = None
 
     def _start_in_job(self, job: Job, model: nn.Module) -> None:
+        """Begin averaging over the machines of `job`, which first gives `model` the first machine's weights."""
         names = Names(model) if self._names.is_numbered else self._names
         average = JobAverage(job, model, self._policy, names)
         rounds = max((parameter.round for parameter in self._loaded.parameters.values()), default=0)
@@ -231,18 +295,25 @@ class CodecHook:
         self._job_average = average
 
     def _defer_to_end_of_backward(self, bucket: Any) -> Any:
-        """Return the bucket as it is. DDP writes it back to the gradients, which are averaged after that."""
+        """Queue the average over the job for the end of backward, and return a future of the unchanged bucket.
+
+        DDP writes the bucket back to the gradients, which are averaged after that.
+        """
         if not is_in_backward():
             raise NotSupportedError("under `gradkv launch`, codec_hook does not work with DDP's join(): remove it")
         # In the first step of `static_graph`, DDP calls the hook after the last node, and no bucket may be the last.
         if (bucket.is_last() or not is_computing_gradients()) and not self._is_average_queued:
             self._is_average_queued = True
-            at_end_of_pass(partial(at_end_of_pass, self._average_over_job))  # DDP queues its own callback in between
+
+            # Queue it twice, so that it runs after the callback that DDP queues in between.
+            at_end_of_pass(partial(at_end_of_pass, self._average_over_job))
+
         unchanged: Any = Future()
         unchanged.set_result(bucket.buffer())
         return unchanged
 
     def _average_over_job(self) -> None:
+        """Average the model's gradients over all machines of the job, and add the wait to the statistics."""
         self._is_average_queued = False
         assert self._job_average is not None
         self._wait_seconds += self._job_average.average()
@@ -250,9 +321,11 @@ class CodecHook:
             self._muon_watcher.backward_ended()
 
     def _connected(self, state: Any, flat: Tensor) -> Reducer:
+        """Return the reducer, and connect to the other ranks first if this is the first bucket."""
         return self._reducer or self._start(state, flat.device)
 
     def _start(self, state: Any, device: torch.device) -> Reducer:
+        """Connect to the ranks of the hook's process group, and create, adopt and return the reducer."""
         self._group = self._group_for(state)
         channel, machine = connect(self._group, device)
         reducer = Reducer(self._policy, channel.rank, channel.size, machine, self._names.exempt)
@@ -261,38 +334,54 @@ class CodecHook:
         return reducer
 
     def _group_for(self, state: Any) -> Any:
+        """Return the hook's own process group, or else `state` if that is a group, or else the default group."""
         if self._group is not None:
             return self._group
         return state if isinstance(state, dist.ProcessGroup) else dist.group.WORLD
 
     def _take(self, reducer: Reducer, rank: int) -> None:
+        """Make `reducer` the hook's reducer, and load any state into it that was loaded before.
+
+        Rank 0 watches for Muon.
+        """
         reducer.load_state_dict(self._loaded.as_dict())
-        self._reducer, self._loaded = reducer, Saved(self._loaded.codec)
+        self._reducer = reducer
+        self._loaded = Saved(self._loaded.codec)
         if rank == 0:
             self._muon_watcher = MuonWatcher(self._compression_params)
 
     def _finish_step(self, device: torch.device) -> None:
-        """Called for the last bucket, when backward has computed all gradients."""
+        """Queue a wait for this step's all-reduces at the end of backward. It is called for the last bucket."""
         jobs = self._jobs
         self._jobs = []
         if self._muon_watcher is not None:
             self._muon_watcher.backward_ended()
-        if is_in_backward():  # under `join`, a rank without data calls hooks outside backward
+
+        # Under `join`, a rank without data calls hooks outside backward.
+        if is_in_backward():
             # This runs just before DDP waits for the futures, whose errors it would all turn into RuntimeError.
             at_end_of_pass(partial(self._check, jobs, device))
 
     def _check(self, jobs: list[futures.Future[None]], device: torch.device) -> None:
-        if device.type == "cuda":  # the host runs ahead of backward's kernels, whose time is not communication
+        """Wait for the all-reduces of a step, add the wait to the statistics, and raise the first of their errors."""
+        # The host runs ahead of backward's kernels, whose time must not count as communication.
+        if device.type == "cuda":
             torch.cuda.current_stream(device).synchronize()
+
         start = time.perf_counter()
         futures.wait(jobs)
         self._wait_seconds += time.perf_counter() - start
+
         for job in jobs:
             job.result()
 
 
 class _ForwardWatcher:
-    """Shows a hook each DDP wrapper that is called with gradients enabled. DDP does not tell hooks their model."""
+    """A global forward pre-hook that passes each DDP wrapper to a `CodecHook`, if gradients are enabled.
+
+    DDP does not give a communication hook its model. The pre-hook is removed by `stop`, or when the `CodecHook` is
+    freed.
+    """
 
     def __init__(self, hook: CodecHook) -> None:
         reference = weakref.ref(hook)
@@ -308,7 +397,11 @@ class _ForwardWatcher:
 
 
 def _job_around(group: Any) -> Job | None:
-    """Return the job over whose machines a hook on this group has to average. Every rank of the group calls it."""
+    """Return the job over whose machines a hook on `group` has to average, or None if there is none.
+
+    Every rank of the group calls it. Raises NotSupportedError if `group` is only a part of a machine's own process
+    group.
+    """
     if group.size() < dist.get_world_size():
         if os.environ.get("LOCAL_WORLD_SIZE") == str(dist.get_world_size()):
             raise NotSupportedError(
@@ -321,11 +414,14 @@ def _job_around(group: Any) -> Job | None:
 
 
 def _torch_future(job: futures.Future[Any], buffer: Tensor) -> Any:
-    """Return a future of the buffer. It is chained by `then`, because DDP sees only errors raised there."""
+    """Return a torch future of the result of `job`, or of `buffer` if the job averages it in place.
+
+    The future is chained by `then`, because DDP sees only errors that are raised there.
+    """
     ended: Any = Future()
 
     def finish(_: object) -> Tensor:
-        mean = job.result()  # a dense bucket is averaged in place
+        mean = job.result()  # A dense bucket is averaged in place.
         return buffer if mean is None else mean
 
     result = ended.then(finish)

@@ -33,38 +33,65 @@ def comm_hook(
     model: nn.Module | None = None,
     exempt: Patterns = (),
 ) -> Hook:
-    """Return a hook that averages each bucket over the workers of `kvstore`, optionally compressed::
+    """Return a DDP communication hook that averages the gradients on a store's servers, optionally compressed.
 
-        ddp = torch.nn.parallel.DistributedDataParallel(net)
-        ddp.register_comm_hook(None, comm_hook(kv, {'type': '2bit', 'threshold': 0.1}))
+    Every worker calls this function, once for each model. DDP's process group and the store must have the same workers;
+    the group sends only buffers and initial weights.
 
-    The process group of `ddp` and the store have the same workers; the group sends only buffers and initial weights.
-    Workers of one machine sum their dense gradients first. Every worker calls this function, once for each model.
-    Residuals are kept per parameter, so DDP may rebuild its buckets. NaN and infinity reach all
-    ranks, as in plain DDP.
+    Workers of one machine sum their dense gradients first. Residuals are kept per parameter, so DDP may rebuild its
+    buckets. NaN and infinity reach all ranks, as in plain DDP. `backward` raises later errors of the store as a
+    RuntimeError with the store's message.
 
     Args:
-        kvstore: a synchronous store or the name of one.
-        compression_params: as for `KVStore.set_gradient_compression`.
-        model, exempt: as for `codec_hook`.
+        kvstore: A synchronous store, or the name of one, such as "dist_sync".
+        compression_params: The codec for the gradients: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto"}`. `gradkv codecs` lists the codecs. Default: None, which sets no codec.
+        model: The module that is trained, or its DDP wrapper. It gives the parameters their names, which `exempt`
+            needs. Default: None, which numbers them.
+        exempt: One shell pattern or several, such as `"lm_head.*"`. Parameters whose names match are sent uncompressed.
+            Default: ().
+
+    Returns:
+        The hook, for `register_comm_hook`.
 
     Raises:
-        ConfigError: an asynchronous store, or a pattern that matches nothing. Else as
-            `KVStore.set_gradient_compression`. Later errors are raised by `backward`, as a RuntimeError with the
-            store's message.
-        MismatchError: the workers differ in these arguments.
+        ParameterError: A parameter of the codec is invalid, `exempt` is given without a codec, or a pattern matches no
+            parameter.
+        UnknownNameError: The codec is not registered.
+        ConfigError: The store is asynchronous.
+        MismatchError: The workers differ in these arguments.
+
+    Example:
+        # torchrun --standalone --nproc-per-node 2 example.py
+        import torch
+        from kvstore.bindings.torch import comm_hook
+
+        torch.distributed.init_process_group("gloo")
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
+        model.register_comm_hook(None, comm_hook("dist_sync", {"type": "2bit", "threshold": 0.1}))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+        for step in range(10):
+            model(torch.randn(32, 8)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        torch.distributed.destroy_process_group()
     """
     names = Names(model, exempt)
     if names.exempt and compression_params is None:
         raise refused("compression_params", None, "a codec such as {'type': 'auto'}, since `exempt` is given")
+
     store = open_store(kvstore, for_sums=True)
     check_settings(store, "comm_hook", compression_params, exempt=sorted(names.exempt))
-    keys = {True: BindingKeys(store, hierarchical=True)} if names.exempt else {}  # by whether they are exempt
+
+    # `keys[True]` holds the exempt parameters, and `keys[False]` the compressed ones.
+    keys = {True: BindingKeys(store, hierarchical=True)} if names.exempt else {}
     keys[False] = BindingKeys(store, propagating(compression_params), hierarchical=True)
     in_store: set[str] = set()
     buckets = _Buckets()
 
     def hook(state: Any, bucket: Any) -> Any:
+        """Start exchanging a DDP bucket through the store, and return a future of its mean."""
         divisor = 1 if store.average else store.num_workers
         buffer = bucket.buffer()
         if buffer.is_sparse:
@@ -73,10 +100,12 @@ def comm_hook(
         else:
             handles = exchange(bucket)
             mean = partial(buffer.div_, divisor)
+
         keys[False].advance()
         return buckets.future(handles, mean, buffer.device, bucket.is_last())
 
     def exchange_rows(bucket: Any) -> Handle:
+        """Start summing the sparse gradient of `bucket`, and return the handle. Its key is created on first use."""
         name = names.name(*bucket.parameters())
         gradient = bucket.buffer()
         if name not in in_store:
@@ -85,9 +114,14 @@ def comm_hook(
         return keys[False].exchange_rows_async({name: gradient}, [name], priority=bucket.index())
 
     def exchange(bucket: Any) -> list[Handle]:
+        """Start summing the dense gradients of `bucket` in place, and create the keys that do not exist yet.
+
+        Returns up to two handles: one for the exempt gradients, and one for the others.
+        """
         flat, gradients = names.read(bucket)
         parts = zip(gradients, flat.split([gradient.n for gradient in gradients]), strict=True)
         views = {gradient: part.view(gradient.shape) for gradient, part in parts}
+
         handles = []
         for is_exempt, binding in keys.items():
             chosen = {gradient.name: view for gradient, view in views.items() if gradient.exempt == is_exempt}
@@ -99,28 +133,34 @@ def comm_hook(
                 handles.append(binding.exchange_async(chosen, priority=bucket.index()))
         return handles
 
-    hook.__annotations__ = {}  # DDP compares annotations with its own types, and fails where they are text
+    # DDP compares the annotations with its own types, and fails if they are strings.
+    hook.__annotations__ = {}
     return hook
 
 
 def _mean_of_rows(handle: Handle, gradient: Tensor, divisor: int) -> Tensor:
+    """Return the summed rows of a completed `handle`, divided by `divisor`, as a sparse tensor like `gradient`."""
     (rows,) = handle.wait(0)
     return coalesced(rows.indices, rows.values / divisor, gradient)
 
 
 class _Buckets:
-    """Completes the futures of buckets at the end of backward, in its thread and on its stream.
+    """The DDP buckets that are in flight. It completes their futures in backward's thread and on its stream.
 
-    The store's thread must not use a device, and the sums within a machine progress only in a thread that waits.
+    That happens at the end of backward. The store's thread must not use a device, and the sums within a machine
+    progress only in a thread that waits.
     """
 
     def __init__(self) -> None:
         self._pending: deque[tuple[list[Handle], Callable[[], Tensor], Any]] = deque()
 
     def future(self, handles: list[Handle], mean: Callable[[], Tensor], device: torch.device, last: bool) -> Any:
-        """Return a future of a bucket's mean. For the `last` bucket of a step, wait until all are complete."""
+        """Return a future that gets the result of `mean()` once the `handles` of a bucket are done.
+
+        For the `last` bucket of a step, wait until all pending buckets are complete.
+        """
         written: Any = Future(devices=[device] if device.type == "cuda" else None)
-        result = written.then(lambda done: done.value())  # DDP sees only errors that are raised in `then`
+        result = written.then(lambda done: done.value())  # DDP sees only errors that are raised in `then`.
         for handle in handles:
             handle.claim()
         self._pending.append((handles, mean, written))
@@ -133,13 +173,15 @@ class _Buckets:
         return result
 
     def _complete(self) -> None:
+        """Wait for each pending bucket in order, and set its future to the mean or to the error."""
         while self._pending:
             handles, mean, written = self._pending.popleft()
             for handle in handles:
-                handle.join()  # the store's deadline ends this wait
+                handle.join()  # The store's deadline ends this wait.
+
             try:
                 for handle in handles:
                     handle.wait(0)
-                written.set_result(mean())  # on CUDA, later users of the result wait for this stream
+                written.set_result(mean())  # On CUDA, later users of the result wait for this stream.
             except Exception as error:
                 written.set_exception(error)

@@ -40,15 +40,36 @@ _TOPIC = "the initial weights"
 
 
 def wrap_in_ddp(module: nn.Module, **options: Any) -> DistributedDataParallel:
-    """Return `DistributedDataParallel(module, **options)`, without sending weights that the ranks have already.
+    """Wrap a module in `DistributedDataParallel`, without sending weights that the ranks already have.
 
     All ranks start with rank 0's parameters and buffers, as usual. But they compare checksums first, and only tensors
-    that differ are sent, once to each machine. Every rank calls it.
+    that differ are sent, once to each machine. Every rank must call it.
+
+    Args:
+        module: The module to wrap.
+        **options: The keyword arguments of `DistributedDataParallel`, such as `device_ids` and `process_group`.
+            `init_sync=True` restores DDP's own broadcast. `init_sync=False` equalizes only the trained parameters, and
+            warns if other tensors differ.
+
+    Returns:
+        The DDP wrapper.
 
     Raises:
         ParameterError: `module` is not a module.
-        MismatchError: the ranks' parameters differ in number, shape or dtype, or in which of them are trained.
-        PeerLostError, OperationTimeoutError: another rank has exited, or does not make this call.
+        MismatchError: The ranks' parameters differ in number, shape or dtype, or in which of them are trained.
+        PeerLostError: Another rank has exited.
+        OperationTimeoutError: Another rank does not make this call.
+
+    Example:
+        # torchrun --standalone --nproc-per-node 2 example.py
+        import torch
+        from kvstore.bindings.torch import codec_hook, wrap_in_ddp
+
+        torch.distributed.init_process_group("gloo")
+        torch.manual_seed(0)  # all ranks create the same weights, so none are sent
+        model = wrap_in_ddp(torch.nn.Linear(8, 1))
+        model.register_comm_hook(None, codec_hook())
+        torch.distributed.destroy_process_group()
     """
     if not isinstance(module, nn.Module):
         raise refused("module", type(module).__name__, "a torch.nn.Module")
@@ -58,27 +79,34 @@ def wrap_in_ddp(module: nn.Module, **options: Any) -> DistributedDataParallel:
 
 
 def without_broadcast(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keyword arguments for DDP, given the script's."""
+    """Return the script's keyword arguments for DDP, with `init_sync=False` unless the script has set it."""
     return {"init_sync": False, **options}
 
 
 def synchronize(ddp: DistributedDataParallel, options: Mapping[str, Any], own: Collection[int] = ()) -> None:
-    """Do what a new wrapper has omitted. Raises as `wrap_in_ddp`.
+    """Give a new DDP wrapper rank 0's weights, in place of the broadcast that `without_broadcast` turned off.
+
+    It does nothing if the script has passed `init_sync=True`. `wrap_in_ddp` lists the errors.
 
     Args:
-        options: those that `without_broadcast` was given.
-        own: the `id` of each tensor that belongs to its rank, besides those that DDP ignores.
+        ddp: The new wrapper.
+        options: The script's keyword arguments for DDP, as `without_broadcast` got them.
+        own: The `id` of each tensor that belongs to its rank, besides the tensors that DDP ignores.
     """
     if options.get("init_sync"):
         return
-    # `broadcast_buffers=False` also leaves them out at the start, but `forward_sync_buffers=False` does not.
+
+    # `broadcast_buffers=False` also leaves the buffers out at the start, but `forward_sync_buffers=False` does not.
     with_buffers = ddp.broadcast_buffers or options.get("forward_sync_buffers") is not None
     tensors = _shared_tensors(ddp.module, ddp.parameters_to_ignore, own, with_buffers)
     _synchronize(tensors, ddp.process_group, ddp.device, with_untrained="init_sync" not in options)
 
 
 def synchronize_unwrapped(module: nn.Module, device: torch.device, own: Collection[int] = ()) -> None:
-    """`synchronize` among all ranks, for a model that a framework broadcasts without DDP."""
+    """Give all ranks rank 0's parameters and buffers, for a model that a framework broadcasts without DDP.
+
+    Tensors that DDP would ignore, or whose `id` is in `own`, keep their values.
+    """
     ignored = names_that_ddp_ignores(module)
     tensors = _shared_tensors(module, ignored, own, with_buffers=True)
     _synchronize(tensors, dist.group.WORLD, device, with_untrained=True)
@@ -87,18 +115,28 @@ def synchronize_unwrapped(module: nn.Module, device: torch.device, own: Collecti
 def _shared_tensors(
     module: nn.Module, ignored: Collection[str], own: Collection[int], with_buffers: bool
 ) -> dict[str, Tensor]:
+    """Return the parameters, and optionally the buffers, that all ranks must share, by name.
+
+    It leaves out the names in `ignored`, the tensors whose `id` is in `own`, and tensors without elements.
+    """
     named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
     return {name: t for name, t in named if name not in ignored and id(t) not in own and has_elements(t)}
 
 
 def _synchronize(tensors: Mapping[str, Tensor], group: Any, device: torch.device, with_untrained: bool) -> None:
+    """Check that the ranks of `group` have the same model, and overwrite differing tensors with the first rank's.
+
+    Without `with_untrained`, tensors that need no gradient are only compared, with a warning if they differ.
+    """
     if group.size() == 1:
         return
+
     sent = {name: tensor for name, tensor in tensors.items() if with_untrained or tensor.requires_grad}
     try:
         with closing(_StartChannel(group, device)) as channel:
             _check_same_model(channel, sent)
-            # DDP goes by the order of the tensors. `torch.compile` on some machines would change their names.
+
+            # DDP matches the tensors by their order. `torch.compile` on some machines would change their names.
             equalize(channel, {str(number): tensor for number, tensor in enumerate(sent.values())}, _TOPIC)
             if not with_untrained:
                 _warn_if_different(channel, {name: tensor for name, tensor in tensors.items() if name not in sent})
@@ -110,10 +148,15 @@ def _synchronize(tensors: Mapping[str, Tensor], group: Any, device: torch.device
 
 
 def _check_same_model(channel: BaseChannel, tensors: Mapping[str, Tensor]) -> None:
-    """Stand in for DDP's check of the shapes, which `init_sync=False` turns off too. It raises on all ranks."""
+    """Raise MismatchError on all ranks if their tensors differ in number or in `_form`.
+
+    This replaces DDP's check of the shapes, which `init_sync=False` turns off too.
+    """
     forms = [_form(tensor) for tensor in tensors.values()]
     if len(set(channel.all_gather(zlib.crc32(repr(forms).encode()), _TOPIC, int).values())) == 1:
         return
+
+    # The checksums differ, so gather the full lists to name the first difference.
     models = channel.all_gather([*zip(tensors, forms, strict=True)], _TOPIC, list[tuple[str, str]])
     for rank, model in models.items():
         for (first_name, first_form), (name, form) in zip_longest(models[0], model, fillvalue=("", "")):
@@ -129,18 +172,23 @@ def _check_same_model(channel: BaseChannel, tensors: Mapping[str, Tensor]) -> No
 
 
 def _form(tensor: Tensor) -> str:
-    """Describe what has to be the same on all ranks. DDP's buckets hold gradients in their parameter's memory order."""
+    """Describe the properties of `tensor` that must be the same on all ranks, such as its dtype and shape.
+
+    Strides count for a trained tensor, because DDP's buckets hold gradients in their parameter's memory order.
+    """
     if tensor.requires_grad:
         return f"trained, of {tensor.dtype} with shape {tuple(tensor.shape)} and strides {tensor.stride()}"
     if isinstance(tensor, nn.Parameter):
         return f"frozen, of {tensor.dtype} with shape {tuple(tensor.shape)}"
-    return f"a buffer of {tensor.dtype}"  # `equalize` gives it rank 0's shape
+    return f"a buffer of {tensor.dtype}"  # `equalize` gives it rank 0's shape.
 
 
 def _warn_if_different(group: Group, tensors: Mapping[str, Tensor]) -> None:
+    """Compare the checksums of `tensors` among the ranks, and warn on rank 0 if any differ. It is a collective."""
     # Scripts also turn the broadcast off for quantized subclasses of Tensor, whose bytes cannot be read.
     own = {name: checksum(tensor) for name, tensor in tensors.items() if type(tensor) in (Tensor, nn.Parameter)}
     by_rank = group.all_gather(own, _TOPIC, dict[str, int]).values()
+
     differing = [name for name in own if any(other.get(name, own[name]) != own[name] for other in by_rank)]
     if differing and group.rank == 0:
         log.warning(
@@ -152,7 +200,10 @@ def _warn_if_different(group: Group, tensors: Mapping[str, Tensor]) -> None:
 
 
 class _StartChannel(_TransferChannel):
-    """A channel on the user's process group. As in DDP's broadcast, a tensor enters each machine only once."""
+    """A channel on the user's process group for the initial weights.
+
+    As in DDP's broadcast, a tensor enters each machine only once.
+    """
 
     def __init__(self, group: Any, device: torch.device) -> None:
         super().__init__(group, sending_device(group, device), group_timeout(group))
@@ -160,7 +211,10 @@ class _StartChannel(_TransferChannel):
         self._machines: list[list[int]] = []
 
     def _all_gather_tensor(self, message: Tensor) -> list[Tensor]:
-        """Equal ranks need nothing else. For an all-to-all, NCCL would connect every pair of them."""
+        """Return every rank's `message` on the CPU, by a plain all-gather.
+
+        Ranks with equal weights need no other collective. For an all-to-all, NCCL would connect every pair of them.
+        """
         messages = [torch.empty_like(message, device=self.device) for _ in range(self.size)]
         with reporting(dist.get_rank()):
             dist.all_gather(messages, message.to(self.device), group=self.backend)
@@ -169,9 +223,14 @@ class _StartChannel(_TransferChannel):
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
-        """There is one sender. The first receiver of each other machine passes the bytes on within it."""
+        """Send one rank's bytes to `receivers`, and return the bytes that this rank has received, by sender.
+
+        `sizes` must have exactly one sender. The first receiver of each other machine relays the bytes within that
+        machine.
+        """
         ((source, size),) = sizes.items()
         self._machines = self._machines or self.find_hosts(node_name())
+
         direct: list[int] = []
         relayed: dict[int, list[int]] = {}
         for machine in self._machines:
@@ -181,6 +240,7 @@ class _StartChannel(_TransferChannel):
             else:
                 direct.append(lacking[0])
                 relayed[lacking[0]] = lacking[1:]
+
         received = super().transfer(data, sizes, direct, topic)
         for relay, others in relayed.items():
             passed_on = super().transfer(received[source] if self.rank == relay else None, {relay: size}, others, topic)

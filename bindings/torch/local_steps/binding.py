@@ -1,4 +1,7 @@
-"""The public `LocalSteps`. Every process has one; it runs the worker's part, if any, and updates the whole replica."""
+"""The public `LocalSteps` for PyTorch.
+
+Every process has one instance. In a replica's leader it runs the worker, and it passes the results on to the followers.
+"""
 
 from __future__ import annotations
 
@@ -75,29 +78,120 @@ from torch.utils.data import DataLoader, IterableDataset
 
 
 class LocalSteps(FixedSettings, EarlierFrameworkMembers):
-    """Trains replicas of a model independently, and synchronizes every `sync_every` steps (DiLoCo, arXiv 2311.08105)::
+    """Trains replicas of a model independently, and synchronizes them every `sync_every` steps.
 
-        inner = torch.optim.AdamW(model.parameters())
-        local = LocalSteps(model, optimizer=inner, sync_every=100)
-        local.register_state(inner)                         # included in checkpoints
-        for images, labels in loader:                       # this process's shard of the data
-            loss(model(images), labels).backward()
-            inner.step()
-            inner.zero_grad()
-            local.step()                                    # every 100th call is a round
-        local.finish()                                      # one model in all processes
+    This is DiLoCo (arXiv 2311.08105). In a round, each replica pushes its pseudo-gradient: the global weights minus its
+    own. The servers merge the pseudo-gradients, and apply an outer optimizer to the global weights.
 
     A replica is one process, or the processes that share the model under DDP or FSDP2. A DDP that spans all processes
-    is narrowed to one replica. All processes create it at the same point of the program, start with rank 0's values,
-    and call its methods in the same order. Each replica has its own optimizer, whose state carries over from round to
-    round. Buffers, such as BatchNorm's statistics, start equal and are synchronized again only by `finish`.
+    is narrowed to one replica. All processes create this object at the same point of the program, start with rank 0's
+    values, and call its methods in the same order. Each replica has its own optimizer, whose state carries over from
+    round to round. Buffers, such as BatchNorm's statistics, start equal and are synchronized again only by `finish`.
 
     Weights may be loaded or reinitialized between steps; rank 0's are used. Given a module, it also follows changes of
     structure, such as unfreezing or a new head, which every rank makes between the same two steps.
 
-    `replica` is the index of this process's replica among `num_replicas`, and `replica_size` counts its processes.
-    `group_spans_replicas` says whether the default process group reaches other replicas. It does under `torchrun`, and
-    does not under `gradkv launch -- torchrun --standalone`.
+    Args:
+        model: A module, wrapped or not, or parameters with or without names. Frozen parameters are not sent in rounds.
+        every: An alias of `sync_every`. Default: None.
+        kvstore: A synchronous store, or the name of one. No other binding may use it. Default: "dist_sync".
+        compression_params: The codec for the rounds: its name, or a mapping with its `type` and parameters.
+            `gradkv codecs` lists the codecs. None sends full precision. Default: `{"type": "auto"}`, which sends two
+            bits per element.
+        learning_rate: An alias of `outer_lr`. Default: None.
+        momentum: An alias of `outer_momentum`. Default: None.
+        delay: The number of steps between starting a round and applying its result, less than `sync_every`. Training
+            continues meanwhile. "auto" follows the measured duration of the rounds, up to a third of `sync_every`.
+            `sync_every="auto"` allows only "auto" and 0. Default: None, which means 0, or "auto" with
+            `sync_every="auto"`.
+        fragments: The number of groups of parameters that synchronize in turn, `sync_every / fragments` steps apart.
+            Default: None, which means 1, or 3 if `delay="auto"` finds the link too slow to hide whole rounds.
+        balance: True lets stragglers take fewer steps per round, so that no replica waits. `steps` then counts the
+            fastest replica's steps and may skip values, so loop `while local.steps < total`. Default: None, which means
+            True with `sync_every="auto"` and `share_data`, unless `group_spans_replicas`, once the script has called
+            `add_interval`. Until then the script may rely on every value of `steps`.
+        optimizer: The inner optimizer, or a sequence of them, or () if there is none yet (see `add_optimizer`). Its
+            steps are observed to detect edits, and its state is reset if the replica is faulty. `register_state`
+            includes it in checkpoints. Default: None, which hooks and searches for all optimizers of the process.
+        ddp: The DDP wrapper, or a sequence of them, if `model` neither is nor contains it. Pass () if there is none
+            (see `add_ddp`). Default: None, which searches for wrappers if the process has a process group.
+        sync_every: The number of optimizer steps between rounds. "auto" takes the shortest round whose communication
+            and CPU work can overlap with training, and keeps adapting it. Default: None, which means 100.
+        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: None, which means 1, or
+            0.7 if a nonzero `outer_momentum` is given without `outer_merge`.
+        outer_momentum: The momentum of the outer optimizer. Default: None, which leaves it to `auto_scale` if that is
+            on. Otherwise it is 0 without other `outer_*` settings, and up to 0.9 with them.
+        outer_merge: How the servers merge the pseudo-gradients. "scaled" flattens the singular values of their mean,
+            and lengthens it with the number of replicas. "spectral" takes the square roots of the singular values, and
+            keeps about the norm. "mean" is the plain mean. Default: None, which means "scaled", or "mean" if `outer_lr`
+            or `outer_momentum` is given or the codec uses error feedback.
+        auto_scale: True scales Adam's learning rate and beta1, and the outer momentum, to the job's machines; see
+            `scaling`. The optimizer's `param_groups` keep the script's values. "diversity" makes the factors follow the
+            gradient diversity also with a fixed `sync_every`. Default: None, which means True with `sync_every="auto"`,
+            unless an `outer_*` setting is given or the job resumes from a checkpoint without it.
+        round_deadline: Seconds, a `timedelta`, or a duration such as "2min". That long after its first push, a round
+            completes without the late replicas. They catch up and skip steps, so loop `while local.steps < total`.
+            Default: None, with which a round waits for all replicas.
+        outlier_factor: With three or more replicas, a round leaves out a pseudo-gradient that is not finite, or whose
+            norm exceeds this many times the median. That replica continues from the global weights, and its
+            `times_left_out` rises. None turns the check off. Default: 30.0.
+        replica_size: The number of consecutive ranks to which a DDP over all processes is narrowed. Default: None,
+            which makes each machine a replica, or each process if there is only one machine.
+        auto_resume: False is for a framework that resumes from its own checkpoints. If the job has resumed from a
+            periodic checkpoint, the first `step` then raises ConfigError, unless another checkpoint was loaded.
+            Default: True.
+        exclude: The parameters and buffers that belong to one rank, as names, shell patterns, modules or tensors. They
+            are never averaged or broadcast, and are saved in that rank's checkpoint. Tensors that DDP ignores are
+            excluded too. So are the tensors outside of a DDP that wraps a part of the model, unless `exclude=()`.
+            Default: None.
+        sync_frozen: False skips the initial broadcast of frozen parameters and buffers, and leaves the buffers out of
+            periodic checkpoints. It is for a base model that every rank has loaded. None means the value of
+            `group_spans_replicas`. Default: True.
+        detect_edits: Notice weights that are loaded or changed outside of the optimizer. False saves two reads of the
+            weights in each step; then call `set_weights` after loading. Default: True.
+        weight_copies: The tensors in which the optimizer keeps weights of its own, which have to follow each round:
+            names of entries in its state, or a mapping from parameters or their names to tensors, or a sequence of
+            both. () says that there are none. Default: None, which finds master weights of a wider dtype, and known
+            copies such as Schedule-Free's `z`.
+        cpu_offload: True copies the weights from a GPU to the host in each round, and takes no device memory. Workers
+            may differ in this. Default: False, with which rounds run on the GPU if twice the weights, or three times
+            with a `delay`, fit into half of its free memory.
+        run_name: Identifies one of a script's training runs, such as a fold of a cross-validation. A script that skips
+            its finished runs can then resume a later one. Default: None.
+
+    Attributes:
+        replica: The index of this process's replica, from 0.
+        num_replicas: The number of replicas.
+        replica_size: The number of processes in this replica.
+        group_spans_replicas: Whether the default process group reaches other replicas. It does under `torchrun`, and
+            does not under `gradkv launch -- torchrun --standalone`.
+
+    Raises:
+        ParameterError: A setting is invalid, or a codec with error feedback is combined with outer momentum or with a
+            merge other than the mean.
+        UnknownNameError: The codec or the store is not registered.
+        ConfigError: The store is asynchronous, or the model would still communicate between replicas in every step.
+        MismatchError: The workers' settings differ. Or the configuration or the frozen weights are not those of the job
+            or of its checkpoint, or that checkpoint belongs to a later training run.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import torch
+        from kvstore.bindings.torch import LocalSteps
+
+        model = torch.nn.Linear(8, 1)
+        inner = torch.optim.AdamW(model.parameters(), lr=0.02)
+        local = LocalSteps(model, optimizer=inner, sync_every=10)
+        local.register_state(inner)  # include it in checkpoints
+        torch.manual_seed(local.replica)  # different data on each replica
+
+        while local.steps < 50:
+            inputs = torch.randn(32, 8)
+            torch.nn.functional.mse_loss(model(inputs), inputs.sum(1, keepdim=True)).backward()
+            inner.step()
+            inner.zero_grad()
+            local.step()  # every 10th call is a round
+        local.finish()  # one model in all processes
     """
 
     replica_size: int
@@ -132,45 +226,12 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         cpu_offload: bool = False,
         run_name: str | None = None,
     ) -> None:
-        """Args:
-            model: a module, wrapped or not, or parameters with or without names. Frozen ones are not exchanged.
-            optimizer: the inner optimizer, or a sequence of them; () if there is none yet (see `add_optimizer`). Its
-                steps are observed to detect edits, and its state is reset if the replica is faulty. `register_state`
-                includes it in checkpoints. With None, all optimizers of the process are hooked and searched for.
-            ddp: the DDP wrapper, or a sequence of them, if `model` neither is nor contains it; () if there is none
-                (see `add_ddp`). With None, a process that has a process group is searched for wrappers.
-            auto_scale: scales Adam's learning rate and beta1, and the outer momentum, to the job's machines; see
-                `scaling`. None means True with `sync_every='auto'`, unless an `outer_*` setting is given or the job
-                resumes from a checkpoint without it. The optimizer's `param_groups` keep the script's values.
-                'diversity' gives a fixed `sync_every` the rule of 'auto', which follows the gradient diversity.
-            balance: None means True with `sync_every='auto'` and `share_data`, unless `group_spans_replicas`, once
-                the script has called `add_interval`. Until then it may rely on every value of `steps`.
-            kvstore: a synchronous store, or the name of one; no other binding may use it.
-            replica_size: the number of consecutive ranks to which a DDP over all processes is narrowed. None: each
-                machine is a replica, or each process if there is only one machine.
-            auto_resume: False is for a framework that resumes from its own checkpoints. If the job has resumed from a
-                periodic checkpoint, the first `step` then raises ConfigError, unless another checkpoint was loaded.
-            exclude: parameters and buffers that belong to one rank: names, shell patterns, modules or tensors. They are
-                never averaged or broadcast, and are saved in that rank's checkpoint. Those that DDP ignores are
-                excluded too. So are those outside of a DDP that wraps a part of the model, unless `exclude=()`.
-            sync_frozen: False skips the initial broadcast of frozen parameters and buffers, and leaves the buffers out
-                of periodic checkpoints. It is for a base model that every rank has loaded. None means the value of
-                `group_spans_replicas`.
-            detect_edits: False saves two reads of the weights in each step. Then call `set_weights` after loading.
-            weight_copies: tensors in which the optimizer keeps weights of its own, so that they follow each round:
-                names of entries in its state, or a mapping from parameters or their names to tensors, or a sequence of
-                both. Master weights of a wider dtype and Schedule-Free's `z` need no name. () says that there are none.
-
-        Raises:
-            ConfigError: the model would still communicate between replicas in every step.
-            MismatchError: the configuration or the frozen weights are not those of the job, or of its checkpoint.
-
-        Other parameters and errors: as for `kvstore.LocalSteps`.
-        """
         if isinstance(every, Optimizer):
             raise refused("every", type(every).__name__, "a number of steps: write LocalSteps(model, optimizer=...)")
         settings = Settings.parse(settings_among(locals()), Interface.TORCH)
         settings.check_codec()
+
+        # Find the parameters, the DDP wrappers and the optimizers, and form the replicas.
         reshard(model)
         if ddp is None and optimizer is not None and contained_in(model):
             # A script without `optimizer` may be older than `add_ddp`, so its later wrappers are still searched for.
@@ -183,15 +244,19 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         layout.replica.check_settings("LocalSteps", settings.compared() | {"sync_frozen": settings.sync_frozen})
         if layout.job_per_shard:
             settings = settings_for_shards(settings)
+
         self.replica = layout.index
         self.num_replicas = layout.count
-        vars(self)["replica_size"] = layout.replica.size  # `FixedSettings` refuses the assignment
+        vars(self)["replica_size"] = layout.replica.size  # `FixedSettings` refuses a plain assignment.
         _, group_size = rank_and_size() or (0, 1)
         self.group_spans_replicas = group_size > self.replica_size
         if settings.sync_frozen is None:
             settings = replace(settings, sync_frozen=self.group_spans_replicas)
+
         self._averages: list[Average] = []
         self._has_deadline = settings.round_deadline is not None
+
+        # The leader creates the worker, which gets rank 0's weights. Its followers receive them as the call ends.
         self._link = WorkerLink(layout, self._parameters)
         with self._copies.following(at_start=True), self._link.call():
             if layout.store is not None:
@@ -201,10 +266,12 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
                 description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
                 self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, run, description)
         self._copies.align()
+
         interval = self.sync_every
         fragments = settings.fragments
         self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, interval, fragments)
         self._link.observe(self._optimizers, settings.detect_edits)
+
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
         self._final_model = FinalModel(layout, self._link, self._parameters, self._steps, self.group_spans_replicas)
@@ -214,23 +281,33 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._handle = FrameworkHandle(
             layout, self._link, self._steps, self._checkpoints, self._final_model, closing, self.group_spans_replicas
         )
+
+        # Connect the paths by which checkpoints are loaded.
         self._loads = loads = Loads(self._link, self._checkpoints, self._copies, self._round_check, self._steps)
         if layout.store is not None:
             layout.store.checkpoints.after_load(loads.restore_worker)
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
             loads.view = StoreView(layout, self._link, name, loads.finish_store_load)
+
         self._steps.just_resumed = bool(self.kvstore.joined_at)
         self._auto_resume = settings.auto_resume
 
     @staticmethod
     def has_job() -> bool:
-        """Whether this process has a launcher or a process group. Otherwise only `kvstore="device"` works."""
+        """Return whether this process has a launcher or a process group. Otherwise only `kvstore="device"` works."""
         return has_job()
 
     @staticmethod
     def has_checkpoint(directory: str | PathLike[str]) -> bool:
-        """Whether this process sees a file of `save_checkpoint` in the directory. Not a collective."""
+        """Return whether this process sees a file of `save_checkpoint` in a directory. It is not a collective.
+
+        Args:
+            directory: The directory to look in. It need not exist.
+
+        Returns:
+            True if there is at least one such file.
+        """
         return any(Path(directory).glob(PATTERN))
 
     @property
@@ -240,17 +317,25 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
 
     @property
     def steps(self) -> int:
-        """The number of steps completed so far; see `kvstore.LocalSteps.steps`."""
+        """The job's step count.
+
+        A joiner and a resumed job do not begin at 0, and a straggler may skip values, so train
+        `while local.steps < total`.
+        """
         return self._link.steps
 
     @property
     def sync_every(self) -> int:
-        """The steps of the current round. With 'auto' it changes, in all processes in the same step."""
+        """The number of steps in the current round. With "auto" it changes, in all processes in the same step."""
         return self._link.status.sync_every
 
     @property
     def scaling(self) -> Scaling:
-        """The factors that `auto_scale` applies in the next optimizer step. If it is off, they change nothing."""
+        """The factors that `auto_scale` applies in the next optimizer step. If it is off, they change nothing.
+
+        `lr_factor` multiplies the inner learning rate, Adam's beta1 is raised to `beta1_power`, and the servers apply
+        `outer_momentum`.
+        """
         return self._steps.inner_scaling.current
 
     @property
@@ -265,7 +350,10 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
 
     @property
     def times_left_out(self) -> int:
-        """How often this replica was faulty. It continued from the global weights, with fresh optimizer state."""
+        """How often this replica was left out of a round as faulty.
+
+        Each time it continued from the global weights, with fresh optimizer state.
+        """
         return self._link.status.times_left_out
 
     @property
@@ -274,16 +362,24 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         return dict(self._parameters.excluded)
 
     def stats(self) -> dict[str, Any]:
-        """Return cumulative counters of this replica, or of this shard if each has its own job. Not a collective.
+        """Return the cumulative counters of this replica, or of this shard if each shard has its own job.
+
+        It is not a collective.
 
         Returns:
-            {'rounds': ..., 'total': {'raw_bytes', 'sent_bytes', 'pulled_bytes', 'wait_seconds'}}: the size of the
-            pseudo-gradients before and after compression, the bytes received, and the time by which rounds delayed
-            training, including compression and stragglers. In the 'seconds' since the constructor returned, this
-            process has taken 'steps_per_second', and has spent the 'training_share' of its time outside of rounds.
-            'total' also has 'straggler_seconds', the part of 'wait_seconds' that was spent waiting for other workers.
+            A dict with these entries.
+
+            - `rounds`: the number of rounds.
+            - `seconds`: the time since the constructor returned.
+            - `steps_per_second`: this process's own steps in that time, per second.
+            - `training_share`: the fraction of that time which was spent outside of rounds.
+            - `total`: a dict of traffic and waits. `raw_bytes` and `sent_bytes` are the size of the pseudo-gradients
+              before and after compression, and `pulled_bytes` counts the bytes received. `wait_seconds` is the time by
+              which rounds delayed training, including compression, and `straggler_seconds` is the part of it that was
+              spent waiting for other workers.
         """
-        seconds = max(self._steps.clock() - self._steps.began, 1e-9)  # a modelled clock stands until the first step
+        # A simulated clock stands still until the first step, so avoid a division by zero.
+        seconds = max(self._steps.clock() - self._steps.began, 1e-9)
         return {
             "rounds": self._link.status.rounds,
             "seconds": seconds,
@@ -297,10 +393,13 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         }
 
     def add_optimizer(self, *optimizers: Optimizer) -> None:
-        """Give inner optimizers that were created later, before their first step. Not a collective.
+        """Add inner optimizers that were created after this object. It is not a collective.
+
+        Args:
+            *optimizers: The new optimizers, before their first step.
 
         Raises:
-            ParameterError: one is not a `torch.optim.Optimizer`, or a framework's wrapper of one.
+            ParameterError: An argument is neither a `torch.optim.Optimizer` nor a framework's wrapper of one.
         """
         self._link.check_open()
         if self._optimizers.add(optimizers):
@@ -309,22 +408,31 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         self._steps.scale_optimizers()
 
     def add_interval(self, steps: int) -> None:
-        """Have `steps` visit each multiple of this number, even on a straggler. Every process calls it.
+        """Make `local.steps` visit each multiple of an interval, even on a straggler. Every process calls it.
 
         Use it for an interval at which the script evaluates or saves. Each visit may cost the job a straggler's step.
-        The call also says that the script needs no other values; see `balance`.
+        The call also declares that the script needs no other step counts; see `balance`.
+
+        Args:
+            steps: The interval, in optimizer steps.
+
+        Raises:
+            ParameterError: `steps` is not an integer >= 1.
         """
         steps = convert_value(steps, Annotated[int, Meta(ge=1)], "steps", "LocalSteps.add_interval")
         self._handle.visit_multiples(steps)
         self._handle.allow_skipping()
 
     def record_loss(self, loss: Tensor | float) -> None:
-        """Add to the training loss of the current step, so that `finish` can warn if it has risen. Not a collective.
+        """Add to the training loss of the current step, so that `finish` can warn if the loss has risen.
 
-        With accumulation, call it for each batch, with the loss that is passed to `backward`. It waits for no device.
+        With gradient accumulation, call it for each batch. It is not a collective, and waits for no device.
+
+        Args:
+            loss: The loss that is passed to `backward`, as a number or a tensor of one element.
 
         Raises:
-            ParameterError: it is not a single number.
+            ParameterError: `loss` is not a single number.
         """
         if isinstance(loss, Tensor) and loss.numel() == 1:
             loss = local_part(loss.detach()).sum(dtype=torch.float32)
@@ -332,30 +440,41 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
             loss = float(loss)
         else:
             raise refused("loss", type(loss).__name__, "a number, or a tensor of one element")
+
         if self._link.worker is not None:
             self._link.worker.checks.add_loss(loss)
 
     def add_ddp(self, wrapper: nn.Module) -> None:
-        """Give a DDP wrapper of the model that was created later, and narrow it. Every rank calls it.
+        """Add a DDP wrapper that was created after this object, and narrow it to the replica. Every rank calls it.
+
+        Args:
+            wrapper: The new `DistributedDataParallel` around the model.
 
         Raises:
-            ParameterError: it is no DDP wrapper of this model. ConfigError: as in the constructor.
+            ParameterError: `wrapper` is not a DDP wrapper of this model.
+            ConfigError: The model would still communicate between replicas in every step.
         """
-        self._refresh()  # the wrapper may have only parameters that are new
+        self._refresh()  # The wrapper may have only parameters that are new.
         self._wrappers.add(wrapper, self._parameters)
         self._refresh()
 
     def register_state(self, *stateful_objects: Any) -> None:
-        """Include more of this process's state in checkpoints than the model: `local.register_state(inner, scheduler)`.
+        """Include objects other than the model in checkpoints, such as the inner optimizer and its scheduler.
 
-        It takes any object with `state_dict` and `load_state_dict`, and loads its state in a resumed job and on a
-        replacement worker. Call it before the first step; from then on, call `step` after theirs.
+        In a resumed job and on a replacement worker, this call also loads their state. Call it before the first step.
+        From then on, call `local.step()` after their own `step`. `keep` is an alias.
+
+        Args:
+            *stateful_objects: Objects of this process with `state_dict` and `load_state_dict`.
         """
         self._optimizers.follow_copies(stateful_objects)
         self._steps.hyperparameters.add(stateful_objects)
         self._steps.settings.add(stateful_objects)
+
         with self._steps.schedules.registering(stateful_objects), self._copies.loading():
             self._checkpoints.register(stateful_objects)
+
+        # Registering may have loaded a checkpoint into these objects.
         self._steps.settings.update_schedules()
         self._copies.align()
         self._steps.scale_optimizers()
@@ -363,21 +482,31 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
     keep = register_state
 
     def register_average(self, average: Any) -> None:
-        """`register_state` for a moving average of the weights, which `finish` then makes equal in all processes.
+        """Include a moving average of the weights in checkpoints, and have `finish` make it equal in all processes.
+
+        Call it before the first step.
+
+        Args:
+            average: An object with `state_dict` and `load_state_dict`, or a list or dict of tensors.
 
         Raises:
-            ParameterError: it is neither an object with `state_dict` and `load_state_dict`, nor a list or dict of
-                tensors. Or its tensors are sharded.
+            ParameterError: `average` holds no tensors, or its tensors are sharded.
         """
         registered = Average(average)
         self.register_state(registered)
         self._averages.append(registered)
 
     def register_export(self, save: Callable[[str], object]) -> None:
-        """Have `gradkv export` give the files that `save(folder)` writes, such as a model and its tokenizer.
+        """Have `gradkv export` give the files that `save` writes, such as a model and its tokenizer.
 
-        In a job with checkpoints, `finish` calls it in all processes of one process group, each with an empty folder.
-        The first process's files count. Raises ParameterError if `save` is not callable.
+        In a job with periodic checkpoints, `finish` calls `save` in all processes of one process group, each with an
+        empty folder. The first process's files are exported.
+
+        Args:
+            save: A function that takes the path of a folder, and writes the final model into it.
+
+        Raises:
+            ParameterError: `save` is not callable.
         """
         self._final_model.registered = registered_save(save)
 
@@ -392,38 +521,60 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         seed: int = 0,
         divide_accumulation: bool | UnsetType | None = UNSET,
     ) -> SharedLoader:
-        """Divide a loader's data among the processes that are present, and end the job when they have seen it::
-
-            loader = local.share_data(loader, epochs=3, scheduler=scheduler)
-            for epoch in range(3):
-                for batch in loader:
-                    ...
-                    local.step()
-            local.finish()
+        """Divide a loader's data among the processes that are present, and end the job when they have seen it.
 
         Every process calls it before its first step. Checkpoints include the position in the data.
 
         Args:
-            loader: a loader over the whole dataset. If it is unshuffled, or only shuffles or shards, the job shuffles
-                the samples into full batches, whose size may differ between replicas. Any other sampler's batches
-                are shared whole. An `IterableDataset` needs `steps`, an attribute `num_shards` and a method
-                `shard(num_shards, index)`. It is read in this process.
-            epochs, steps: give one. With `epochs`, each pass over the result is one epoch of the job, however many
-                steps that takes. With `steps`, one pass lasts until that step.
-            scheduler: those that step with each optimizer step. They are registered as by `register_state`, with
-                their optimizers, and are set to the job's progress before each optimizer step. With `epochs`, create
-                them for the steps of `loader` alone: `epochs * math.ceil(len(loader) / accumulation_steps)`.
-            accumulation_steps: the number of batches for each call of `step`.
-            divide_accumulation: True lets the machines divide those batches, and turns on `auto_scale`. Step after
-                the result's `accumulation_steps` batches, and divide the loss by that number. `steps` then stands
-                for the first machine's data in so many steps. None means True with `epochs`, if the job's scaling
-                follows the gradient diversity. The default is as False, but the job logs once what True would gain.
+            loader: A loader over the whole dataset. If it is unshuffled, or only shuffles or shards, the job shuffles
+                the samples into full batches, whose size may differ between replicas. Any other sampler's batches are
+                shared whole. An `IterableDataset` needs `steps`, an attribute `num_shards` and a method
+                `shard(num_shards, index)`, and is read in this process.
+            epochs: End the job after this many passes over the data. Each pass over the result is one epoch of the job,
+                however many steps that takes. Give either `epochs` or `steps`. Default: None.
+            steps: End the job at this optimizer step. One pass over the result lasts until then. Default: None.
+            scheduler: The scheduler that steps with each optimizer step, or several. They are registered as by
+                `register_state`, with their optimizers, and are set to the job's progress before each optimizer step.
+                With `epochs`, create them for the steps of `loader` alone, which are `epochs * math.ceil(len(loader) /
+                accumulation_steps)`. Default: ().
+            accumulation_steps: The number of batches for each call of `step`. Default: 1.
+            seed: The seed of the order of samples. It must be the same in all processes. Default: 0.
+            divide_accumulation: True lets the machines divide the batches of a step among them, and turns on
+                `auto_scale`. Step after the result's `accumulation_steps` batches, and divide the loss by that number.
+                `steps` then measures data: the job ends after the data of that many steps of the first machine. None
+                means True with `epochs`, if the job's scaling follows the gradient diversity. Default: unset, which
+                acts like False, except that the job logs once what True would gain.
+
+        Returns:
+            The `SharedLoader` to train on.
 
         Raises:
-            ParameterError: an argument is invalid, or the loader's sampler cannot be shared.
-            MismatchError: the data, `epochs`, `steps` or `seed` differs between processes, or the job has resumed
-                with other data.
-            ConfigError: the data is shared already, or training has begun.
+            ParameterError: An argument is invalid, or the loader's sampler cannot be shared.
+            MismatchError: The data, `epochs`, `steps` or `seed` differs between processes, or the job has resumed with
+                other data.
+            ConfigError: The data is shared already, or training has begun.
+
+        Example:
+            # gradkv launch -n 2 -- python example.py
+            import torch
+            from kvstore.bindings.torch import LocalSteps
+
+            torch.manual_seed(0)  # every process has the same dataset
+            loader = torch.utils.data.DataLoader(torch.randn(320, 8), batch_size=8)
+            model = torch.nn.Linear(8, 1)
+            inner = torch.optim.AdamW(model.parameters())
+            scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(inner, T_max=3 * len(loader))
+
+            local = LocalSteps(model, optimizer=inner, sync_every=10)
+            loader = local.share_data(loader, epochs=3, scheduler=scheduler)
+            for epoch in range(3):
+                for inputs in loader:
+                    model(inputs).square().mean().backward()
+                    inner.step()
+                    inner.zero_grad()
+                    scheduler.step()
+                    local.step()
+            local.finish()
         """
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed, divide_accumulation)
         if settings.divides and self._layout.job_per_shard:
@@ -432,50 +583,69 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         batch_size = partial(job_batch_size, self._layout.replica, self._link)
         data, per_batch = check_loader(loader, settings, self._has_deadline, batch_size)
         self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
+
         self._steps.scale_optimizers(will_scale=bool(settings.divides))
         self._steps.note_obstacle()
+
         per_step = per_batch * settings.accumulation_steps
         compare_data(self._layout.replica, self._link, loader, data)
         size = data.size if isinstance(data, Batches) else data
         samples = self._handle.share_samples(size, settings.seed, per_step, settings)
         shared = SharedLoader(loader, data, settings, samples, self._link)
+
         could_divide = not (self._layout.job_per_shard or isinstance(loader.dataset, IterableDataset))
         if divide_accumulation is UNSET and could_divide and self._link.worker is not None:
             self._link.worker.engine.suggest_division(settings.accumulation_steps, settings.ends_by_data)
+
         for one in schedulers:
             for stateful in self._handle.unregistered([one.optimizer, one]):
                 self.register_state(stateful)
             self._steps.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
-        if self._steps.has_registered_optimizer:  # so it has had its checkpoint
+
+        # A registered optimizer has already received its checkpoint, so the replicas can agree on its settings.
+        if self._steps.has_registered_optimizer:
             self._steps.settings.agree()
+
         return shared
 
     def step(self) -> None:
-        """Call it after each optimizer step, also one that a GradScaler skipped. Every `sync_every`th call is a round.
+        """Count an optimizer step, and begin or complete a round if one is due.
+
+        Call it after each optimizer step, also one that a `GradScaler` skipped. A round overwrites the model's weights
+        in place. A replica on standby stays within this call until it is needed again. Errors are raised in all
+        processes of the replica.
 
         Raises:
-            ConfigError: frozen parameters were changed on some ranks only, or the optimizer has undone the first round;
-                see `weight_copies`. Otherwise as `kvstore.LocalSteps.step`, in all processes of the replica.
+            ConfigError: Frozen parameters were changed on some ranks only, the optimizer has undone the first round
+                (see `weight_copies`), or `auto_resume=False` forbids training from a periodic checkpoint.
+            NonFiniteError: A replica's weights contain NaN or infinity, and the round cannot do without it (see
+                `outlier_factor`). All ranks raise it in the same step.
+            KVStoreError: A worker was lost or timed out.
         """
         if self._steps.just_resumed and not self._auto_resume:
             raise ConfigError(
                 f"this job resumed from a periodic checkpoint at step {self.steps}, but the framework did not resume: "
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
+
         self._refresh()
         before = self._link.status
         self._copies.count_step(before.syncs_next)
         self._round_check.before_step()
+
         with contextlib.ExitStack() as stack:
             if before.syncs_next:
                 stack.enter_context(self._copies.in_train_mode())
                 stack.enter_context(self._writing_weights())
             self._steps.take_step()
         self._round_check.after_step()
+
         stands_by = self._steps.stands_by
         if stands_by:
             with self._copies.in_train_mode(), self._writing_weights():
                 self._steps.stand_by()
+
+        # Standby, catching up and being left out all replace the weights by the global weights.
         after = self._link.status
         if stands_by or after.step_jumps > before.step_jumps or after.times_left_out > before.times_left_out:
             self._loads.finish(Loaded.GLOBAL_WEIGHTS)
@@ -483,27 +653,43 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
     def finish(self, *, stop_others: bool = True) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.
 
-        Call it before the final evaluation or save. A second call changes nothing, and training may continue. See
-        `kvstore.LocalSteps.finish`. Raises as `step`.
+        Call it in every process before the final evaluation or save. A second call changes nothing, and training may
+        continue.
 
-        Replicas may call it at different steps. An early one sets the others' `should_stop` with the next round, and
-        takes part in their rounds until they call it too. All then have the furthest one's `steps`. With
-        `stop_others=False` it leaves `should_stop` alone, as suits a replica whose own data has run out.
+        Replicas may call it at different steps. An early replica takes part in the others' rounds until they call it
+        too. All then have the `steps` of the replica that got furthest.
+
+        Args:
+            stop_others: Whether an early replica sets the others' `should_stop` with the next round. Pass False if only
+                this replica's own data has run out. Default: True.
+
+        Raises:
+            NonFiniteError: A replica's weights contain NaN or infinity, and the round cannot do without it.
+            KVStoreError: A worker was lost or timed out. The other errors of `step` can occur too.
         """
         self._refresh(ends_run=True)
         with self._writing_weights():
             self._steps.finish(stop_others)
         if len(self._link.status.workers) > 1:
-            self._copies.reset()  # an optimizer may compute the final model from them
+            self._copies.reset()  # An optimizer may compute the final model from its copies.
+
         for average in self._averages:
             average.equalize(self._layout, self._link)
         self._final_model.send()
 
     def restart(self, steps: int = 0, *, epoch: float | None = None) -> None:
-        """Begin a new training run at this step count, from rank 0's weights and buffers and a new outer optimizer.
+        """Begin a new training run, from rank 0's weights and buffers and a new outer optimizer. Every rank calls it.
 
-        Between `share_data` and the first step, it continues a run that began without gradkv: the data and the schedule
-        resume at rank 0's `epoch`, such as 1.25. None means as far as rank 0's replica gets in so many steps.
+        Called with `steps` between `share_data` and the first step, it continues a run that began without gradkv: the
+        data and the schedule resume at rank 0's `epoch`.
+
+        Args:
+            steps: The step count at which the run begins. Default: 0.
+            epoch: The position in the shared data at which such a run continues, in epochs, such as 1.25. Default:
+                None, which means as far as rank 0's replica gets in `steps` steps.
+
+        Raises:
+            ParameterError: An argument is negative, or `epoch` is given although no run is continued.
         """
         steps = convert_value(steps, Annotated[int, Meta(ge=0)], "steps", "LocalSteps.restart")
         epoch = convert_value(epoch, Annotated[float, Meta(ge=0, le=1e6)] | None, "epoch", "LocalSteps.restart")
@@ -511,14 +697,18 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
         continues_run = steps > 0 and samples is not None and samples.is_unread
         if epoch is not None and not continues_run:
             raise refused("epoch", repr(epoch), "None, except with `steps`, between share_data and the first step")
+
         self._refresh(ends_run=True)
         with self._writing_weights():
             self._link.run(lambda _: self._link.edits.restart(steps))
+
         loaded = Loaded.GLOBAL_WEIGHTS | Loaded.STEPS
         if samples is not None and continues_run:
             samples.continue_run(steps, epoch)
             loaded |= Loaded.DATA
-        if steps and not (self._steps.has_stepped or self._steps.has_finished):  # only rank 0 may have a checkpoint
+
+        # Before the first step, only rank 0 may have loaded a checkpoint, so all replicas adopt its schedulers.
+        if steps and not (self._steps.has_stepped or self._steps.has_finished):
             schedules = self._steps.schedules
             schedules.adopt(self._handle.first_replica_value(schedules.positions(), "the schedulers") or ())
             loaded |= Loaded.OPTIMIZERS
@@ -527,39 +717,52 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
     def close(self) -> None:
         """Free the workers' and servers' copies of the model, so that a new `LocalSteps` can follow in this job.
 
-        It does not `finish`, and DDP stays narrowed. Afterwards only `steps` and `stats` work.
+        It does not call `finish`, and DDP stays narrowed to the replica. Afterwards only `steps` and `stats` work.
         """
         self._handle.closing.close()
 
     def set_weights(self) -> None:
-        """Continue from the weights that the model has now; see `kvstore.LocalSteps.set_weights`.
+        """Continue from the weights that the model has now, after they were loaded or reinitialized.
 
-        Only a loop that updates weights without a `torch.optim.Optimizer` has to call it after loading.
+        The change is not compressed, averaged or scaled by the outer optimizer, whose momentum for these weights is
+        reset. All replicas get rank 0's values in the next round.
+
+        Such changes are normally detected. Call it only with `detect_edits=False`, or in a loop that updates the
+        weights without a `torch.optim.Optimizer`.
         """
         self._refresh()
         self._link.run(lambda worker: worker.set_weights(worker.trained_names))
         self._loads.finish(Loaded.WEIGHTS)
 
     def rebind(self, model: Source) -> None:
-        """Train this module, or these parameters, from now on. Every rank calls it between the same two steps."""
+        """Train another module, or other parameters, from now on. Every rank calls it between the same two steps.
+
+        New parameters, and parameters with a new shape or dtype, get rank 0's values.
+
+        Args:
+            model: A module, wrapped or not, or parameters with or without names.
+        """
         self._refresh(model)
 
     def save_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
-        """Save all that a new job needs to continue, at any step; of frozen parameters, modified ones.
+        """Save everything that a new job needs to continue. It may be called at any step.
 
-        Training is not reproducible with `balance` or an "auto" `sync_every` or `delay`, which depend on timing.
+        Of the frozen parameters, only modified ones are saved. Training is not reproducible with `balance` or an "auto"
+        `sync_every` or `delay`, which depend on timing.
 
-        Each process writes only files of its own, so machines need not share the directory. It may hold other files.
-        Every process calls it at the same step, but no replica waits for another. If one leaves it out, the others
-        log a warning after the next round.
+        Every process calls it at the same step, but no replica waits for another. If one replica leaves it out, the
+        others log a warning after the next round.
 
         Args:
-            stateful_objects: objects with `state_dict` whose state differs between replicas, such as the inner
-                optimizer. The default is those of `register_state`.
+            directory: A local directory, which may hold other files. Each process writes only files of its own, so
+                machines need not share it.
+            *stateful_objects: Objects with `state_dict` whose state differs between replicas, such as the inner
+                optimizer. Default: the objects of `register_state`.
             strict: False lets other replicas save at other steps, or not at all. Load with `strict=False` then.
+                Default: True.
 
         Raises:
-            CheckpointError: in all processes of the replica, if one cannot write.
+            CheckpointError: A process cannot write. It is raised in all processes of the replica.
         """
         refuse_url("save_checkpoint", "directory", directory)
         self._refresh()
@@ -568,61 +771,108 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
     def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
         """Restore the weights, buffers, objects, step count, outer optimizer and codec state of `save_checkpoint`.
 
-        Call it after a framework has restored the model and the optimizer. With another number of replicas, all
-        continue from replica 0's state. With `strict=False` they also do so if another replica's file is unusable,
-        and replica 0 may load what its machine has saved as another replica.
+        Every process calls it, after any framework has restored the model and the optimizer. With another number of
+        replicas, all continue from replica 0's state.
+
+        Args:
+            directory: The directory that `save_checkpoint` wrote.
+            *stateful_objects: The objects that were saved, in the same order. Default: the objects of `register_state`.
+            strict: With False, all replicas also continue from replica 0's state if another replica's file is unusable,
+                and replica 0 may load the files that its machine has saved as another replica. Default: True.
 
         Raises:
-            CheckpointError: in all processes, if a file is missing, damaged or does not fit.
+            CheckpointError: A file is missing, is damaged or does not fit. It is raised in all processes.
         """
         self._refresh()
         reader = self._checkpoints.reader(stateful_objects)
-        self._parameters.count_as_trained(reader.read(Path(directory), strict))  # the script may have frozen some again
+
+        # The script may have frozen some of the saved parameters again.
+        self._parameters.count_as_trained(reader.read(Path(directory), strict))
         self._refresh()
+
         with self._copies.loading():
             reader.restore()
         self._loads.finish(Loaded.WEIGHTS | Loaded.STEPS | Loaded.DATA | Loaded.OPTIMIZERS)
 
     def checkpoint_dict(self, *stateful_objects: Any) -> dict[str, Any]:
-        """Return what `save_checkpoint` writes, for a checkpoint that is one file. `weights_only` loading accepts it.
+        """Return the contents of `save_checkpoint` as a dict, for a checkpoint that is one file.
 
-        Every process calls it. It is complete only on rank 0, to which all processes send their state uncompressed.
+        Every process calls it, and sends its state to rank 0 uncompressed.
+
+        Args:
+            *stateful_objects: Objects with `state_dict` whose state differs between replicas, such as the inner
+                optimizer. Default: the objects of `register_state`.
+
+        Returns:
+            A dict that `torch.load` accepts with `weights_only=True`. It is complete only on rank 0.
         """
         self._refresh()
         return self._checkpoints.writer(stateful_objects).as_dict()
 
     def load_checkpoint_dict(self, state: Mapping[str, Any], *stateful_objects: Any, strict: bool = True) -> None:
-        """Load a result of `checkpoint_dict`, which every process passes. See `load_checkpoint`."""
+        """Restore a result of `checkpoint_dict`, in the way that `load_checkpoint` restores a directory.
+
+        Args:
+            state: Rank 0's result of `checkpoint_dict`. Every process passes it.
+            *stateful_objects: The objects that were saved, in the same order. Default: the objects of `register_state`.
+            strict: With False, all replicas continue from replica 0's state if another replica's part is unusable.
+                Default: True.
+
+        Raises:
+            CheckpointError: A part of the state is missing, is damaged or does not fit.
+        """
         self._link.check_open()
         with tempfile.TemporaryDirectory(prefix="checkpoint_dict.") as folder:
             self._checkpoints.reader(stateful_objects).unpack(state, Path(folder))
             self.load_checkpoint(folder, *stateful_objects, strict=strict)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this process's step count and pending round; see `kvstore.LocalSteps.state_dict`."""
+        """Return this process's step count and, if a round is in flight, the values that it sent.
+
+        It waits for such a round. The result includes neither the model nor the outer optimizer: `save_checkpoint`
+        saves everything.
+
+        Returns:
+            The state, for `load_state_dict`.
+        """
         if self._link.worker is None:
             return {"steps": self.steps, "sent": {}}
         return self._link.worker.checkpoints.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state_dict`; see `kvstore.LocalSteps.load_state_dict`."""
+        """Continue from the step count and the pending round of a `state_dict`. Every process calls it.
+
+        Call `local.kvstore.load(path)` before it, and restore the model after it. Without that load, all replicas
+        continue from rank 0's weights, and the outer momentum is reset.
+
+        Args:
+            state: This process's result of `state_dict`.
+        """
         self._link.run(lambda worker: worker.engine.load_state_dict(state))
         self._loads.finish(Loaded.STEPS | Loaded.DATA)
 
     def _refresh(self, model: Source | None = None, ends_run: bool = False) -> None:
-        """Follow changes of the model's structure and of its wrappers, or switch to another `model`."""
+        """Follow changes of the model's structure and of its DDP wrappers, or switch to another `model`.
+
+        `ends_run` is True for the calls from `finish` and `restart`.
+        """
         self._link.check_open()
         reshard(self._parameters.source if model is None else model)
+
         change = self._parameters.refresh(model)
         if change is not None:
             with self._writing_weights():
                 self._link.run(lambda _: self._link.edits.rebind(change, ends_run))
+
         if self._layout.narrow_new_wrappers(self._parameters, self._wrappers):
             check_late_wrapper(self._parameters, self._wrappers.of(self._parameters))
 
     @contextlib.contextmanager
     def _writing_weights(self) -> Iterator[None]:
-        """Enclose a call that may change the weights, so that the optimizers' copies of them follow."""
+        """Enclose a call that may change the weights, so that the optimizers' copies of them follow.
+
+        If the replica is left out as faulty meanwhile, the copies are reset.
+        """
         times_left_out = self.times_left_out
         with self._copies.following():
             yield
@@ -631,5 +881,5 @@ class LocalSteps(FixedSettings, EarlierFrameworkMembers):
 
 
 def handle_of(local: LocalSteps) -> FrameworkHandle:
-    """Return what the binding of a framework needs besides the public members."""
+    """Return the internal `FrameworkHandle` of `local`, which frameworks need besides its public members."""
     return local._handle

@@ -23,20 +23,51 @@ from kvstore.store import KVStore
 from torch import Tensor, nn
 
 Loss: TypeAlias = Callable[[Tensor, Tensor], Tensor]
-"""(outputs, targets) -> their mean loss, a single number."""
+"""A function from the outputs and targets of a batch to their mean loss, a single number."""
 
-_SAMPLES = "fit/samples"  # the key that sums the batch sizes of all workers in each step
+_SAMPLES = "fit/samples"
+"""The key that sums the batch sizes of all workers in each step."""
 
 
 class Module:
-    """A network with a training loop, in the style of MXNet's Module::
-
-        module = Module(net, torch.nn.CrossEntropyLoss(), 'dist_sync', optimizer_params={'lr': 0.1})
-        module.fit(loader, epochs=10)            # this worker's shard, selected by module.kvstore.rank
-        print(module.score(test_loader))
+    """A network with its loss, its optimizer and a training loop, in the style of MXNet's Module.
 
     A loader yields batches (inputs, targets), or (inputs, more inputs, ..., targets), as `torch.utils.data.DataLoader`
-    does. Batches are moved to the device of the network's parameters.
+    does. Batches are moved to the device of the network's parameters. All ranks create the module at the same point,
+    and start from rank 0's weights.
+
+    Args:
+        net: The network to train.
+        loss: A function `loss(outputs, targets)` that returns the mean over the samples of a batch.
+        kvstore: A store, or the name of one. Default: "dist_sync".
+        compression_params: The codec for the gradients: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto"}`. `gradkv codecs` lists the codecs. Default: None, which sets no codec.
+        optimizer: A `torch.optim` class or instance, which runs on this worker. Or the name of a store optimizer, such
+            as "sgd" or "adam", which runs in the store. Default: `torch.optim.SGD`.
+        optimizer_params: The arguments of the optimizer's class, such as `{"lr": 0.1}`, or the parameters of the store
+            optimizer, such as `{"learning_rate": 0.1}`. Default: None.
+        hierarchical: In a job on several machines, sum the gradients uncompressed within each machine first, so that a
+            gradient crosses the link between machines only once. Default: True.
+        detect_edits: Notice weights that are changed outside of the optimizer, and keep them equal on all ranks. That
+            reads the weights twice in each step. Default: True.
+
+    Raises:
+        ParameterError: An argument is invalid.
+        UnknownNameError: The optimizer, the codec or the store is not registered.
+        NotSupportedError: Compression was requested on a "local" store.
+        ConfigError: A `torch.optim` optimizer was combined with a "dist_async" store.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import torch
+        from kvstore.bindings.torch import Module
+
+        module = Module(torch.nn.Linear(8, 2), torch.nn.CrossEntropyLoss(), optimizer_params={"lr": 0.1})
+        torch.manual_seed(module.kvstore.rank)  # different data on each worker
+        batches = [(inputs, (inputs[:, 0] > 0).long()) for inputs in torch.randn(10, 32, 8)]
+
+        module.fit(batches, epochs=2)
+        print(module.score(batches))
     """
 
     def __init__(
@@ -51,9 +82,9 @@ class Module:
         hierarchical: bool = True,
         detect_edits: bool = True,
     ) -> None:
-        """Arguments and errors are as in `Trainer`. `loss` must return the mean over the samples of a batch."""
         if not isinstance(net, nn.Module) or not callable(loss):
             raise refused("net, loss", f"{type(net).__name__}, {type(loss).__name__}", "a torch.nn.Module, a function")
+
         self.net = net
         self.loss = loss
         self.trainer = Trainer(
@@ -69,6 +100,7 @@ class Module:
 
     @property
     def kvstore(self) -> KVStore:
+        """The store through which the gradients are summed."""
         return self.trainer.kvstore
 
     def fit(
@@ -86,13 +118,16 @@ class Module:
         store, neither holds: all batches have equal weight, and all workers need the same number of them.
 
         After each epoch, the workers average BatchNorm's running statistics and take rank 0's other buffers, so all
-        have the same model. Workers of an asynchronous store wait for nobody, and keep their own.
+        have the same model. Workers of an asynchronous store wait for nobody, and keep their own buffers.
 
         Args:
-            epochs: the number of passes over `loader`. `set_epoch` of a DistributedSampler is called for each.
-            validation: a loader that rank 0 scores after each epoch. That must take less than
-                `KVSTORE_PEER_TIMEOUT`, because the other ranks wait at their next step.
-            begin_epoch: how many of the `epochs` a resumed training has done already. They are skipped.
+            loader: An iterable of this worker's batches. `set_epoch` of its `DistributedSampler` is called for each
+                epoch.
+            epochs: The number of passes over `loader`. Default: 1.
+            validation: A loader that rank 0 scores after each epoch. That must take less than `KVSTORE_PEER_TIMEOUT`,
+                because the other ranks wait at their next step. Default: None.
+            begin_epoch: How many of the `epochs` a resumed training has already done. They are skipped. Default: None,
+                which skips none.
 
         Raises:
             ParameterError: `epochs` or `begin_epoch` is invalid, or a batch contains objects other than tensors.
@@ -103,9 +138,12 @@ class Module:
             if not isinstance(begin_epoch, int) or not 0 <= begin_epoch <= epochs:
                 raise refused("begin_epoch", repr(begin_epoch), f"an integer from 0 to epochs ({epochs})")
             self._epochs = begin_epoch
+
         if self.trainer.optimizer is not None:
-            self.kvstore.mark_averaged(_SAMPLES)  # if workers are lost, servers scale this sum up like the gradients
+            # If workers are lost, the servers scale this sum up like the gradients.
+            self.kvstore.mark_averaged(_SAMPLES)
             self.kvstore.broadcast(_SAMPLES, np.zeros((), np.int64))
+
         steps = len(loader) if isinstance(loader, Sized) else None
         console = Console(quiet=self.kvstore.rank != 0, highlight=False, markup=False, soft_wrap=True)
         columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
@@ -116,6 +154,7 @@ class Module:
                 sampler: Any = getattr(loader, "sampler", None)
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(self._epochs)
+
                 name = f"epoch {epoch}/{epochs}"
                 start = time.monotonic()
                 loss = 0.0
@@ -123,15 +162,20 @@ class Module:
                 for loss in self._run_epoch(loader):
                     progress.update(bar, advance=1, description=f"{name}: loss {loss:.4f}")
                 self._epochs += 1
+
                 text = f"{name}  loss {loss:.4f}"
                 if validation is not None and self.kvstore.rank == 0:
                     text += f"  score {self.score(validation):.4f}"
-                with suppress(OSError):  # a full disk does not end the training
+                with suppress(OSError):  # A full disk must not end the training.
                     console.print(f"{text}  {time.monotonic() - start:.1f} s")
 
     @keyword_alias("fname", "path")
     def save_optimizer_states(self, path: str | PathLike[str]) -> None:
-        """Save the optimizer's state and update counts. If it runs on servers, every rank must call it."""
+        """Save the optimizer's state and update counts. If the optimizer runs on servers, every rank must call it.
+
+        Args:
+            path: The file to write. MXNet's keyword `fname` works too.
+        """
         if self.trainer.optimizer is None:
             self.kvstore.save_optimizer_states(path)
         else:
@@ -141,8 +185,11 @@ class Module:
     def load_optimizer_states(self, path: str | PathLike[str]) -> None:
         """Load a file of `save_optimizer_states`, on every rank. As in MXNet, the optimizer keeps its settings.
 
+        Args:
+            path: The file to read. MXNet's keyword `fname` works too.
+
         Raises:
-            CheckpointError: as in `Trainer.load_states`.
+            CheckpointError: The file is corrupt, or belongs to another model or torch optimizer. Nothing has changed.
         """
         optimizer = self.trainer.optimizer
         groups = [] if optimizer is None else optimizer.param_groups
@@ -152,9 +199,15 @@ class Module:
             group.update(own)
 
     def score(self, loader: Iterable[Any], metric: Callable[[Tensor, Tensor], Any] | None = None) -> float:
-        """Return the mean of `metric(outputs, targets)` over all samples of `loader`, on this worker only.
+        """Evaluate the network on this worker only, in evaluation mode and without gradients.
 
-        `metric` must return the mean over a batch. The default is accuracy for integer targets, and `loss` otherwise.
+        Args:
+            loader: An iterable of batches, each with its targets last.
+            metric: A function `metric(outputs, targets)` that returns the mean over a batch. Default: None, which is
+                the accuracy for integer targets, and `loss` otherwise.
+
+        Returns:
+            The mean of the metric over all samples, or 0 if there are none.
         """
         total = 0.0
         samples = 0
@@ -167,37 +220,51 @@ class Module:
         return total / max(samples, 1)
 
     def predict(self, loader: Iterable[Any] | Tensor) -> Tensor:
-        """Return the outputs for all samples, in order, as one tensor on the CPU.
+        """Run the network on this worker only, in evaluation mode and without gradients.
 
-        `loader` yields batches as in `fit`, whose targets are ignored, or batches of inputs only. It may also be a
-        single tensor of inputs.
+        Args:
+            loader: An iterable of batches, whose targets are ignored, or of batches with inputs only. It may also be a
+                single tensor of inputs.
+
+        Returns:
+            The outputs for all samples, in order, as one tensor on the CPU.
         """
         with self._evaluating():
             outputs = []
             for batch in [loader] if isinstance(loader, Tensor) else loader:
                 moved = self._moved(batch, least=1)
-                outputs.append(self.net(*(moved[:-1] or moved)).cpu())  # drop the targets, if there are any
+                outputs.append(self.net(*(moved[:-1] or moved)).cpu())  # Drop the targets, if there are any.
             return torch.cat(outputs) if outputs else torch.empty(0)
 
     def _run_epoch(self, loader: Iterable[Any]) -> Iterator[float]:
-        """Yield, after each step with a batch, the mean loss over this worker's samples until then."""
+        """Train for one epoch, and yield this worker's running mean loss after each of its batches.
+
+        At the end, the workers of a synchronous store merge their buffers.
+        """
         self.net.train()
         total_loss = 0.0
         seen = 0
-        joint = self.trainer.optimizer is not None  # then this worker keeps stepping until no worker has a batch left
-        times = self.kvstore.num_workers if self.kvstore.average else 1  # cancels an averaging store's division
+
+        # With a torch optimizer, this worker keeps stepping until no worker has a batch left.
+        joint = self.trainer.optimizer is not None
+        times = self.kvstore.num_workers if self.kvstore.average else 1  # This cancels an averaging store's division.
+
         for batch in chain(loader, repeat(None)) if joint else loader:
             *inputs, targets = [()] if batch is None else self._moved(batch)
             samples = len(targets)
             of_all = self.kvstore.pushpull_async(_SAMPLES, np.asarray(samples * times, np.int64)) if joint else None
+
             self.net.zero_grad()
             loss = None if batch is None else self.loss(self.net(*inputs), targets)
+
+            # Weight the loss by this batch's size over the mean size of all workers' batches.
             share = 1.0
             if of_all is not None:
                 samples_of_all = int(of_all.wait())
                 if not samples_of_all:
                     break
-                share = samples * self.kvstore.num_workers / samples_of_all  # this batch's size over the mean size
+                share = samples * self.kvstore.num_workers / samples_of_all
+
             if loss is not None:
                 (loss * share).backward()
                 total_loss = total_loss + float(loss.detach()) * samples
@@ -205,22 +272,28 @@ class Module:
             self.trainer.step()
             if loss is not None:
                 yield total_loss / seen
+
         store = self.kvstore
         # The epochs of a replacement worker end at other steps than those of the workers that began the job.
         if store.num_workers > 1 and not store.type.endswith("_async") and not store.replaces:
             merge_buffers(store.group, self.net, seen)
 
     def _moved(self, batch: Any, least: int = 2) -> list[Any]:
-        """Return the tensors of a batch, on the network's device."""
+        """Return the tensors of a batch as a list, on the network's device.
+
+        Raises ParameterError if the batch has fewer than `least` entries, or an entry that is not a tensor.
+        """
         tensors = list(batch) if isinstance(batch, list | tuple) else [batch]
         if len(tensors) < least or not all(isinstance(tensor, Tensor) for tensor in tensors):
             batch_text = f"a batch of ({', '.join(type(item).__name__ for item in tensors)})"
             raise refused("loader", batch_text, "batches of tensors: (inputs, targets)")
+
         device = next(self.net.parameters()).device
         return [tensor.to(device) for tensor in tensors]
 
     @contextmanager
     def _evaluating(self) -> Iterator[None]:
+        """Put the network into evaluation mode without gradients for the block, and restore its mode afterwards."""
         training = self.net.training
         self.net.eval()
         try:
@@ -231,5 +304,5 @@ class Module:
 
 
 def accuracy(outputs: Tensor, targets: Tensor) -> float:
-    """The share of samples, 0 to 1, whose largest output is the target's; outputs (samples, classes)."""
+    """Return the fraction of samples whose largest output is the target class. `outputs` is (samples, classes)."""
     return float((outputs.argmax(1) == targets).float().mean())

@@ -45,22 +45,56 @@ Optimizer: TypeAlias = str | torch.optim.Optimizer | type[torch.optim.Optimizer]
 
 
 class Trainer:
-    """Data-parallel training of one model's parameters, in the style of Gluon's Trainer::
-
-        trainer = Trainer(net, torch.optim.SGD, {'lr': 0.1}, kvstore='dist_sync')
-        for images, labels in loader:                       # this worker's shard
-            net.zero_grad()
-            loss(net(images), labels).backward()
-            trainer.step()
+    """Data-parallel training of one model's parameters, in the style of Gluon's Trainer.
 
     All ranks must create it at the same point and call `step` the same number of times. They start from rank 0's
     values. Gradients are summed over the workers, then divided by the `batch_size` passed to `step`. Its default, the
-    number of workers, is right for a loss that is a mean. For a loss that is a sum, pass the global batch size. If
-    the ranks pass different sizes, their mean applies. A gradient that is missing on one rank counts as zero there.
+    number of workers, is right for a loss that is a mean. For a loss that is a sum, pass the global batch size. If the
+    ranks pass different sizes, their mean applies. A gradient that is missing on one rank counts as zero there.
 
-    If weights are later loaded into the network or modified in place, training continues from them. If the ranks
-    make different changes, rank 0's weights are used. If `params` is a module, the Trainer also follows structural
-    changes, such as unfreezing or a new head. Every rank must make those between the same two steps.
+    If weights are later loaded into the network or modified in place, training continues from them. If the ranks make
+    different changes, rank 0's weights are used. If `params` is a module, the Trainer also follows structural changes,
+    such as unfreezing or a new head. Every rank must make those between the same two steps.
+
+    Args:
+        params: A module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs.
+        optimizer: A `torch.optim` class or instance, which runs on this worker. Or the name of a store optimizer, such
+            as "sgd" or "adam", which runs in the store: on the servers, if the store is distributed.
+        optimizer_params: The arguments of the optimizer's class, such as `{"lr": 0.1}`, or the parameters of the store
+            optimizer, such as `{"learning_rate": 0.1}`. Default: None.
+        kvstore: A store, or the name of one. Pass "dist_sync" to train with other workers. Default: "device".
+        compression_params: The codec for the gradients: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto"}`. `gradkv codecs` lists the codecs. Default: None, which sets no codec.
+        update_on_kvstore: Whether the optimizer runs in the store. `optimizer` determines that, and a given value must
+            agree with it. Default: None.
+        sparse_parameters: The parameters with sparse gradients, or their names. Only their touched rows are sent,
+            uncompressed. Default: None. If `params` is a module, embeddings with `sparse=True` are found automatically.
+        hierarchical: In a job on several machines, sum the gradients uncompressed within each machine first, so that a
+            gradient crosses the link between machines only once. Default: True.
+        detect_edits: Notice weights that are changed outside of the optimizer, and keep them equal on all ranks. That
+            reads the weights twice in each step. Default: True.
+
+    Raises:
+        ParameterError: An argument is invalid.
+        UnknownNameError: The optimizer, the codec or the store is not registered.
+        NotSupportedError: Compression was requested on a "local" store.
+        ConfigError: A `torch.optim` optimizer was combined with a "dist_async" store.
+        MismatchError: The ranks differ in the codec, in where the optimizer runs, in `hierarchical` or in
+            `detect_edits`.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import torch
+        from kvstore.bindings.torch import Trainer
+
+        net = torch.nn.Linear(8, 1)
+        trainer = Trainer(net, torch.optim.SGD, {"lr": 0.1}, kvstore="dist_sync")
+        torch.manual_seed(trainer.kvstore.rank)  # different data on each worker
+
+        for step in range(10):
+            net.zero_grad()
+            net(torch.randn(32, 8)).square().mean().backward()
+            trainer.step()
     """
 
     def __init__(
@@ -76,38 +110,24 @@ class Trainer:
         hierarchical: bool = True,
         detect_edits: bool = True,
     ) -> None:
-        """Args:
-            params: a module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs.
-            optimizer: a torch.optim class or instance, which runs on this worker; or the name of a store optimizer
-                ('sgd', 'adam', ...), which runs in the store: on the servers, if it is distributed.
-            optimizer_params: the arguments of the class, or with a name those of `KVStore.set_optimizer`.
-            kvstore: a store, or the name of one.
-            compression_params: as in `KVStore.set_gradient_compression`.
-            update_on_kvstore: determined by `optimizer`. If it is given, it must be consistent with that.
-            sparse_parameters: the parameters with sparse gradients, or their names. Only their touched rows are sent,
-                uncompressed. If `params` is a module, embeddings with `sparse=True` are found without it.
-            hierarchical, detect_edits: as in `DistributedOptimizer`.
-
-        Raises:
-            ParameterError, UnknownNameError: an argument is invalid.
-            NotSupportedError: compression was requested on a 'local' store.
-            ConfigError: a torch.optim optimizer was combined with a 'dist_async' store.
-        """
         if not isinstance(optimizer_params, Mapping | None):
             raise refused("optimizer_params", repr(optimizer_params), "a mapping such as {'lr': 0.1}")
         check_switch(detect_edits)
         check_switch(hierarchical, "hierarchical")
+
         self._parameters = Parameters(params)
         if own := [name for name, tensor in self._parameters.excluded.items() if tensor.requires_grad]:
             allowed = "parameters that all ranks share; DistributedOptimizer also trains those of one rank"
             raise refused("params", f"{own[0]!r}, which DistributedDataParallel ignores", allowed)
         named = {**self._parameters.tensors, **self._parameters.frozen}
         self._sparse = SparseGradients(params, named.items(), sparse_parameters)
+
         self._optimizer_params: dict[str, Any] = dict(optimizer_params or {})
         self._optimizer = self._checked(optimizer)
         if update_on_kvstore not in (None, isinstance(self._optimizer, OptimizerSpec)):
             allowed = "True with the name of a store optimizer, False with a torch.optim optimizer"
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
+
         store = open_store(kvstore, for_sums=self.optimizer is not None)
         check_settings(
             store,
@@ -117,27 +137,39 @@ class Trainer:
             hierarchical=hierarchical,
             detect_edits=detect_edits,
         )
+
+        # Create the keys, and give all ranks rank 0's weights.
         self._keys = BindingKeys(store, compression_params, hierarchical=hierarchical)
-        self._divisor: float | None = None  # of the last step with the store's optimizer
+        self._divisor: float | None = None
+        """The `batch_size` of the last step with the store's optimizer."""
         if isinstance(self._optimizer, OptimizerSpec):
             self._keys.claim_optimizer()
-            self._scale = float(self._optimizer.params["rescale_grad"])  # as in MXNet, no file replaces it
+
+            # As in MXNet, no loaded file replaces this factor.
+            self._scale = float(self._optimizer.params["rescale_grad"])
             store.set_optimizer(self._optimizer, rescale_grad=self._scale * self._factor(store.num_workers))
         self._define(self._parameters.tensors)
-        if self.optimizer is None and store.joined_at:  # the rate may have changed since the training began
+
+        # In a resumed job, the learning rate may have changed since the training began.
+        if self.optimizer is None and store.joined_at:
             self._optimizer = store.server_optimizer() or self._optimizer
         broadcast_tensors(store, self._parameters.frozen)
+
+        # Register the state that checkpoints include.
         self._registered_state = RegisteredState(self._keys, self._parameters, replicated=self.optimizer is not None)
         self._registered_state.add_frozen(self._parameters.frozen)
         if self.optimizer is not None:
             self._registered_state.add(self.optimizer)
         if isinstance(params, torch.nn.Module):
             self._registered_state.add(params)
+
         self._owns_optimizer = isinstance(optimizer, type)
         self._weights: WeightSync | StoredWeights
         self._flags: StepTable | None = None
-        self._updated_with = 0.0  # the batch size of an update since the last exchange
+        self._updated_with = 0.0
+        """The batch size of an `update` since the last exchange, or 0 if there was none."""
         self._has_warned_of_sizes = False
+
         if self.optimizer is None:
             self._weights = StoredWeights(self._keys, self._parameters, detect_edits)
             self._registered_state.after_load(self._loaded)
@@ -150,13 +182,21 @@ class Trainer:
             self._registered_state.after_load(self._weights.loaded)
 
     def register_state(self, *stateful_objects: Any) -> None:
-        """Include more objects in checkpoints, such as a scheduler. See `DistributedOptimizer.register_state`."""
+        """Include objects other than the parameters and the optimizer in checkpoints, such as a scheduler.
+
+        All ranks make the same call before the first step. In a resumed job, the call also loads the objects' state.
+        `keep` is an alias.
+
+        Args:
+            *stateful_objects: Objects with `state_dict` and `load_state_dict`.
+        """
         self._registered_state.add(*stateful_objects)
 
     keep = register_state
 
     @property
     def kvstore(self) -> KVStore:
+        """The store through which the gradients are summed."""
         return self._keys.store
 
     @property
@@ -166,23 +206,43 @@ class Trainer:
 
     @keyword_alias("compression_params", "params")
     def set_gradient_compression(self, params: Compression | None) -> None:
-        """Set the compression from the next step on; None disables it. Call it on all ranks at the same step."""
+        """Set the compression from the next step on. Call it on all ranks at the same step.
+
+        Args:
+            params: The codec: its name, or a mapping with its `type` and parameters. None turns compression off. The
+                keyword `compression_params` works too.
+
+        Raises:
+            ParameterError: A parameter of the codec is invalid.
+            UnknownNameError: The codec is not registered.
+            NotSupportedError: The store is "local".
+            MismatchError: The ranks passed different settings.
+        """
         self._keys.compress(params)
 
     def step(self, batch_size: float | None = None) -> None:
-        """Sum the gradients of all workers and update the parameters on all of them.
+        """Sum the gradients of all workers, and update the parameters on all of them.
 
         Args:
-            batch_size: the positive number by which the sums are divided. None means the number of workers.
+            batch_size: The positive number by which the sums are divided. Default: None, which is the number of
+                workers.
+
+        Raises:
+            ParameterError: `batch_size` is not a positive number.
+            KVStoreError: A worker was lost or timed out.
         """
         divisor = self._checked_size(batch_size)
         if not isinstance(self._optimizer, OptimizerSpec):
             self._allreduce(divisor)
             self.update((self._flags and self._flags.mean_size()) or divisor)
             return
-        if divisor != self._divisor:  # scaling the gradients here would change what a fixed threshold lets through
+
+        # The store's optimizer divides the sums. Scaling the gradients here would change which elements pass a codec's
+        # fixed threshold.
+        if divisor != self._divisor:
             self.kvstore.rescale_gradients(self._scale * self._factor(divisor))
             self._divisor = divisor
+
         self._registered_state.release_checkpoints()
         self._follow_model()
         scale_gradients(self._parameters.tensors.values(), self.kvstore.num_workers / divisor)
@@ -206,6 +266,11 @@ class Trainer:
         self._allreduce(batch_size=0.0)
 
     def _allreduce(self, batch_size: float) -> None:
+        """Replace each gradient by its sum over all workers, after following any changes of the model.
+
+        The same round carries this rank's `batch_size`, which is 0 if it is not known yet, and its flags of edited
+        weights. Raises ConfigError if the optimizer runs in the store, or has a parameter that the Trainer lacks.
+        """
         optimizer = self._torch_optimizer("allreduce_grads")
         self._follow_model()
         if untracked := self._parameters.untracked(optimizer):
@@ -213,12 +278,14 @@ class Trainer:
                 f"the optimizer has a new parameter of shape {tuple(untracked[0].shape)} that is not in the Trainer's "
                 "params: pass the Trainer a module that contains it, on every rank"
             )
+
         scale_gradients(self._parameters.tensors.values(), 1.0)
         gradients = self._parameters.gradients()
         tables = self._parameters.sparse
         assert isinstance(self._weights, WeightSync)
         if self._flags is not None:
             self._flags.fill(self._weights.flags(), batch_size, self._updated_with)
+
         if tables.isdisjoint(gradients):
             self._keys.exchange(gradients, flags=self._flags)
         else:
@@ -227,14 +294,20 @@ class Trainer:
                     self._parameters.tensors[name].grad = self._sparse.summed(name, gradients[name], total)
                 else:
                     gradients[name].detach().copy_(total)
+
         if self._flags is not None:
             self._keep_ranks_equal(self._weights, self._flags)
 
     def _keep_ranks_equal(self, weights: WeightSync, table: StepTable) -> None:
-        """`update` learns its size after the exchange, so different sizes show only in the next one."""
+        """Have rank 0's weights copied to all ranks if any rank has edited them, or updated with another batch size.
+
+        `update` gets its size after the exchange, so different sizes show only in the next exchange. They get one
+        warning.
+        """
         (is_edited, *others), sizes = table.flags(), table.last_sizes()
         self._updated_with = 0.0
         weights.receive([is_edited or len(sizes) > 1, *others])
+
         if len(sizes) > 1 and not self._has_warned_of_sizes:
             self._has_warned_of_sizes = True
             log.warning(
@@ -246,18 +319,25 @@ class Trainer:
             )
 
     def update(self, batch_size: float | None = None) -> None:
-        """Divide the summed gradients by `batch_size` (see `step`), in place, and update the parameters.
+        """Divide the summed gradients by `batch_size`, in place, and update the parameters.
 
-        All ranks must pass the same size.
+        Call it after `allreduce_grads`.
+
+        Args:
+            batch_size: The positive number by which the sums are divided. All ranks must pass the same size. Default:
+                None, which is the number of workers.
 
         Raises:
-            ConfigError: the optimizer runs in the store; call `step` instead.
+            ParameterError: `batch_size` is not a positive number.
+            ConfigError: The optimizer runs in the store; call `step` instead.
         """
         optimizer = self._torch_optimizer("update")
         divisor = self._checked_size(batch_size)
+
         scale_gradients(self._parameters.tensors.values(), self.kvstore.num_workers / divisor)
         for gradient in self._parameters.gradients().values():
             scale(gradient, self._factor(divisor))
+
         self._parameters.release_frozen()
         optimizer.step()
         self._updated_with = divisor
@@ -275,21 +355,29 @@ class Trainer:
     def set_learning_rate(self, learning_rate: float) -> None:
         """Set the learning rate of all parameter groups from the next step on. All ranks must pass the same rate.
 
+        Args:
+            learning_rate: A finite number >= 0. The keyword `lr` works too.
+
         Raises:
-            ParameterError: it is negative or not finite.
+            ParameterError: The rate is negative or not finite.
         """
         if isinstance(self._optimizer, OptimizerSpec):
-            changed = make_spec(self._optimizer, learning_rate=learning_rate)  # raises if the rate is invalid
+            changed = make_spec(self._optimizer, learning_rate=learning_rate)  # This raises if the rate is invalid.
             self.kvstore.set_learning_rate(learning_rate)
             self._optimizer = changed
             return
+
         rate = convert_value(learning_rate, Rate, "learning_rate", "Trainer")
         for group in self._optimizer.param_groups:
             group["lr"] = rate
 
     @keyword_alias("fname", "path")
     def save_states(self, path: str | PathLike[str]) -> None:
-        """Save the optimizer's state and settings, without pickle. If it runs on servers, every rank must call it."""
+        """Save the optimizer's state and settings, without pickle. If it runs on servers, every rank must call it.
+
+        Args:
+            path: The file to write. MXNet's keyword `fname` works too.
+        """
         if isinstance(self._optimizer, OptimizerSpec):
             self.kvstore.save_optimizer_states(path, dump_optimizer=True)
         else:
@@ -303,8 +391,11 @@ class Trainer:
         As in MXNet, the saved optimizer replaces this one, with its learning rate, schedule and update counts.
         Parameters get their state even if they are frozen now.
 
+        Args:
+            path: The file to read. MXNet's keyword `fname` works too.
+
         Raises:
-            CheckpointError: the file is corrupt, or belongs to another model or torch optimizer. Nothing has changed.
+            CheckpointError: The file is corrupt, or belongs to another model or torch optimizer. Nothing has changed.
         """
         if isinstance(self._optimizer, OptimizerSpec):
             self._load_into_store(path)
@@ -314,25 +405,37 @@ class Trainer:
             load_states(self._optimizer, path)
 
     def _load_into_store(self, path: str | PathLike[str]) -> None:
+        """Load the state of a store optimizer from `path`, and adopt the saved optimizer's settings.
+
+        Parameters that the file shows as updated get their keys first, even if they are frozen now.
+        """
         store = self.kvstore
         headers = list[Checkpoint]()
-        if not store.replaces:  # the store refuses its load
+        if not store.replaces:  # On a replacement worker, the store refuses the load below.
             context = f"{path} was not loaded, and nothing was changed"
             store.group.run_on_all_ranks(lambda: headers.append(read_header(path)), "load_states", context)
             self._include([str(key).removeprefix(self._keys.prefix) for key, n in headers[0].steps.items() if n])
+
         store.load_optimizer_states(path)
         self._adopt_settings(headers[0])
 
     def _load_by_names(self, optimizer: torch.optim.Optimizer, path: str | PathLike[str]) -> None:
-        """PyTorch matches state by position, but the first group has its parameters in the order of unfreezing."""
+        """Load a torch optimizer's state from `path`, matching the parameters of its first group by their saved names.
+
+        PyTorch matches state by position, but that group has its parameters in the order of unfreezing. If the file has
+        no names, or names that the group lacks, the state is matched by position.
+        """
         names = saved_names(path)
         group = optimizer.param_groups[0]
         self._include(names)
+
         before = group["params"]
         by_name = {self._parameters.names.get(id(tensor)): tensor for tensor in before}
         if not names or not by_name.keys() >= set(names):
             load_states(optimizer, path)
             return
+
+        # Reorder the group for the duration of the load.
         group["params"] = [by_name[name] for name in names]
         try:
             load_states(optimizer, path)
@@ -340,19 +443,27 @@ class Trainer:
             optimizer.param_groups[0]["params"] = before
 
     def _include(self, trained: list[str]) -> None:
-        """Prepare for the saved state of these parameters, which may be frozen, or be new since the last step."""
+        """Count the named parameters as trained, and create their keys, so that their saved state can be loaded.
+
+        They may be frozen, or be new since the last step.
+        """
         self._parameters.count_as_trained(trained)
         self._follow_model()
 
     def _loaded(self, checkpoint: Checkpoint) -> None:
-        """Continue with the weights and the optimizer that the store has loaded."""
+        """After the store has loaded `checkpoint`, pull its weights into the model and adopt its optimizer's settings."""
         assert isinstance(self._weights, StoredWeights)
         self._weights.pull()
         self._adopt_settings(checkpoint)
 
     def _adopt_settings(self, checkpoint: Checkpoint) -> None:
+        """Replace the Trainer's record of the store optimizer by the one in `checkpoint`, if that has one.
+
+        Rank 0 warns if the two differ in more than `rescale_grad`.
+        """
         if checkpoint.optimizer is None:
             return
+
         assert isinstance(self._optimizer, OptimizerSpec)
         saved = convert(checkpoint.optimizer, OptimizerSpec)
         texts = [spec_to_json(make_spec(spec, rescale_grad=None)) for spec in (saved, self._optimizer)]
@@ -361,6 +472,11 @@ class Trainer:
         self._optimizer = saved
 
     def _checked(self, optimizer: Any) -> OptimizerSpec | torch.optim.Optimizer:
+        """Validate the argument `optimizer`, and return the optimizer to use.
+
+        A name becomes the spec of a store optimizer, a class is instantiated on the trained parameters, and an instance
+        is returned as it is.
+        """
         if isinstance(optimizer, str):
             try:
                 return make_spec(optimizer, **self._optimizer_params)
@@ -370,13 +486,16 @@ class Trainer:
                     f"{error}"
                 )
                 raise UnknownNameError(text, **error.facts) from error
+
         if isinstance(optimizer, type) and issubclass(optimizer, torch.optim.Optimizer):
             try:
                 return cast(Any, optimizer)(list(self._parameters.tensors.values()), **self._optimizer_params)
             except (TypeError, ValueError) as error:
                 allowed = f"arguments that {optimizer.__name__} accepts: {error}"
                 raise refused("optimizer_params", self._optimizer_params, allowed) from error
-        distributed = isinstance(optimizer, DistributedOptimizer)  # would exchange the gradients once more
+
+        # A `DistributedOptimizer` would exchange the gradients a second time.
+        distributed = isinstance(optimizer, DistributedOptimizer)
         if not isinstance(optimizer, torch.optim.Optimizer) or distributed or self._optimizer_params:
             allowed = "a name such as 'sgd', a torch.optim class, or (without optimizer_params) an instance of one"
             raise refused("optimizer", repr(optimizer), allowed)
@@ -388,20 +507,28 @@ class Trainer:
         return optimizer
 
     def _checked_size(self, batch_size: float | None) -> float:
+        """Return `batch_size` as a float, or the number of workers for None. It must be positive."""
         size = self.kvstore.num_workers if batch_size is None else batch_size
         return float(convert_value(size, Annotated[float, Meta(gt=0)], "batch_size", "Trainer"))
 
     def _factor(self, divisor: float) -> float:
-        """What pulled gradients are multiplied by: a store made with `average=True` has divided them already."""
+        """Return the factor that turns pulled gradients into their sum divided by `divisor`.
+
+        A store with `average=True` has already divided them by the number of workers.
+        """
         return (self.kvstore.num_workers if self.kvstore.average else 1) / divisor
 
     def _define(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Create the keys of these parameters, and give the parameters and their master copies rank 0's values."""
         self._sparse.define(self._parameters, tensors)
         with followed_by_masters(self._parameters, self.optimizer):
             self._keys.broadcast(tensors, self._parameters.sparse)
 
     def _follow_model(self) -> None:
-        """Train the parameters that the model has now. New ones get rank 0's values."""
+        """Detect changes of the model's structure, and train the parameters that it has now.
+
+        New parameters get rank 0's values.
+        """
         if change := self._parameters.refresh():
             self._define(change.defined)
             self._weights.accept(change.defined)
@@ -410,6 +537,7 @@ class Trainer:
                 _update_parameters(self._torch_optimizer("step"), self._parameters, change)
 
     def _torch_optimizer(self, call: str) -> torch.optim.Optimizer:
+        """Return the torch optimizer. Raise ConfigError, naming `call`, if the optimizer runs in the store."""
         if isinstance(self._optimizer, OptimizerSpec):
             name = self._optimizer.name
             raise ConfigError(f"{call}: the {name!r} optimizer runs in the store; call step(batch_size)")
@@ -417,7 +545,10 @@ class Trainer:
 
 
 def _observe_steps(optimizer: torch.optim.Optimizer, weight_sync: WeightSync) -> None:
-    """These are hooks, because a script with a GradScaler steps the optimizer itself."""
+    """Register hooks that call `weight_sync` before and after each step of `optimizer`.
+
+    Hooks are needed because a script with a `GradScaler` steps the optimizer itself.
+    """
 
     def before_step(*_: object) -> None:
         weight_sync.before_step(optimizer)
@@ -428,12 +559,17 @@ def _observe_steps(optimizer: torch.optim.Optimizer, weight_sync: WeightSync) ->
 
 
 def _update_parameters(optimizer: torch.optim.Optimizer, parameters: Parameters, change: Change) -> None:
-    """Let an optimizer that the Trainer made follow the model. New parameters join its first group."""
+    """Apply a `change` of the model to the groups and the state of an optimizer that the Trainer has created.
+
+    A replaced tensor passes its state on to its successor. Removed parameters are dropped, and new ones join the first
+    group.
+    """
     for name, old in change.replaced.items():
         if old in optimizer.state:
             optimizer.state[parameters.tensors[name]] = optimizer.state.pop(old)
     for tensor in (*change.removed.values(), *change.defined.values()):
         optimizer.state.pop(tensor, None)
+
     successors = {id(old): parameters.tensors[name] for name, old in change.replaced.items()}
     for group in optimizer.param_groups:
         tensors = (successors.get(id(tensor), tensor) for tensor in group["params"])

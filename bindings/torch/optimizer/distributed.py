@@ -22,20 +22,64 @@ log = logging.getLogger("kvstore")
 
 
 class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torch is not read by mypy
-    """An optimizer whose gradients are averaged across all workers::
+    """An optimizer wrapper that averages the gradients across all workers, as in Horovod and BytePS.
 
+    `backward` sends the gradients, and returns with their means. All ranks create the wrapper at the same point, start
+    with rank 0's parameters, and call `step` equally often. A parameter without a gradient on one rank counts as zero
+    there; if no rank has one, it stays None. Clipping, learning-rate schedulers, gradient accumulation and
+    `torch.amp.GradScaler` work as under DistributedDataParallel.
+
+    Args:
+        optimizer: An optimizer of `torch.optim`. It continues to hold the state and the parameter groups.
+        named_parameters: The module, or its `named_parameters()`, which give the keys their names. Parameters that the
+            optimizer does not train start with rank 0's values too. Default: None, which names them "parameter.0",
+            "parameter.1" and so on.
+        kvstore: A synchronous store, or the name of one. Default: "dist_sync".
+        compression_params: The codec for the gradients: its name, or a mapping with its `type` and parameters, such as
+            `{"type": "auto"}`. `gradkv codecs` lists the codecs. Default: None, which sets no codec.
+        backward_passes_per_step: The number of backward passes that accumulate before the gradients are averaged,
+            during the last pass. After fewer passes, `step` or `synchronize` averages them. None always leaves it to
+            these two methods. Default: 1.
+        scaler: The `GradScaler` in use, which is needed only with compression. Unscaled gradients are then compressed,
+            and an overflow on one rank makes all ranks skip the step. Default: None.
+        sparse_parameters: The parameters with sparse gradients, or their names. Only their touched rows are sent,
+            uncompressed. Default: None. If `named_parameters` is the module itself, embeddings with `sparse=True` are
+            found automatically.
+        sync_when: A function that returns whether the running backward pass is the last of its step, such as
+            `lambda: accelerator.sync_gradients`. That pass also raises the errors of the exchange. Default: None, which
+            counts the passes.
+        exclude: The parameters that belong to this rank, such as its shard of embedding tables, as names, shell
+            patterns, modules or parameters. They are stepped, but neither broadcast nor averaged, and checkpoints keep
+            them for each rank. Parameters that DistributedDataParallel ignores are excluded too. Default: None.
+        hierarchical: In a job on several machines, sum the gradients uncompressed within each machine first, so that a
+            gradient crosses the link between machines only once. Default: True.
+        detect_edits: Notice weights that are changed outside of the optimizer, and keep them equal on all ranks. That
+            reads the weights twice in each step. Default: True.
+
+    Raises:
+        ParameterError: An argument is invalid, or `named_parameters` lacks a parameter of the optimizer.
+        UnknownNameError: The codec or the store is not registered.
+        MismatchError: The ranks differ in `compression_params`, `hierarchical`, `detect_edits` or `exclude`.
+        ConfigError: The store is asynchronous.
+        JoinError: The store cannot join its job.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import torch
+        from kvstore.bindings.torch import DistributedOptimizer
+
+        net = torch.nn.Linear(8, 1)
         optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.1), net.named_parameters())
-        for images, labels in loader:                       # this worker's shard of the data
-            optimizer.zero_grad()
-            loss(net(images), labels).backward()            # sends gradients, and returns with their means
-            optimizer.step()
+        torch.manual_seed(optimizer.kvstore.rank)  # different data on each worker
 
-    All ranks create it at the same point, start with rank 0's parameters, and call `step` equally often. A parameter
-    without a gradient on one rank counts as zero there; if no rank has one, it stays None. Clipping, learning-rate
-    schedulers, gradient accumulation and `torch.amp.GradScaler` work as under DistributedDataParallel.
+        for step in range(10):
+            optimizer.zero_grad()
+            net(torch.randn(32, 8)).square().mean().backward()  # returns with the mean gradients
+            optimizer.step()
     """
 
-    _step_supports_amp_scaling = False  # makes a GradScaler unscale the means itself, even for a fused optimizer
+    # This makes a `GradScaler` unscale the means itself, even for a fused optimizer.
+    _step_supports_amp_scaling = False
 
     def __init__(
         self,
@@ -52,38 +96,11 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         hierarchical: bool = True,
         detect_edits: bool = True,
     ) -> None:
-        """Args:
-            optimizer: an optimizer of torch.optim; it continues to hold the state and the parameter groups.
-            named_parameters: names for the keys, `net.named_parameters()`; None: parameter.0, parameter.1, ...
-                Those that the optimizer does not train start with rank 0's values too.
-            kvstore: a synchronous store, or the name of one.
-            compression_params: as for `KVStore.set_gradient_compression`, for these parameters.
-            backward_passes_per_step: how many backward passes accumulate before gradients are averaged, during the last
-                one. After fewer passes, `step` or `synchronize` averages them. None leaves it to those in any case.
-            scaler: the GradScaler in use, needed only with compression. Unscaled gradients are then compressed, and
-                an overflow on one rank makes all ranks skip the step.
-            sparse_parameters: the parameters with sparse gradients, or their names. Only their touched rows are sent,
-                uncompressed. If `named_parameters` is the module itself, embeddings with `sparse=True` are found.
-            sync_when: a function that tells whether the running backward pass is the last of its step, such as
-                `lambda: accelerator.sync_gradients`, in place of counting passes. That pass also raises the errors of
-                the exchange.
-            exclude: parameters that belong to this rank, such as its shard of embedding tables: names, shell
-                patterns, modules or parameters. They are stepped, but neither broadcast nor averaged, and checkpoints
-                keep them for each rank. Those that DistributedDataParallel ignores are excluded too.
-            hierarchical: in a job on several machines, sum uncompressed within each machine, so that a gradient
-                crosses the link between machines only once.
-            detect_edits: notice weights that are changed outside of the optimizer, and keep them equal on all ranks.
-                It reads the weights twice in each step.
-
-        Raises:
-            ParameterError: names what was given and what is allowed, or the parameter without a name.
-            MismatchError: the ranks differ in `compression_params`, `hierarchical`, `detect_edits` or `exclude`.
-            ConfigError: an asynchronous store. Also the errors of `kvstore.create` and `set_gradient_compression`.
-        """
         if not isinstance(optimizer, torch.optim.Optimizer) or isinstance(optimizer, DistributedOptimizer):
             raise refused("optimizer", type(optimizer).__name__, "an optimizer of torch.optim")
         if scaler is not None and not hasattr(scaler, "get_scale"):
             raise refused("scaler", repr(scaler), "a torch.amp.GradScaler")
+
         self._stepping = Stepping(
             optimizer,
             named_parameters,
@@ -99,17 +116,23 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     @property
     def kvstore(self) -> KVStore:
+        """The store through which the gradients are averaged."""
         return self._stepping.keys.store
 
     @property
     def wrapped(self) -> torch.optim.Optimizer:
+        """The inner optimizer of `torch.optim`."""
         return self._stepping.optimizer
 
     def register_state(self, *stateful_objects: Any) -> None:
-        """Include more in checkpoints than parameters, optimizer and scaler: `optimizer.register_state(net, schedule)`.
+        """Include objects other than the parameters, the optimizer and the scaler in checkpoints.
 
-        It takes any object with `state_dict` and `load_state_dict`; for the trained module, it adds only the buffers.
-        All ranks make the same call before the first step. In a resumed job, all load the state of one rank.
+        All ranks make the same call before the first step. In a resumed job, all load the state of one rank. `keep` is
+        an alias.
+
+        Args:
+            *stateful_objects: Objects with `state_dict` and `load_state_dict`, such as a scheduler. Of the trained
+                module, only the buffers are added.
         """
         self._stepping.registered_state.add(*stateful_objects)
 
@@ -124,12 +147,9 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Make `step` skip synchronization, as for gradient clipping in Horovod::
+        """Return a context manager within which `step` does not wait for the averaged gradients.
 
-        optimizer.synchronize()
-        torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
-        with optimizer.skip_synchronize():
-            optimizer.step()
+        As in Horovod, call `synchronize`, clip the gradients, and then call `step` within this context.
         """
         self._stepping.synchronizes = False
         try:
@@ -139,26 +159,53 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     @keyword_alias("compression_params", "params")
     def set_gradient_compression(self, params: Compression | None) -> None:
-        """Compress from the next step on; None turns it off. All ranks call it between the same two steps."""
+        """Set the compression from the next step on. All ranks call it between the same two steps.
+
+        Args:
+            params: The codec: its name, or a mapping with its `type` and parameters. None turns compression off. The
+                keyword `compression_params` works too.
+
+        Raises:
+            ParameterError: A parameter of the codec is invalid.
+            UnknownNameError: The codec is not registered.
+            MismatchError: The ranks passed different settings.
+        """
         self._stepping.compress(params)
 
     def step(self, closure: Callable[[], Any] | None = None, **kwargs: Any) -> Any:
-        """Update with the averaged gradients. If a worker has failed or timed out, raise and update nothing.
+        """Update the parameters with the averaged gradients.
 
-        A `closure` computes the gradients itself. For L-BFGS, and for optimizers outside torch.optim, its loss is
-        averaged over the workers too, so that they all evaluate it equally often.
+        Args:
+            closure: A function that computes the gradients itself, and returns the loss. For L-BFGS, and for optimizers
+                outside `torch.optim`, its loss is averaged over the workers too, so that they all evaluate it equally
+                often. Default: None.
+            **kwargs: Further arguments of the wrapped optimizer's `step`.
+
+        Returns:
+            The result of the wrapped optimizer's `step`, usually the closure's loss or None.
+
+        Raises:
+            KVStoreError: A worker has failed or timed out. Nothing is updated.
         """
         return self.wrapped.step(**kwargs) if closure is None else self.wrapped.step(closure, **kwargs)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Reset the gradients. If Ctrl-C interrupted a step that the other workers completed, complete it first."""
+        """Reset the gradients. If Ctrl-C interrupted a step that the other workers completed, complete it first.
+
+        Args:
+            set_to_none: Set the gradients to None instead of zero. Default: True.
+        """
         self._stepping.restart()
         self.wrapped.zero_grad(set_to_none)
 
     @property
     def param_groups(self) -> list[Any]:
+        """The wrapped optimizer's parameter groups.
+
+        When a `GradScaler` or Lightning's gradient clipping reads them, the gradients are averaged first.
+        """
         exchange = self._stepping.exchange
-        if not exchange.has_means and caller_reads_gradients():  # for scripts that do not call `synchronize`
+        if not exchange.has_means and caller_reads_gradients():  # This serves scripts that do not call `synchronize`.
             exchange.finish()
         groups: list[Any] = self.wrapped.param_groups
         return groups
@@ -169,6 +216,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     @property
     def state(self) -> Any:
+        """The wrapped optimizer's state, by parameter."""
         return self.wrapped.state
 
     @state.setter
@@ -177,6 +225,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     @property
     def defaults(self) -> Any:
+        """The wrapped optimizer's default settings."""
         return self.wrapped.defaults
 
     @defaults.setter
@@ -184,18 +233,28 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         self.wrapped.defaults = defaults
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the wrapped optimizer's `state_dict`."""
         state: dict[str, Any] = self.wrapped.state_dict()
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load the optimizer's state. Every rank loads the same, or all call `broadcast_optimizer_state` afterwards."""
+        """Load the wrapped optimizer's state.
+
+        Every rank loads the same state, or all call `broadcast_optimizer_state` afterwards.
+
+        Args:
+            state_dict: A result of `state_dict`, of this wrapper or of a plain optimizer.
+        """
         self.wrapped.load_state_dict(state_dict)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Train more parameters, which get rank 0's values. Every rank calls it between the same two steps.
 
+        Args:
+            param_group: A dict with the new parameters under "params", and the optimizer's settings for them.
+
         Raises:
-            ConfigError: gradients of the current step have been sent already.
+            ConfigError: Gradients of the current step have already been sent.
         """
         self._stepping.add_param_group(param_group)
 
@@ -206,7 +265,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         return getattr(self.wrapped, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A connection to a job cannot be copied, so `deepcopy` and `torch.save` yield the wrapped optimizer."""
+        """Have `deepcopy` and `torch.save` yield the wrapped optimizer, since a connection cannot be copied."""
         return _unwrapped, (self.wrapped,)
 
     def __repr__(self) -> str:
@@ -214,7 +273,10 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
 
 def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-    """Saved files refer to this function by name."""
+    """Return `optimizer`, with a warning that the copy of a `DistributedOptimizer` is a plain optimizer.
+
+    Saved files refer to this function by name.
+    """
     text = "the copy of a DistributedOptimizer is a plain %s: wrap it again to train with other workers"
     log.warning(text, type(optimizer).__name__)
     return optimizer

@@ -31,24 +31,65 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 log = logging.getLogger("kvstore")
 
 SUSPICIOUS = 1000
-"""After this many gradients without a step, the user is warned."""
+"""The number of gradients that a table may collect without a step before the user is warned."""
 
 _TRAINED: set[weakref.ref[ServerEmbedding]] = set()
+"""Weak references to the modules that train a table, which the global optimizer hooks search."""
 _REGISTERING = threading.Lock()
-"""`cache` alone lets two threads make the first call, and each hook would then run twice per step."""
+"""The lock around `_register_hooks`.
+
+`cache` alone lets two threads make the first call, and each hook would then run twice per step.
+"""
 
 
 class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
-    """An embedding table that is stored and updated on the parameter servers. No worker ever holds all of it::
-
-        model.items = ServerEmbedding(10_000_000, 64, "adagrad", {"learning_rate": 0.1})
-        optimizer = DistributedOptimizer(torch.optim.AdamW(model.parameters()), model.named_parameters())
+    """An embedding table that is stored and updated on the parameter servers. No worker ever holds all of it.
 
     `forward` pulls the rows of its batch, and `backward` collects their gradients. When an optimizer that has this
-    module's parameters steps, they are pushed, and the table's own optimizer applies the mean over all workers. All
-    ranks create their tables in the same order and step equally often; they may call `forward` any number of times.
+    module's parameters steps, the gradients are pushed, and the table's own optimizer applies their mean over all
+    workers. All ranks create their tables in the same order and step equally often; they may call `forward` any number
+    of times.
 
     The table is not in `state_dict`. Periodic checkpoints and `kvstore.save` include it.
+
+    Args:
+        num_embeddings: The number of rows.
+        embedding_dim: The number of elements in a row.
+        optimizer: The name of a store optimizer, such as "sgd", "adagrad" or "adam". It updates only the rows that a
+            step has touched, unless it is given `lazy_update=False`.
+        optimizer_params: The parameters of that optimizer, such as `{"learning_rate": 0.1}`. Default: None, which uses
+            the optimizer's defaults.
+        padding_idx: The id of a row that reads as zeros and gets no gradient. A negative id counts from the end.
+            Default: None.
+        init_std: The standard deviation of the initial values, which are normally distributed. Default: 1.0.
+        seed: The seed from which the servers generate the initial values. Rank 0's seed is used. Default: None, which
+            draws a seed from PyTorch's generator.
+        name: The table is stored under the key "table/NAME". Default: None, which numbers the tables in the order of
+            creation.
+        kvstore: A store, or the name of one. Default: "dist_sync".
+        scaler: The `GradScaler`, if the script uses one. Without it, the servers would get scaled gradients. Default:
+            None.
+        device: The device of the output. Default: None, which is PyTorch's default device.
+        dtype: The dtype of the table and of the output. A later `to` changes only the output's. Default: None, which is
+            PyTorch's default dtype.
+
+    Raises:
+        ParameterError: An argument is invalid, or another table has this name.
+        UnknownNameError: The optimizer or the store is not registered.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import torch
+        from kvstore.bindings.torch import DistributedOptimizer, ServerEmbedding
+
+        items = ServerEmbedding(100_000, 16, "adagrad", {"learning_rate": 0.1})
+        model = torch.nn.Sequential(items, torch.nn.Linear(16, 1))
+        optimizer = DistributedOptimizer(torch.optim.AdamW(model.parameters()), model.named_parameters())
+
+        for step in range(10):
+            optimizer.zero_grad()
+            model(torch.randint(100_000, (32,))).square().mean().backward()
+            optimizer.step()
     """
 
     def __init__(
@@ -67,21 +108,6 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         device: Any = None,
         dtype: torch.dtype | None = None,
     ) -> None:
-        """Args:
-            optimizer: the name of a store's optimizer, such as 'sgd', 'adagrad' or 'adam'. It updates only the rows
-                that a step has touched, unless it is given `lazy_update=False`.
-            optimizer_params: its arguments, as for `KVStore.set_optimizer`.
-            padding_idx: a row that reads as zeros and gets no gradient.
-            init_std: the standard deviation of the initial values, which are normally distributed.
-            seed: from which the servers generate them. None draws one from PyTorch's generator. Rank 0's is used.
-            name: the table's key is 'table/NAME'. By default, tables are numbered in the order of creation.
-            kvstore: a store, or the name of one.
-            scaler: the GradScaler, if one is used. Without it, the servers would get scaled gradients.
-            device, dtype: of the output. `dtype` is also the table's; `to` changes only the output.
-
-        Raises:
-            ParameterError, UnknownNameError: name the argument, what was given and what is allowed.
-        """
         super().__init__()
         for argument, size in (("num_embeddings", num_embeddings), ("embedding_dim", embedding_dim)):
             if not hasattr(size, "__index__") or size < 1:
@@ -97,26 +123,31 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         if scaler is not None and not hasattr(scaler, "get_scale"):
             raise refused("scaler", repr(scaler), "a torch.amp.GradScaler")
         spec = make_spec(optimizer, **(optimizer_params or {}))
+
         self.num_embeddings = int(num_embeddings)
         self.embedding_dim = int(embedding_dim)
         self.padding_idx = None if padding_idx is None else int(padding_idx) % self.num_embeddings
         self.scaler = scaler
         self.anchor = nn.Parameter(torch.empty(0, device=device, dtype=dtype))
+
         seed = int(torch.randint(2**62, (), device="cpu")) if seed is None else seed
         like = torch.empty(0, dtype=self.anchor.dtype, device="cpu")
         initial = SeededTable((self.num_embeddings, self.embedding_dim), "normal", init_std, seed, like)
         self._table: Table | None = Table(open_store(kvstore), name, initial, spec)
+
         self._trains = True
         self._hooked: weakref.ref[Tensor] | None = None
         self._computed: dict[int, list[tuple[Tensor, Tensor]]] = {}
-        """Gradients by autograd's graph task, until that accumulates into the anchor."""
+        """The row ids and gradients of each running backward pass, until that pass accumulates into the anchor."""
         self._warned: set[str] = set()
+
         with _REGISTERING:
             _register_hooks()
         _TRAINED.add(weakref.ref(self, _TRAINED.discard))
 
     @property
     def kvstore(self) -> KVStore:
+        """The store that holds the table."""
         return self._connected().store
 
     @property
@@ -125,7 +156,17 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         return self._connected().key
 
     def forward(self, input: Tensor) -> Tensor:
-        """Return the row of each id. Raises ArrayError if an id is not an integer or is out of range."""
+        """Pull the rows of a batch of ids from the servers.
+
+        Args:
+            input: The row ids, as an int64 or int32 tensor of any shape.
+
+        Returns:
+            The rows, with the shape `(*input.shape, embedding_dim)`.
+
+        Raises:
+            ArrayError: An id is not an integer, or is out of range.
+        """
         positions, rows, padding = self._look_up(input)
         return nn.functional.embedding(positions, rows, padding)
 
@@ -133,6 +174,12 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         """Set the learning rate of the table's optimizer. Every rank calls it between the same two steps.
 
         It waits until the last step of all ranks has been applied, with the previous rate.
+
+        Args:
+            learning_rate: A finite number >= 0.
+
+        Raises:
+            ParameterError: The rate is negative or not finite.
         """
         self._connected().set_learning_rate(learning_rate)
 
@@ -145,31 +192,38 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
             table.push()
 
     def extra_repr(self) -> str:
+        """Return the table's size and padding row, for the module's `repr`."""
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"
         return f"{self.num_embeddings}, {self.embedding_dim}{padding}"
 
     def __getstate__(self) -> dict[str, Any]:
-        """A connection cannot be pickled, so the loaded module has no table."""
+        """Return the state for pickling, without the table, because a connection cannot be pickled."""
         return {**super().__getstate__(), "_table": None, "_trains": False, "_hooked": None, "_computed": {}}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ServerEmbedding:
-        """The copy reads the same table, and does not train it."""
+        """Return a copy that reads the same table, but does not train it."""
         other = memo[id(self)] = type(self).__new__(type(self))
         other.__setstate__({**copy.deepcopy(self.__getstate__(), memo), "_table": self._table})
         return other
 
     def _look_up(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
-        """Run `_pull` eagerly, also within a compiled model."""
+        """Return the result of `_pull`, which runs eagerly even within a compiled model."""
         pull = torch.compiler.disable(self._pull) if torch.compiler.is_compiling() else self._pull
         found: tuple[Tensor, Tensor, int | None] = pull(ids)
         return found
 
     def _pull(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
-        """Pull the distinct rows. Return each id's position among them, the rows, and the padding row's position."""
+        """Pull the distinct rows of `ids`, and hook their gradient if the table is being trained.
+
+        Returns:
+            Each id's position among the rows, the rows, and the position of the padding row, or None if it is not among
+            them.
+        """
         table = self._connected()
         if not isinstance(ids, Tensor) or ids.dtype not in (torch.int32, torch.int64):
             given = getattr(ids, "dtype", type(ids).__name__)
             raise ArrayError(f"ids for {table.key!r} must be a tensor of int64 or int32, got {given}", key=table.key)
+
         distinct, positions = ids.unique(return_inverse=True)
         distinct = distinct.to("cpu", torch.int64)
         rows = table.pull(distinct)
@@ -178,44 +232,60 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
             padding = int(found)
             rows[padding] = 0
         rows = rows.to(self.anchor.device, self.anchor.dtype)
+
         if self._trains and self.anchor.requires_grad and torch.is_grad_enabled():
             self._watch_anchor()
-            rows = rows + self.anchor.sum().to(rows.dtype)  # adds zero
+            rows = rows + self.anchor.sum().to(rows.dtype)  # This adds zero, and makes the rows depend on the anchor.
             rows.register_hook(partial(self._note_gradient, distinct))
         return positions.to(rows.device), rows, padding
 
     def _watch_anchor(self) -> None:
-        """`load_state_dict(assign=True)` and others replace the anchor, so each forward pass checks for its hook."""
+        """Make sure that the anchor has the hook that accumulates gradients, and warn of float16 without a scaler.
+
+        `load_state_dict(assign=True)` and others replace the anchor, so each forward pass checks for its hook.
+        """
         if self._hooked is None or self._hooked() is not self.anchor:
             self._hooked = weakref.ref(self.anchor)
             self.anchor.register_post_accumulate_grad_hook(partial(_accumulate, weakref.ref(self)))
+
         device = self.anchor.device.type
         in_half = torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16
         if in_half and self.scaler is None:
             self._warn("%r is trained under float16 autocast: if a GradScaler is used, pass it as scaler=")
 
     def _note_gradient(self, ids: Tensor, gradient: Tensor | None) -> None:
+        """Keep the gradient of the rows `ids` until the running backward pass accumulates into the anchor."""
         self._follow_zero_grad()
         if gradient is not None:
             self._computed.setdefault(backward_pass_id(), []).append((ids, gradient.detach()))
 
     def _accumulate(self) -> None:
+        """Add the gradients of the running backward pass to the table's next push.
+
+        They are moved to the CPU, and the padding row is dropped. With a scaler they are unscaled, and non-finite rows
+        are dropped.
+        """
         table = self._connected()
         for ids, on_device in self._computed.pop(backward_pass_id(), ()):
             gradient = on_device.to("cpu", torch.promote_types(on_device.dtype, torch.float32))
             kept = torch.ones_like(ids, dtype=torch.bool) if self.padding_idx is None else ids != self.padding_idx
             if self.scaler is not None and self.scaler.is_enabled():
                 gradient = gradient / self.scaler.get_scale()
-                kept &= gradient.isfinite().all(1)  # the scaler does not see these rows, so it may not skip the step
+
+                # The scaler does not see these rows, so it may not skip the step.
+                kept &= gradient.isfinite().all(1)
             table.add(ids[kept], gradient[kept])
+
         if table.passes >= SUSPICIOUS:
             self._warn("%r collects gradients but does not step: give this module's parameters to an optimizer")
 
     def _follow_zero_grad(self) -> None:
+        """Discard the table's collected gradients if the anchor has no gradient, as after `zero_grad`."""
         if self.anchor.grad is None:
             self._connected().discard()
 
     def _connected(self) -> Table:
+        """Return the table. Raise ConfigError if this module was unpickled, and so has none."""
         if self._table is None:
             raise ConfigError(
                 "this ServerEmbedding was unpickled and has no table: create the module again, and restore the table "
@@ -224,6 +294,7 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         return self._table
 
     def _warn(self, text: str) -> None:
+        """Log the warning `text` once, with the table's key in place of its `%r`."""
         if text not in self._warned:
             self._warned.add(text)
             log.warning(text, self.key)
@@ -232,7 +303,26 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
 class ServerEmbeddingBag(ServerEmbedding):
     """A `ServerEmbedding` that reduces bags of rows, as `torch.nn.EmbeddingBag` does.
 
-    `mode` and `include_last_offset` are as there. The other arguments are those of `ServerEmbedding`.
+    Args:
+        *args: The positional arguments of `ServerEmbedding`: `num_embeddings`, `embedding_dim`, `optimizer` and
+            `optimizer_params`.
+        mode: How the rows of a bag are reduced: "sum", "mean" or "max". Default: "mean".
+        include_last_offset: Whether `offsets` has one more entry, which marks the end of the last bag. Default: False.
+        **kwargs: The keyword arguments of `ServerEmbedding`: `padding_idx`, `init_std`, `seed`, `name`, `kvstore`,
+            `scaler`, `device` and `dtype`.
+
+    Raises:
+        ParameterError: An argument is invalid, or another table has this name.
+        UnknownNameError: The optimizer or the store is not registered.
+
+    Example:
+        import torch
+        from kvstore.bindings.torch import ServerEmbeddingBag
+
+        bags = ServerEmbeddingBag(1000, 16, "sgd", {"learning_rate": 0.1}, mode="sum", kvstore="local")
+        outputs = bags(torch.tensor([1, 2, 4, 5, 4]), offsets=torch.tensor([0, 2]))  # two bags
+        outputs.square().mean().backward()
+        bags.step()  # no optimizer has this module
     """
 
     def __init__(self, *args: Any, mode: str = "mean", include_last_offset: bool = False, **kwargs: Any) -> None:
@@ -243,7 +333,19 @@ class ServerEmbeddingBag(ServerEmbedding):
         self.include_last_offset = include_last_offset
 
     def forward(self, input: Tensor, offsets: Tensor | None = None, per_sample_weights: Tensor | None = None) -> Tensor:
-        """Return one row for each bag."""
+        """Pull the rows of a batch of ids from the servers, and reduce each bag to one row.
+
+        Args:
+            input: The row ids, as int64 or int32: a matrix with one bag in each row, or a vector with `offsets`.
+            offsets: The position in a vector `input` at which each bag starts. Default: None.
+            per_sample_weights: A factor for each id, with the shape of `input`. It needs `mode="sum"`. Default: None.
+
+        Returns:
+            One row for each bag, with the shape `(bags, embedding_dim)`.
+
+        Raises:
+            ArrayError: An id is not an integer, or is out of range.
+        """
         positions, rows, padding = self._look_up(input)
         return nn.functional.embedding_bag(
             positions,
@@ -264,7 +366,10 @@ def tables_among(tensors: Iterable[Tensor]) -> list[ServerEmbedding]:
 
 
 def scale_gradients(tensors: Iterable[Tensor], factor: float) -> None:
-    """Multiply the gradients of the tables among these parameters. Call it before missing gradients become zeros."""
+    """Multiply the collected gradients of the tables whose anchors are among `tensors` by `factor`.
+
+    Call it before missing gradients become zeros, because it first discards the gradients that `zero_grad` has cleared.
+    """
     for module in tables_among(tensors):
         module._follow_zero_grad()
         if factor != 1:
@@ -272,6 +377,7 @@ def scale_gradients(tensors: Iterable[Tensor], factor: float) -> None:
 
 
 def _accumulate(reference: weakref.ref[ServerEmbedding], anchor: Tensor) -> None:
+    """Call `_accumulate` of the referenced module, if it is still alive. This is the anchor's autograd hook."""
     if (module := reference()) is not None:
         module._accumulate()
 
@@ -281,18 +387,25 @@ def _tables_of(optimizer: torch.optim.Optimizer) -> list[ServerEmbedding]:
 
 
 def _before_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    """This runs before the hook of a `DistributedOptimizer`, which replaces a missing gradient by zeros."""
+    """Before an optimizer's step, discard the gradients of its tables that `zero_grad` has cleared.
+
+    This runs before the hook of a `DistributedOptimizer`, which replaces a missing gradient by zeros.
+    """
     for module in _tables_of(optimizer):
         module._follow_zero_grad()
 
 
 def _after_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    """After an optimizer's step, push the gradients of the tables whose anchors it has."""
     for module in _tables_of(optimizer):
         module.step()
 
 
 @cache
 def _register_hooks() -> None:
-    """The hooks run eagerly, also within a compiled optimizer step."""
+    """Register `_before_step` and `_after_step` for all optimizers of this process, once.
+
+    The hooks run eagerly, also within a compiled optimizer step.
+    """
     register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
     register_optimizer_step_post_hook(torch.compiler.disable(_after_step))

@@ -38,31 +38,41 @@ _JOBS: WeakKeyDictionary[Any, Job | None] = WeakKeyDictionary()
 
 
 class RankInJob(NamedTuple):
-    """A process's number among the processes of all machines, and how many there are."""
+    """A process's rank among the processes of all machines, and the number of those processes."""
 
     rank: int
     world_size: int
 
 
 def rank_in_job() -> RankInJob:
-    """Return this process's rank and the number of processes in the whole job, by which to shard the data::
+    """Return this process's rank and the number of processes in the whole job, by which to shard the data.
 
-        rank, world_size = rank_in_job()
-        sampler = DistributedSampler(dataset, num_replicas=world_size, rank=rank)
+    If each machine of `gradkv launch` and `join` has a process group of its own, the result counts the processes of all
+    machines, and the first call waits for them. Otherwise it is that of the default process group, or (0, 1) without
+    one. Call it in every process, after the process group has been created.
 
-    If each machine of `gradkv launch` and `join` has a process group of its own, these count the processes of all
-    machines, and the first call waits for them. Otherwise they are those of the default process group, or (0, 1)
-    without one. Call it in every process, after the process group has been created.
+    Returns:
+        A named tuple `(rank, world_size)`.
 
     Raises:
         ConfigError: torchrun has started several processes, which have no process group yet.
-        NotSupportedError: machines may join or leave the job, so its processes have no fixed numbers.
+        NotSupportedError: Machines may join or leave the job, so its processes have no fixed numbers.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        from torch.utils.data import DistributedSampler
+        from kvstore.bindings.torch import rank_in_job
+
+        rank, world_size = rank_in_job()
+        sampler = DistributedSampler(range(10), num_replicas=world_size, rank=rank)
+        print(rank, list(sampler))
     """
     if rank_and_size() is None and os.environ.get("WORLD_SIZE", "1") != "1":
         raise ConfigError(
             f"WORLD_SIZE is {os.environ['WORLD_SIZE']}, but there is no process group yet: call rank_in_job after "
             "init_process_group, or after the framework has created the group"
         )
+
     job = find_job()
     if job is None:
         return RankInJob(*(rank_and_size() or (0, 1)))
@@ -71,26 +81,32 @@ def rank_in_job() -> RankInJob:
 
 
 def has_other_workers() -> bool:
-    """Whether `gradkv launch` or `join` has started this process, in a job with room for several workers."""
+    """Return whether `gradkv launch` or `join` has started this process, in a job with room for several workers."""
     workers = os.environ.get(ENVIRONMENT["num_workers"], "").strip()
     is_launched = worker_name() is not None and bool(os.environ.get(ENVIRONMENT["root_uri"]))
     return is_launched and workers not in ("", "1")
 
 
 def find_job() -> Job | None:
-    """Return the job of which the default process group, or a process without one, is one of several workers.
+    """Return the `gradkv launch` job in which this process group, or this lone process, is one of several workers.
 
-    Every process calls it. It does not wait for other machines. Raises JoinError.
+    Returns None if there is no such job. Every process of the group calls it, and the result is cached. It does not
+    wait for other machines. Raises JoinError.
     """
     if not has_other_workers():
         return None
+
     _, size = rank_and_size() or (0, 1)
     if size == 1:
         return _job_of_one_process()
+
+    # The group is one worker only if all its processes have the same worker name.
     world = dist.group.WORLD
     if world not in _JOBS:
         config = read_config(os.environ, ())
-        timeout = max(start_timeout(config), config.peer_timeout or 0.0)  # a rank may be busy, as before any collective
+
+        # A rank may be busy, as before any collective.
+        timeout = max(start_timeout(config), config.peer_timeout or 0.0)
         names = Rendezvous("codec_hook", worker_name(), timeout).values(range(size), timeout)
         _JOBS[world] = None
         if len(set(names)) == 1:
@@ -99,10 +115,15 @@ def find_job() -> Job | None:
 
 
 def job_to_average_over() -> Job | None:
-    """As `find_job`, but None, with a warning, if the script synchronizes the machines itself."""
+    """Return the job over whose machines the hook has to average gradients, or None.
+
+    That is the result of `find_job`, unless the script synchronizes the machines itself, through a store. The leader
+    then logs a warning. Every process of the group calls it.
+    """
     job = find_job()
     if job is None or not any(job.local.run_on_all_ranks(_is_used_by_script)):
         return job
+
     if job.is_leader:
         log.warning(
             "this script exchanges values with the other machines itself, by local steps or through a store, so "
@@ -114,6 +135,7 @@ def job_to_average_over() -> Job | None:
 
 @cache
 def _job_of_one_process() -> Job:
+    """Return the one `Job` of a process that is a whole machine, without a process group."""
     return Job(lone_channel())
 
 
@@ -127,12 +149,13 @@ def refuse_sharding_under_launch() -> None:
 
 
 class Job:
-    """This machine's part in the job. All of its processes make the same calls.
+    """This machine's part in a `gradkv launch` job. All of the machine's processes make the same calls.
 
     Attributes:
-        local: the channel among them, for the training thread.
-        layout, rank: the ranks of each machine, and that of this process. `join` sets them.
-        store: the leader's, after `join`; else None.
+        local: The channel among this machine's processes, for the training thread.
+        layout: The job-wide ranks of each machine. `join` sets it.
+        rank: The job-wide rank of this process. `join` sets it.
+        store: The job's store in the leader after `join`, and otherwise None.
     """
 
     layout: Layout
@@ -148,9 +171,13 @@ class Job:
         return self.local.rank == 0
 
     def join(self) -> None:
-        """Wait for the other machines, unless that has been done. Raises as `rank_in_job` and `kvstore.create`."""
+        """Wait for the other machines, and set `layout` and `rank`. A second call does nothing.
+
+        Raises NotSupportedError if machines may join or leave the job, and the errors of `kvstore.create`.
+        """
         if self._has_joined:
             return
+
         machine, sizes = self.local.run_on_all_ranks(self._join_as_leader)[0]
         ends = list(itertools.accumulate(sizes))
         machines = tuple(tuple(range(end - size, end)) for end, size in zip(ends, sizes, strict=True))
@@ -159,15 +186,19 @@ class Job:
         self._has_joined = True
 
     def rail(self) -> StoreChannel | None:
-        """Return a new channel among the leaders, or None in another process."""
+        """Return a new channel among the machines' leaders, or None if this process is not a leader that has joined."""
         if self.store is None:
             return None
         return StoreChannel(self.store, [ranks[0] for ranks in self.layout.machines])
 
     def _join_as_leader(self) -> tuple[int, list[int]] | None:
-        """Return this machine's number, and the size of each machine."""
+        """Open the job's store, and return this machine's number and the process count of each machine.
+
+        A follower does nothing, and gets None. Raises NotSupportedError if machines may join or leave the job.
+        """
         if not self.is_leader:
             return None
+
         store = open_store("dist_sync")
         if store.checkpoints.elastic or store.checkpoints.workers_replaceable:
             option = "--max-workers" if store.checkpoints.elastic else "--min-workers or --max-restarts"
@@ -176,13 +207,18 @@ class Job:
                 "need a fixed set of machines: only they hold the weights and the optimizer's state, so a new one "
                 f"could not catch up. Launch without {option}, or use local steps"
             )
+
         self.store = store
         sizes = store.group.all_gather(self.local.size, "the processes of each machine", int)
         return store.rank, [sizes[rank] for rank in range(store.num_workers)]
 
 
 def _is_used_by_script() -> bool:
-    if os.environ.get(ENVIRONMENT["num_servers"], "").strip() == "0":  # a gossip job
+    """Return whether the script itself exchanges values between machines.
+
+    It does in a gossip job, or if a store of this process has keys other than the hook's.
+    """
+    if os.environ.get(ENVIRONMENT["num_servers"], "").strip() == "0":  # A job without servers is a gossip job.
         return True
     stores = [store for name in STORES if (store := joined(name)) is not None]
     return any(not str(key).startswith(KEY_PREFIX) for store in stores for key in store.stats()["keys"])
@@ -203,13 +239,19 @@ class JobChannel(BaseChannel):
         local = self._local
         length = len(message)
         nothing = message[:0]
+
+        # Gather the messages of this machine.
         own = torch.cat(finish(local.exchange(0, [message] * local.size, [length] * local.size, length)))
+
+        # The leaders exchange their machines' messages through the store.
         total = length * self.size
         gathered = nothing
         if self._rail is None:
             yield None
         else:
             gathered = torch.cat((yield from self._rail.exchange(0, [own] * self._rail.size, None, total)))
+
+        # The leader passes all messages on to its followers.
         from_leader = [total] + [0] * (local.size - 1)
         gathered = finish(local.exchange(0, [gathered] * local.size, from_leader, total))[0]
         return list(gathered.view(self.size, length).unbind())
@@ -217,6 +259,10 @@ class JobChannel(BaseChannel):
     def exchange(
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
     ) -> Steps[list[Tensor]]:
+        """Send `messages[r]` to each rank r, and return the message that each rank has sent to this one.
+
+        It all-gathers every message, so all must have the same size. `tag`, `sizes` and `most` are ignored.
+        """
         everything = yield from self.all_gather_tensor(torch.stack(list(messages)).view(-1))
         return [sent.view(self.size, -1)[self.rank] for sent in everything]
 
@@ -227,4 +273,4 @@ class JobChannel(BaseChannel):
         return 0
 
     def close(self) -> None:
-        """Its connections belong to the job."""
+        """Do nothing, because the channel's connections belong to the job."""

@@ -32,9 +32,10 @@ log = logging.getLogger("kvstore")
 
 _OWNER = "share_data"
 _DEFAULT_PREFETCH = 2
+"""The default `prefetch_factor` of a `DataLoader`, in batches per loader worker."""
 _Positive = Annotated[int, Meta(ge=1)]
 Data = int | Batches | Stream
-"""What the job divides: so many samples, whole batches, or the shards of a stream."""
+"""The items that the job divides: a number of samples, whole batches, or the shards of a stream."""
 LOADER_OPTIONS = (
     "collate_fn",
     "num_workers",
@@ -45,12 +46,19 @@ LOADER_OPTIONS = (
     "prefetch_factor",
     "persistent_workers",
 )
-"""`in_order` is not among them: samples count in the order in which they are drawn."""
+"""The options of the script's `DataLoader` that `loader_like` copies.
+
+`in_order` is not among them, because samples count in the order in which they are drawn.
+"""
 
 
 @dataclass(frozen=True)
 class DataSettings:
-    """The arguments of `LocalSteps.share_data` that are numbers or switches."""
+    """The arguments of `LocalSteps.share_data` that are numbers or switches.
+
+    Exactly one of `epochs` and `steps` is set. `divides` is the argument `divide_accumulation`, where None leaves the
+    choice to the job.
+    """
 
     epochs: float | None
     steps: int | None
@@ -62,7 +70,7 @@ class DataSettings:
     def checked(
         cls, epochs: object, steps: object, accumulation_steps: object, seed: object, divides: object = False
     ) -> DataSettings:
-        """Raises ParameterError."""
+        """Validate and convert the user's arguments, and return them as settings. Raises ParameterError."""
         if (epochs is None) == (steps is None):
             raise wrong_parameter(_OWNER, "epochs", epochs, "a number if `steps` is None, and None otherwise")
         return cls(
@@ -75,15 +83,16 @@ class DataSettings:
 
     @property
     def ends_by_data(self) -> bool:
-        """Whether the job ends after so much data, however many steps that takes."""
+        """Whether the job ends after a fixed amount of data, however many steps that takes."""
         return self.epochs is not None or self.divides is True
 
     @property
     def may_divide(self) -> bool:
+        """Whether these arguments allow the machines to divide the gradient accumulation."""
         return self.ends_by_data and self.divides is not False
 
     def steps_of(self, loader: Sized) -> int:
-        """Return the number of optimizer steps of a script that trains on this loader as it is."""
+        """Return the number of optimizer steps that a script would take on `loader` without sharing its data."""
         if self.epochs is None:
             assert self.steps is not None
             return self.steps
@@ -91,11 +100,33 @@ class DataSettings:
 
 
 class SharedLoader:
-    """This process's batches in a job whose processes share the data. Its properties are equal on all of them.
+    """An iterable of this process's batches, in a job whose processes share the data.
+
+    `LocalSteps.share_data` returns it. Its properties are equal in all processes.
 
     With `epochs`, a pass lasts until the end of the job's current epoch, and passes after the last one are empty. So a
     worker that has joined or resumed may count its epochs from 0 or from `int(epoch)`. With `steps`, a pass lasts until
     that step.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import torch
+        from kvstore.bindings.torch import LocalSteps
+
+        torch.manual_seed(0)  # every process has the same dataset
+        model = torch.nn.Linear(8, 1)
+        inner = torch.optim.AdamW(model.parameters())
+        local = LocalSteps(model, optimizer=inner, sync_every=10)
+        loader = local.share_data(torch.utils.data.DataLoader(torch.randn(320, 8), batch_size=8), epochs=2)
+
+        while not loader.is_done:
+            for inputs in loader:
+                model(inputs).square().mean().backward()
+                inner.step()
+                inner.zero_grad()
+                local.step()
+            print(f"epoch {loader.epoch:.2f}, step {local.steps} of {loader.total_steps}")
+        local.finish()
     """
 
     def __init__(
@@ -108,7 +139,8 @@ class SharedLoader:
         self._link = link
         self._passes = Passes(self, settings, samples, link)
         self.before_step: Callable[[], None] = lambda: None
-        """Is called before the first batch of each step is loaded, for the framework bindings."""
+        """A callback that runs before the first batch of each step is loaded, for the framework bindings."""
+
         if isinstance(samples, StreamSamples):
             self._loader = samples.loader_like(loader)
         elif isinstance(data, Batches):
@@ -117,6 +149,7 @@ class SharedLoader:
         else:
             batch_size = loader.batch_sampler.batch_size
             self._loader = loader_like(loader, batch_size=batch_size, sampler=_Sampler(samples.indices))
+
         if self._loader.num_workers:
             # A deeper queue would fill with later epochs, and the job would train on those before it ends this one.
             # A joiner owns only two rounds of samples until its first round.
@@ -127,7 +160,7 @@ class SharedLoader:
 
     @property
     def epoch(self) -> float:
-        """The number of epochs that the job has trained so far, such as 1.25. A stream's counts whole shards."""
+        """The number of epochs that the job has trained so far, such as 1.25. A stream counts only whole shards."""
         return self.epoch_at(self._link.steps)
 
     @property
@@ -137,7 +170,10 @@ class SharedLoader:
 
     @property
     def initial_steps(self) -> int:
-        """The steps that the job's first workers would have needed, or one of them if it `divides_accumulation`."""
+        """The number of steps that the job's first workers would have needed.
+
+        If the job divides the gradient accumulation, it is the number that one of them would have needed alone.
+        """
         return self._samples.plan.initial_steps
 
     @property
@@ -152,7 +188,7 @@ class SharedLoader:
 
     @property
     def steps_taken(self) -> int:
-        """This process's own steps, for the framework bindings."""
+        """The number of steps that this process has taken itself, for the framework bindings."""
         return self._samples.steps_taken
 
     @property
@@ -166,10 +202,14 @@ class SharedLoader:
         return self._link.steps >= self.total_steps or self._link.status.should_stop
 
     def position_in(self, schedule_steps: int) -> Callable[[], int]:
-        """Return a function that gives the job's position in a schedule which ends after so many steps."""
+        """Return a function that gives the job's current position in a schedule of `schedule_steps` steps.
+
+        From this call on, the loader assumes that the job sets the script's scheduler.
+        """
         self._passes.drives_schedule = True
 
         def position() -> int:
+            """Return the job's step, or if the job ends by data, its share of that data scaled to `schedule_steps`."""
             if not self.ends_by_data:
                 return self._link.steps
             plan = self._samples.plan
@@ -184,55 +224,64 @@ class SharedLoader:
         return self._samples.epochs_at(step)
 
     def ends_after(self, steps: int) -> bool:
-        """Whether this replica alone would train for more than so many steps, for the framework bindings."""
+        """Return whether this replica alone would train for more than `steps` steps, for the framework bindings."""
         if self._settings.epochs is None:
             return steps < self.total_steps
         return self._samples.epoch_alone(steps) < self._settings.epochs
 
     def set_framework_order(self, order: Order) -> None:
-        """Say how the framework shuffles without gradkv. A job that continues such a run keeps that order."""
+        """Record how the framework shuffles without gradkv. A job that continues such a run keeps that order."""
         self._samples.framework_order = order
 
     def count_intervals(self, share: float, is_common: bool) -> Callable[[], int]:
-        """Return a function that counts the completed intervals of this share of `epochs`, for the framework bindings.
+        """Return a function that counts the job's completed intervals, for the framework bindings.
 
-        `is_common`: as after `LocalSteps.add_interval`, no straggler skips the end of one. Every process calls it.
+        Every process calls it.
+
+        Args:
+            share: The length of an interval, as a fraction of the job's `epochs`.
+            is_common: Whether every process must reach the end of each interval. As after `LocalSteps.add_interval`, no
+                straggler then skips that step.
         """
         if is_common and share < 1:
             self._link.run(lambda worker: worker.engine.visit_multiples(share))
         return lambda: self._samples.plan.intervals_at(self._link.steps, share)
 
     def share_of(self, steps: int) -> float:
-        """Return the argument of `count_intervals` for an interval of so many of `initial_steps`."""
-        return (steps - 0.5) / self.initial_steps  # the plan rounds it up to whole steps
+        """Return the `share` for `count_intervals` of an interval that lasts `steps` of the `initial_steps`."""
+        return (steps - 0.5) / self.initial_steps  # The plan rounds it up to whole steps.
 
     def ends_interval(self, step: int, share: float) -> bool:
         """Whether `count_intervals` rises with this step of the current round, for the framework bindings."""
         return self._samples.plan.intervals_at(step, share) > self._samples.plan.intervals_at(step - 1, share)
 
     def set_epoch(self, epoch: int) -> None:
-        """Does nothing: the job counts the epochs, and shuffles each."""
+        """Do nothing, because the job counts the epochs and shuffles each."""
 
     def batches(self, until_epoch: float = math.inf) -> Iterator[Any]:
-        """Yield the batches of whole steps, until the job ends or has trained so many epochs.
+        """Yield the batches of whole steps, until the job ends or reaches `until_epoch`.
 
         The end is checked when the first batch of a step is requested, so `local.step()` must have been called by then.
         """
         batches = None
         while not self.is_done and self.epoch < until_epoch:
             self.before_step()
-            if batches is None:  # an empty pass starts no worker processes
+            if batches is None:  # An empty pass starts no worker processes.
                 batches = iter(self._loader)
+
             step = self.steps_taken
             count = self.accumulation_steps
             for _ in range(count):
                 yield next(batches)
+
+            # If the loop has not stepped after the divided number of batches, it needs its full accumulation.
             if count < self._settings.accumulation_steps and self.steps_taken == step:
                 self._keep_accumulation(count)
                 for _ in range(count, self._settings.accumulation_steps):
                     yield next(batches)
 
     def _keep_accumulation(self, count: int) -> None:
+        """Stop dividing the accumulation, and warn that the loop took no step after `count` batches."""
         self._samples.keep_accumulation()
         log.warning(
             "the training loop takes no optimizer step after the job's %d of its %d batches, so the machines do not "
@@ -246,21 +295,22 @@ class SharedLoader:
         return self._passes.new_pass()
 
     def __len__(self) -> int:
-        """The batches in a pass, with the workers that are present. Two cases differ if their shares may change.
+        """Return the number of batches in a pass, with the workers that are present.
 
-        Before training, a job that sets the scheduler gives the length of this machine alone, which no pass exceeds.
-        After a pass, it gives the number of batches that this pass had.
+        If the workers' shares may change, two cases differ. Before training, a job that sets the scheduler returns the
+        length for this machine alone, which no pass exceeds. After a pass, it returns the number of batches that this
+        pass had.
         """
         return self._passes.length()
 
 
 def passes_of(loader: SharedLoader) -> Passes:
-    """Return what a binding needs of a loader over which the script iterates itself."""
+    """Return the loader's `Passes`, which a binding needs if the script iterates over the loader itself."""
     return loader._passes
 
 
 class _Sampler:
-    """The sampler of the inner loader."""
+    """A sampler for the inner `DataLoader` that calls `new_iterator` at the start of each pass."""
 
     def __init__(self, new_iterator: Callable[[], Iterator[Any]]) -> None:
         self._new_iterator = new_iterator
@@ -270,22 +320,24 @@ class _Sampler:
 
 
 def loader_like(loader: DataLoader[Any], **sampling: Any) -> DataLoader[Any]:
-    """Return a loader with the same dataset, `collate_fn` and workers."""
+    """Return a new loader with the dataset and the `LOADER_OPTIONS` of `loader`, and the given `sampling` arguments."""
     return DataLoader(loader.dataset, **sampling, **{name: getattr(loader, name) for name in LOADER_OPTIONS})
 
 
 def check_loader(
     loader: Any, settings: DataSettings, has_deadline: bool, job_batch_size: Callable[[int], int]
 ) -> tuple[Data, int | Fraction]:
-    """Return what the job divides, and how many of its items form a batch.
+    """Validate `loader`, and return the items that the job divides and the number of items in one batch.
 
-    `job_batch_size` is a collective. Raises ParameterError if sharing would change the data.
+    The items are samples, whole batches, or the shards of a stream. `job_batch_size` is a collective that maps this
+    process's batch size to the job's. Raises ParameterError if sharing would change the data.
     """
     if not isinstance(loader, DataLoader):
         raise wrong_parameter(_OWNER, "loader", type(loader).__name__, "a torch.utils.data.DataLoader")
     if loader.batch_sampler is None:
         allowed = "a number: give the loader a batch_size, or a batch_sampler"
         raise wrong_parameter(_OWNER, "loader.batch_size", None, allowed)
+
     if isinstance(loader.dataset, IterableDataset):
         if settings.epochs is not None:
             allowed = "None for a stream, whose length is unknown: pass `steps`, or set the framework's `max_steps`"
@@ -294,9 +346,11 @@ def check_loader(
             allowed = "False for a stream, whose job ends at a step and not after so much data"
             raise wrong_parameter(_OWNER, "divide_accumulation", True, allowed)
         return Stream(loader.dataset, settings.seed, keeps_uncounted=has_deadline), loader.batch_size
+
     if not isinstance(loader.dataset, Sized):
         allowed = "a dataset with a length, or an IterableDataset with shards"
         raise wrong_parameter(_OWNER, "loader.dataset", type(loader.dataset).__name__, allowed)
+
     if _only_shuffles(loader):
         return len(loader.dataset), loader.batch_sampler.batch_size
     if isinstance(loader.batch_sampler, InOrder):
@@ -307,22 +361,32 @@ def check_loader(
 
 
 def _only_shuffles(loader: DataLoader[Any]) -> bool:
-    """Whether the job may form the batches itself, which lets batch sizes differ between machines."""
+    """Return whether `loader` only shuffles or shards the samples, so that the job may form the batches itself.
+
+    Batch sizes may then differ between machines.
+    """
     if type(loader.batch_sampler).__iter__ is not BatchSampler.__iter__:
         return False
+
     sampler = loader.batch_sampler.sampler
     if isinstance(sampler, RandomSampler):
         return not sampler.replacement and len(sampler) == len(loader.dataset)
-    if isinstance(sampler, SequentialSampler):  # it is the default, unless it comes within a `batch_sampler`
+
+    # A `SequentialSampler` is the loader's default, unless it comes within the script's own `batch_sampler`.
+    if isinstance(sampler, SequentialSampler):
         return loader.batch_size is not None
     return isinstance(sampler, DistributedSampler)
 
 
 def check_schedulers(given: Any) -> list[Any]:
-    """Return the argument `scheduler` as a list. Raises ParameterError."""
+    """Return the argument `scheduler`, which is one scheduler or several, as a list.
+
+    Raises ParameterError unless each is a scheduler that depends only on its number of steps.
+    """
     schedulers = [given]
     if isinstance(given, Iterable):
         schedulers = list(given)
+
     for scheduler in schedulers:
         if not is_schedule(scheduler):
             allowed = "a scheduler of torch.optim.lr_scheduler that depends only on its number of steps"
