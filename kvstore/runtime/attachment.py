@@ -1,4 +1,4 @@
-"""Whether `launch --local-steps` has found a Trainer in this process. The flag must not be silently ignored."""
+"""Records whether `launch --local-steps` has found a Trainer in this process, so that the flag is never ignored."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ TRAINER_FOUND = threading.Event()
 
 
 def check_attached(config: Config) -> None:
-    """Call it before a key is created. The launcher reports a command that creates none."""
+    """Raise ConfigError if `--local-steps` was given, but has found no Trainer in this process.
+
+    Call this before a key is created. The launcher reports a command that creates none.
+    """
     if config.local_steps and not TRAINER_FOUND.is_set():
         raise ConfigError(
             "--local-steps has found no Hugging Face Trainer to attach to, and this script uses gradkv itself: launch "

@@ -18,21 +18,23 @@ from kvstore.errors import AddressError, ConfigError, NotSupportedError
 from kvstore.network.messages.launch import CommandState
 
 VARIABLE = "GRADKV_COMMAND_FILE"
+"""The environment variable that holds the path of the command's file."""
 SECOND_STAGE = (
     "this command has already finished its training in this job, and cannot join it a second time. Launch each stage "
     "with its own `gradkv launch` and `gradkv join`, and give each its own --checkpoint-dir"
 )
+"""The error message for a process that tries to join after its command has finished training."""
 
 
 class CommandFile:
-    """Without a path, it records nothing."""
+    """The file that holds one command's `CommandState`. Without a path, it records nothing."""
 
     def __init__(self, path: Path | None = None) -> None:
         self.path = path
 
     @classmethod
     def of_worker(cls, config: Config) -> CommandFile:
-        """Return the file of this process's command, unless `config` is that of another job or another worker."""
+        """Return the file of this process's command, or a pathless one if `config` is for another job or worker."""
         path = os.environ.get(VARIABLE)
         place = environment_of(root_port=config.root_port, worker_id=config.worker_id)
         if not path or any(os.environ.get(name) != value for name, value in place.items()):
@@ -40,12 +42,14 @@ class CommandFile:
         return cls(Path(path))
 
     def read(self) -> CommandState:
+        """Return the recorded state, or `STARTING` if there is no file or it cannot be read."""
         if self.path is not None:
             with suppress(OSError, ValueError):
                 return CommandState(self.path.read_text())
         return CommandState.STARTING
 
     def write(self, state: CommandState) -> None:
+        """Replace the recorded state atomically. Errors of the file system are ignored."""
         if self.path is not None:
             draft = self.path.with_suffix(f".{os.getpid()}")
             with suppress(OSError):
@@ -53,13 +57,16 @@ class CommandFile:
                 draft.replace(self.path)
 
     def note_failure(self, error: BaseException | None) -> None:
-        """Record a refusal: an error that the same command would raise again. An address may resolve next time."""
+        """Record `REFUSED` if the same command would raise `error` again, unless it has already finished.
+
+        That holds for ConfigError and NotSupportedError, but not for AddressError: an address may resolve next time.
+        """
         is_refusal = isinstance(error, ConfigError | NotSupportedError) and not isinstance(error, AddressError)
         if is_refusal and self.read() is not CommandState.FINISHED:
             self.write(CommandState.REFUSED)
 
 
 def note_failure_at_exit() -> None:
-    """Also record a refusal that ends this process before it has a store."""
+    """Register an exit handler that records a refusal, even one that ends this process before it has a store."""
     if path := os.environ.get(VARIABLE):
         atexit.register(lambda: CommandFile(Path(path)).note_failure(getattr(sys, "last_value", None)))

@@ -1,4 +1,4 @@
-"""Pulls into arrays on a device: the store's thread receives into host memory, and a caller's thread copies from there.
+"""Pulls into arrays on a device: the store's thread receives into host memory, and a caller's thread copies it.
 
 The current device and stream belong to a thread, and Apple's MPS allows only one. A copy in the store's thread would
 race with the caller's kernels, and would overwrite a gradient at a moment that differs between ranks.
@@ -17,9 +17,10 @@ from kvstore.runtime.interrupts import held
 
 
 class Deliveries:
-    """The pulls of one store whose arrays are not written yet, oldest first. Thread-safe.
+    """The pulls of one store whose device arrays are not written yet, oldest first. It is thread-safe.
 
-    A program need not wait for a handle: its later calls of the store write what has arrived by then.
+    A program need not wait for a handle, because its later calls of the store write the values that have arrived by
+    then.
     """
 
     def __init__(self) -> None:
@@ -27,14 +28,14 @@ class Deliveries:
         self.pending: dict[Delivery, threading.Thread] = {}
 
     def add(self, arrival: Handle, write: Callable[[], Any]) -> Delivery:
-        """Return the handle of a call whose result is `write()`, once `arrival` has succeeded."""
+        """Register a pull, and return a handle that calls `write` for its result once `arrival` has succeeded."""
         delivery = Delivery(arrival, write, self)
         with self.lock:
             self.pending[delivery] = threading.current_thread()
         return delivery
 
     def write_arrived(self) -> None:
-        """Write what has arrived for this thread, or for one that has ended."""
+        """Write the arrays of the arrived pulls that were started by this thread, or by a thread that has ended."""
         if not self.pending:
             return
         with self.lock:
@@ -43,7 +44,10 @@ class Deliveries:
                     delivery.write()
 
     def write_through(self, last: Delivery) -> None:
-        """Write `last`, and first what has arrived of older pulls, which must not overwrite its values later."""
+        """Write the arrays of all older pulls that have arrived, and then those of `last`.
+
+        In this order, an older pull cannot overwrite the values of `last` later.
+        """
         with self.lock:
             pending = list(self.pending)
             for delivery in (*(pending[: pending.index(last)] if last in self.pending else ()), last):
@@ -51,7 +55,10 @@ class Deliveries:
 
 
 class Delivery(Handle):
-    """A handle whose arrays are written by the first thread that finds the call done, on that thread's stream."""
+    """The handle of a pull into device arrays, which are written by the first thread that finds the pull done.
+
+    The copy runs on that thread's stream. `arrival` is the handle of the transfer into host memory.
+    """
 
     def __init__(self, arrival: Handle, write: Callable[[], Any], deliveries: Deliveries) -> None:
         super().__init__(arrival.what)
@@ -60,41 +67,49 @@ class Delivery(Handle):
         self._write: Callable[[], Any] | None = write
 
     def done(self) -> bool:
+        """Write the arrays if the values have arrived, and return whether the call is done."""
         if self._write is not None and self._arrival.done():
             self._deliveries.write_through(self)
         return super().done()
 
     def join(self, timeout: float | None = None) -> bool:
+        """Wait up to `timeout` seconds for the values, write the arrays, and return whether the call is done."""
         self._arrival.join(timeout)
         return self.done()
 
     def wait(self, timeout: float | str | timedelta | None = None) -> Any:
+        """Wait for the values, write the arrays in this thread, and return the result or raise the call's error."""
         try:
             self._arrival.wait(timeout)
         except KVStoreError:
-            if not self.done():  # `timeout` has passed
+            if not self.done():  # Only `timeout` has passed.
                 raise
         self.done()
         return super().wait(0)
 
     def give_up(self) -> None:
+        """Abandon the transfer, drop the pending write, and fail this handle as interrupted."""
         self._arrival.give_up()
         with self._deliveries.lock:
             self._forget()
             self.fail(KVStoreError(f"{self.what} was interrupted; any values that it pushed are still delivered"))
 
     def claim(self) -> None:
+        """Claim the transfer, and stop the store's later calls from writing the arrays. Only this handle then does."""
         self._arrival.claim()
         with self._deliveries.lock:
             self._deliveries.pending.pop(self, None)
 
     def add_done_callback(self, callback: Callable[[Handle], object]) -> None:
-        """The callback may read the arrays, so the store's thread writes them, unless a caller comes first."""
+        """Call `callback` once the arrays are written, which the store's thread does unless a caller comes first.
+
+        The callback may read the arrays, so the write cannot be left to a later call.
+        """
         self.observe(callback)
         self._arrival.add_done_callback(lambda _: self.done())
 
     def write(self) -> None:
-        """If the values have arrived, write them and end the call. The caller holds the lock."""
+        """If the values have arrived, write the arrays and resolve or fail this handle. The caller holds the lock."""
         if self._write is None or not self._arrival.done():
             return
         with held():
@@ -103,11 +118,12 @@ class Delivery(Handle):
             try:
                 self._arrival._outcome()
                 result = write()
-            except Exception as error:  # it surfaces in `wait`
+            except Exception as error:  # `wait` raises it.
                 self.fail(error)
             else:
                 self.resolve(result)
 
     def _forget(self) -> None:
+        """Drop the write function, and remove this pull from the pending ones."""
         self._write = None
         self._deliveries.pending.pop(self, None)

@@ -14,7 +14,7 @@ import functools
 import sys
 import threading
 import traceback
-from _signal import getsignal, signal  # the wrappers in `signal` make enums, which takes longer than some pulls
+from _signal import getsignal, signal  # The wrappers in `signal` make enums, which takes longer than some pulls.
 from collections.abc import Callable, Iterator
 from signal import SIGINT
 from types import FrameType, TracebackType
@@ -22,7 +22,10 @@ from typing import Any
 
 
 class _Held:
-    """Stands in for the program's handler of SIGINT. What that raises is kept until the block ends."""
+    """A context manager that wraps the program's SIGINT handler, and defers its exception until the block ends.
+
+    While `waiting` is set, inside `interruptible`, the exception is raised at once.
+    """
 
     def __init__(self, handler: Callable[[int, FrameType | None], Any]) -> None:
         self.handler = handler
@@ -30,6 +33,7 @@ class _Held:
         self.error: BaseException | None = None
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
+        """Run the program's handler, and keep its exception for later unless the block is `waiting`."""
         try:
             self.handler(number, frame)
         except BaseException as error:
@@ -42,24 +46,25 @@ class _Held:
         _holds.append(self)
 
     def __exit__(self, *_: object) -> None:
+        """Restore the program's handler, and raise the deferred exception if there is one."""
         _holds.clear()
         signal(SIGINT, self.handler)
         if self.error is not None:
             raise self.take_error()
 
     def take_error(self) -> BaseException:
-        """Return the deferred error and forget it: kept here, it would form a cycle with its traceback."""
+        """Return the deferred error and forget it, because it would form a reference cycle with its traceback."""
         error = self.error
         self.error = None
         assert error is not None
         return error
 
 
-_holds: list[_Held] = []  # at most one: the main thread's outermost `held` block
+_holds: list[_Held] = []  # This has at most one item: the main thread's outermost `held` block.
 
 
 def held() -> contextlib.AbstractContextManager[None]:
-    """Defer Ctrl-C until the end of this block. Does nothing outside the main thread."""
+    """Return a context that defers Ctrl-C until its end. It does nothing if nested, or outside the main thread."""
     if _holds or threading.current_thread() is not threading.main_thread():
         return contextlib.nullcontext()
     handler = getsignal(SIGINT)
@@ -73,6 +78,7 @@ def interruptible() -> Iterator[None]:
     if hold is None:
         yield
         return
+
     within = hold.waiting
     try:
         hold.waiting = True
@@ -92,18 +98,22 @@ def postpone(error: BaseException) -> None:
 
 
 def count_as_uncaught(interrupt: KeyboardInterrupt) -> None:
-    """For a framework that turns Ctrl-C into `sys.exit`. A store would then wait for its servers, which may be gone."""
-    sys.last_value = interrupt  # the interpreter sets it for an uncaught exception, and `AtExit` reads it
+    """Record `interrupt` as the uncaught exception, for a framework that turns Ctrl-C into `sys.exit`.
+
+    Otherwise a store would close cleanly at exit and wait for its servers, which may be gone.
+    """
+    sys.last_value = interrupt  # The interpreter sets this for an uncaught exception, and `AtExit` reads it.
 
 
 @functools.cache
 def report_briefly() -> None:
-    """Let a Ctrl-C that ends the program print one line, in place of a traceback from each worker of the job."""
+    """Install an exception hook that prints one line for an uncaught Ctrl-C, in place of each worker's traceback."""
     usual = sys.excepthook
 
     def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        """Print where the script was interrupted for a KeyboardInterrupt, and pass other errors to the usual hook."""
         if kind is KeyboardInterrupt and (frames := traceback.extract_tb(trace)):
-            script = getattr(sys.modules["__main__"], "__file__", "<string>")  # the latter under python -c
+            script = getattr(sys.modules["__main__"], "__file__", "<string>")  # It is "<string>" under `python -c`.
             place = next((frame for frame in reversed(frames) if frame.filename == script), frames[-1])
             sys.stderr.write(f"interrupted at {place.filename}, line {place.lineno}\n")
         else:
@@ -113,4 +123,5 @@ def report_briefly() -> None:
 
 
 def _current() -> _Held | None:
+    """Return the active `held` block, or None if there is none or this is not the main thread."""
     return _holds[0] if _holds and threading.current_thread() is threading.main_thread() else None

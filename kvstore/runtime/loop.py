@@ -1,6 +1,6 @@
-"""Runs one state machine over a transport: bytes to messages, messages to actions, actions to bytes; ticks in between.
+"""The event loop of one state machine: it decodes messages, carries out the resulting actions, and ticks.
 
-The simulator of the tests runs its state machines by this loop too.
+The tests' simulator runs its state machines with this loop too.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TEXT_LIMIT = 4000
 
 
 class Loop:
-    """Runs a state machine in the transport's thread. Whoever made the transport closes it."""
+    """Runs one state machine over a transport, in the transport's thread. The transport's creator closes it."""
 
     def __init__(
         self,
@@ -39,18 +39,19 @@ class Loop:
         clock: Callable[[], float] = time.monotonic,
         tick_every: float = 0.1,
     ) -> None:
-        """`clock` and `tick_every` are in seconds; there should be several ticks per heartbeat."""
+        """`clock` and `tick_every` are in seconds. There should be several ticks per heartbeat."""
         self.state_machine = state_machine
         self.transport = transport
         self.wire = wire
         self._clock = clock
         self._tick_every = tick_every
         self._next_tick = clock()
+
         self._connected: set[str] = set()
         self._refusals = Throttle(1.0, clock)
         self._bugs = Throttle(1.0, clock)
         self.after_refusals: Callable[[], object] = lambda: None
-        """Called at the first tick after messages came that could not be read."""
+        """Called at the first tick after unreadable messages have arrived."""
         self._has_refused = False
 
     @classmethod
@@ -60,20 +61,24 @@ class Loop:
         return cls(state_machine, transport, wire, tick_every=min(0.1, config.heartbeat / 4))
 
     def run(self, stopped: Callable[[], bool] = lambda: False, after_step: Callable[[], object] = lambda: None) -> None:
-        """Step until the state machine has finished or is `stopped`; `transport.wake` makes that noticed at once."""
+        """Call `step` and `after_step` until the state machine has finished or `stopped` returns True.
+
+        `transport.wake` makes the loop notice a stop at once.
+        """
         while not (self.state_machine.finished or stopped()):
             self.step(self._tick_every)
             after_step()
 
     def step(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds, but not past the next tick, for messages; handle them; tick if it is due.
+        """Wait for messages and handle them, report broken connections, and tick if that is due.
 
-        Returns whether any has arrived.
+        The wait lasts up to `timeout` seconds, but not past the next tick. Return whether any message has arrived.
         """
         wait = min(timeout, self._next_tick - self._clock())
         arrived = self.transport.receive(max(wait, 0.0))
         for sender, frames in arrived:
             self.handle(sender, frames)
+
         now = self._clock()
         for name in self.transport.broken():
             self._perform_safely(partial(self.state_machine.unreachable, name, now))
@@ -83,9 +88,13 @@ class Loop:
         return bool(arrived)
 
     def perform(self, actions: Iterable[Action]) -> None:
-        """Carry out actions in order, and those that follow when a peer is unreachable (asked once per peer).
+        """Carry out `actions` in order.
 
-        Raises AddressError: a Connect names an address that does not resolve or cannot be used from here.
+        If a send fails, the state machine is told once that its peer is unreachable, and its reaction is carried out
+        too.
+
+        Raises:
+            AddressError: A `Connect` names an address that does not resolve or cannot be used from here.
         """
         pending = deque(actions)
         reported: set[str] = set()
@@ -104,17 +113,19 @@ class Loop:
                 self.wire = replace(self.wire, job=action.job)
 
     def send(self, action: Send) -> bool:
-        """Return False if no connection to the receiver stands."""
+        """Encode and send one message, and return False if there is no connection to its recipient."""
         message = action.message
-        if type(message) in (Ack, Values):  # only now is the work done that a state machine's `now` preceded
+
+        # Stamp the message only now, after the work that followed the state machine's `now`.
+        if type(message) in (Ack, Values):
             message = structs.replace(message, sent_at=self._clock())
         return self.transport.send(action.to, self.wire.encode(message, action.frames))
 
     def handle(self, sender: str, frames: Sequence[Frame]) -> None:
-        """Give an arrived message to the state machine and do what it wants, or answer why the message was refused.
+        """Decode a message, pass it to the state machine, and carry out its actions. Answer an error with `Failed`.
 
-        A message that cannot be read is answered, unless we connected to its sender: two processes that cannot read
-        each other would answer each other's answers for ever. For the same reason a `Failed` is never answered.
+        An unreadable message is not answered if we connected to its sender, because two processes that cannot read each
+        other would answer each other's answers forever. For the same reason, a `Failed` is never answered.
         """
         message: Message | None = None
         try:
@@ -129,19 +140,25 @@ class Loop:
                 self._refusals.log("rejected a message from %s: %s", sender, error.text[:TEXT_LIMIT])
             else:
                 _log.debug("refused %s from %s: %s", kind, sender, error)
+
             silent = sender in self._connected if message is None else isinstance(message, Failed)
             actions = [] if silent else [failure_of(sender, error, getattr(message, "sequence", None))]
+
         if actions:
             self._perform_safely(actions.copy)
 
     def tick(self) -> None:
+        """Tick the state machine and carry out its actions. Call `after_refusals` if messages were unreadable."""
         self._perform_safely(lambda: self.state_machine.tick(self._clock()))
         if self._has_refused:
             self._has_refused = False
             self.after_refusals()
 
     def _perform_safely(self, actions: Callable[[], Iterable[Action]]) -> None:
-        """Carry out all that the state machine wants; a bug in it ends neither the process nor the job."""
+        """Call `actions` and carry out its result. A bug is only logged, so it ends neither the process nor the job.
+
+        A KVStoreError is raised.
+        """
         try:
             self.perform(list(actions()))
         except KVStoreError:
@@ -155,5 +172,6 @@ class Loop:
 
 
 def failure_of(sender: str, error: Exception, sequence: int | None) -> Send:
+    """Return the `Failed` message that reports `error` to `sender`, in answer to its message `sequence`."""
     name, text, facts = to_wire(error)
     return Send(sender, Failed(failure=Failure(name, text[:TEXT_LIMIT], facts), sequence=sequence))

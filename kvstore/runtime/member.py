@@ -1,15 +1,15 @@
-"""A process's own side of membership: joining, staying alive, learning who is out, leaving. Pure.
+"""A process's own side of membership: joining, sending heartbeats, learning of lost peers, and leaving. No I/O.
 
-A worker or server registers with the scheduler, again in every heartbeat, until `Start` says that it is in. From then
-on it sends heartbeats, and the answers tell which other processes are out. The same answers are
-the scheduler's heartbeat: a scheduler that has been silent for `dead_after` is lost. Time during which this process
-itself stood still does not count, since it could not receive anything then. At the end the process says `Leave` until
-that is acknowledged.
+A worker or server registers with the scheduler, and repeats that at every heartbeat, until `Start` admits it. From then
+on it sends heartbeats, and the answers list the other processes that are gone. These answers are also the scheduler's
+heartbeat: a scheduler that has been silent for `dead_after` is lost. Time during which this process itself was
+suspended does not count, since it could not receive anything then. At the end, the process sends `Leave` until that is
+acknowledged.
 
-What happens when the scheduler is lost, or took this process for lost, is the job's policy. In a job with servers it
-is the end. Where a process may return, as in a gossip job, it keeps what it has and registers again, under the rank
-that it had, with pauses that grow, until it is let in. The same happens in a job with `min_workers` set, but only
-when the scheduler was lost: another one may take its place, and rounds go on meanwhile.
+The job's policy decides what happens when the scheduler is lost, or has declared this process lost. In a job with
+servers, the process fails. Where a process may return, as in a gossip job, it keeps its state and registers again under
+its old rank, with growing pauses, until it is admitted. The same happens in a job with `min_workers` set, but only when
+the scheduler was lost: another scheduler may take its place, and rounds continue meanwhile.
 
     joining --Start--> active --leave--> leaving --Ack--> left
        |                  |                  |
@@ -55,13 +55,13 @@ from kvstore.runtime.state_machine import SCHEDULER, Action, Adopt, Connect, Sen
 from kvstore.runtime.transfer import Transfer
 from kvstore.shared_types import Role
 
-LEAVE_SEQUENCE = 0  # other requests of a process are numbered from 1
-LONGEST_PAUSE = 8  # heartbeats between two attempts to return, at most
-RECONNECTING = 4.0  # seconds from the end of an outage until a remote worker's connection carries messages again
+LEAVE_SEQUENCE = 0  # A process's other requests are numbered from 1.
+LONGEST_PAUSE = 8  # The most heartbeat intervals between two attempts to return.
+RECONNECTING = 4.0  # Seconds from the end of an outage until a remote worker's connection carries messages again.
 
 
 class MemberState(StrEnum):
-    """Where this process stands in the job."""
+    """The stage of this process's membership in the job."""
 
     JOINING = "joining"
     ACTIVE = "active"
@@ -73,7 +73,11 @@ class MemberState(StrEnum):
 JOINING, ACTIVE, LEAVING, LEFT, FAILED = MemberState
 
 Event: TypeAlias = Start | Gone | KVStoreError
-"""Start: this process is in the job, perhaps again. Gone: another one is out. KVStoreError: this one is, for good."""
+"""News for the state machine that owns a `Member`.
+
+`Start`: this process is in the job, perhaps again. `Gone`: another process is out. KVStoreError: this process is out
+permanently.
+"""
 
 
 def silence_limit(config: Config) -> float:
@@ -88,21 +92,27 @@ def silence_limit(config: Config) -> float:
 
 @dataclass(eq=False)
 class Member:
-    """One process's membership in a job.
+    """The state machine of one process's membership in a job: it joins, sends heartbeats, and leaves.
 
-    scheduler: its endpoint. endpoint: where this process listens; it may be set until `join`.
-    settings: a gossip worker's settings, as JSON.
-    returns: this process may join again when it lost the scheduler, or was taken for lost.
-
-    state: where this process stands. rank, job: None and '' until `Start`.
-    servers: endpoints of the servers, by rank.
-    roster: this process's copy of the scheduler's table of slots.
-    error: why the state is `failed`.
-    waiting_text: what the job waits for, for people.
-    round: the last round in which this process took part, which it reports when it returns.
-    min_workers: the scheduler's `Config.min_workers`. incarnation: how many processes had this rank before.
-    trains: this worker has begun to push. holds_model: it has weights that the servers lack.
-    report: returns the statistics to send with each heartbeat. step, raised_at: return those of `Participation`.
+    Attributes:
+        scheduler: The scheduler's endpoint.
+        endpoint: Where this process listens. It may be set until `join`.
+        settings: A gossip worker's settings, as JSON.
+        returns: Whether this process may join again after it has lost the scheduler, or was declared lost.
+        rank: None until `Start`.
+        job: The job's identifier, which is empty until `Start`.
+        servers: The servers' endpoints, by rank.
+        roster: This process's copy of the scheduler's table of slots.
+        error: The reason why the state is `FAILED`.
+        waiting_text: A description for the user of what the job is waiting for.
+        round: The last round in which this process took part, which it reports when it returns.
+        min_workers: The scheduler's `Config.min_workers`.
+        incarnation: The number of processes that held this rank before.
+        trains: Whether this worker has begun to push.
+        holds_model: Whether this worker has weights that the servers lack.
+        report: Returns the statistics to send with each heartbeat.
+        step: Returns `Participation.step`.
+        raised_at: Returns `Participation.raised_at`.
     """
 
     config: Config
@@ -132,6 +142,7 @@ class Member:
     raised_at: Callable[[], float | None] = lambda: None
 
     def __post_init__(self) -> None:
+        """Initialize the timers and the private state of a process that has not registered yet."""
         self.waiting_text = f"no response yet from the scheduler at {self.scheduler}"
         self.peer_wait = PeerWait(self.config)
         self._has_sent_step = False
@@ -140,6 +151,7 @@ class Member:
         self._answered = False
         self.waits_since = math.inf
         """When the timeout for joining began, or was last extended."""
+
         self._silence = 0.0
         self.has_aborted = False
         self._ticked = 0.0
@@ -151,7 +163,7 @@ class Member:
 
     @property
     def name(self) -> str:
-        """'worker 1', or 'worker (host a, pid 7)' before the rank is known."""
+        """This process's name in messages: "worker 1", or "worker (host a, pid 7)" before the rank is known."""
         if self.rank is None:
             return f"{self.role} (host {self.host}, pid {self.pid})"
         return f"{self.role} {self.rank}"
@@ -163,18 +175,19 @@ class Member:
 
     @property
     def silence_text(self) -> str:
-        """For how long the scheduler has been silent, for people; '' if it is not."""
+        """A sentence that says how long the scheduler has been silent, or "" for up to two heartbeat intervals."""
         if self._silence <= 2 * self.config.heartbeat:
             return ""
         return f"the scheduler at {self.scheduler} has been silent for {self._silence:.1f} s"
 
     def take_events(self) -> list[Event]:
+        """Return the events since the last call, and clear them."""
         events = self._events
         self._events = []
         return events
 
     def concerns(self, message: Message) -> bool:
-        """Is this message from the scheduler about membership, rather than the answer to some other request?"""
+        """Return whether a message from the scheduler is about membership, and not the answer to another request."""
         leaving = None if self._leave is None else self._leave.sequence
         match message:
             case Waiting() | Start() | Roster() | Probe():
@@ -187,22 +200,30 @@ class Member:
                 return False
 
     def join(self, now: float) -> list[Action]:
+        """Start the timeout for joining, and return the actions that connect to the scheduler and register."""
         self._ticked = self._sent = self.waits_since = now
         return [Connect(SCHEDULER, self.scheduler), Send(SCHEDULER, self._registration())]
 
     def receive(self, message: Message, now: float) -> list[Action]:
-        """Handle a message of the scheduler. Raises ProtocolError for one that has no place here."""
+        """Handle a membership message from the scheduler, which also proves that the scheduler is alive.
+
+        It may admit this process, update the roster, acknowledge its leaving, or remove it. Raise ProtocolError for a
+        message that `concerns` rejects.
+        """
         if not self.concerns(message):
             raise ProtocolError(f"{self.name} is {self.state}: unexpected {type(message).__name__} from the scheduler")
+
         error = None
         if isinstance(message, Failed):
             error = message.failure.to_error()
             if self.state in (ACTIVE, LEAVING) and not isinstance(error, ConfigError | JoinError | PeerLostError):
-                return []  # one message could not be read; that does not end the membership
+                return []  # One message could not be read, which does not end the membership.
+
         self._answered = True
         self._silence = 0.0
         if self.state in (LEFT, FAILED):
-            return []  # was in flight at the end
+            return []  # The message was in flight at the end.
+
         match message:
             case Waiting():
                 self.waiting_text = message.text
@@ -220,29 +241,38 @@ class Member:
         return []
 
     def tick(self, now: float) -> list[Action]:
-        """Send heartbeats, ask again for what was not answered, notice that the scheduler is gone."""
-        # While this process itself was suspended, it could not receive anything: that time proves nothing.
+        """Detect a lost scheduler or a timeout of joining, and return the periodic message if one is due.
+
+        That message is the registration while joining, the heartbeat while active, and `Leave` while leaving.
+        """
+        # Count at most one interval of silence per tick. A suspended process could not receive anything.
         self._silence += min(max(0.0, now - self._ticked), self.config.heartbeat)
         self._ticked = now
         if self.state in (LEFT, FAILED):
             return []
+
         if self._answered and self._silence > silence_limit(self.config):
             self._lose_scheduler()
         elif self.state is JOINING and self.rank is None and now >= self.waits_since + self._patience:
             self.drop_out(self._join_error())
+
         is_due = now - self._sent >= self.config.heartbeat * self._pause
         if self.incarnation and not self._has_sent_step and self.step() is not None:
-            is_due = self._has_sent_step = True  # from now on, the others must not finish without this joiner
+            is_due = self._has_sent_step = True  # From now on, the others must not finish without this joiner.
         if self.state in (LEFT, FAILED) or not is_due:
             return []
+
         self._sent = now
         if self.state is not JOINING:
             return [Send(SCHEDULER, self._leave or self._beat(now))]
-        # Before Start the job's id may be unknown, and only Register is read without it: it serves as the beat.
+
+        # Before `Start`, the job's id may be unknown. Only `Register` is read without it, so it serves as the
+        # heartbeat.
         self._pause = 1 if self.rank is None else min(2 * self._pause, LONGEST_PAUSE)
         return [Send(SCHEDULER, self._registration())]
 
     def _beat(self, now: float) -> Beat:
+        """Return the next heartbeat, with this process's activity, report, step and pending fingerprints."""
         return Beat(
             trains=self.trains,
             holds_model=self.holds_model,
@@ -254,19 +284,20 @@ class Member:
         )
 
     def send_fingerprints(self, fingerprints: dict[str, list[float]]) -> None:
-        """Let the next heartbeat carry those of this worker's first pushes. Any thread may call it."""
+        """Queue the fingerprints of this worker's first pushes for the next heartbeat. Any thread may call this."""
         self._fingerprints.append(fingerprints)
 
     def _take_fingerprints(self) -> dict[str, list[float]]:
+        """Remove and return the most recently queued fingerprints, or an empty dict if there are none."""
         return self._fingerprints.pop() if self._fingerprints else {}
 
     def begin_training(self) -> list[Action]:
-        """Tell the scheduler at once that this worker has values and settings, and begins to push."""
+        """Set `trains`, and return a heartbeat that tells the scheduler at once that this worker begins to push."""
         self.trains = True
         return [Send(SCHEDULER, Beat(trains=True, holds_model=self.holds_model))]
 
     def report_progress(self, progressed_at: float, now: float) -> list[Action]:
-        """Notify the scheduler that data has moved, if that is news and the last notice is old enough."""
+        """Return a `Progress` notice for the scheduler if data has moved since the last one, and that is old enough."""
         every = min(self.config.heartbeat, self.config.timeout / 8)
         if self.state is not ACTIVE or progressed_at <= self._progress_sent_at or now < self._progress_sent_at + every:
             return []
@@ -274,7 +305,7 @@ class Member:
         return [Send(SCHEDULER, Progress(every=every))]
 
     def learn_of(self, gone: Gone) -> None:
-        """Record that another process is out. The news may come from a server before the scheduler's roster does."""
+        """Record that another process is gone. The news may come from a server before the scheduler's roster does."""
         if not self._is_self(gone) and self.roster.note_gone(gone):
             self._events.append(gone)
 
@@ -282,16 +313,22 @@ class Member:
         return (gone.role, gone.rank) == (self.role, self.rank)
 
     def leave(self, now: float) -> list[Action]:
-        """Leave in good order; done when `state` is left."""
+        """Begin to leave the job cleanly, and return the `Leave` message.
+
+        Leaving is complete when `state` is `LEFT`.
+        """
         if self.state not in (JOINING, ACTIVE):
             return []
-        self.state = LEAVING if self.state is ACTIVE else LEFT  # nobody waits for a process that is not in yet
+        self.state = LEAVING if self.state is ACTIVE else LEFT  # Nobody waits for a process that has not joined yet.
         self._leave = Leave(sequence=LEAVE_SEQUENCE, fingerprints=self._take_fingerprints(), report=self.report())
         self._sent = now
         return [Send(SCHEDULER, self._leave)]
 
     def abort(self, refused: bool = False) -> list[Action]:
-        """Tell the scheduler that this process ends because of an error, so that the others learn it at once."""
+        """Return the `Exited` message that reports this process's failure, so that the others learn of it at once.
+
+        `refused` marks an error that the same command would raise again. A process without a rank sends nothing.
+        """
         if self.rank is None:
             return []
         self.has_aborted = True
@@ -301,6 +338,7 @@ class Member:
         return [Send(SCHEDULER, exited)]
 
     def _registration(self) -> Register:
+        """Return the `Register` message, which asks for the wanted rank, or for the old one on a return."""
         rank = self.wanted_rank
         if self.joined:
             rank = self.rank
@@ -322,6 +360,9 @@ class Member:
         )
 
     def _begin(self, message: Start) -> list[Action]:
+        """Become active with the rank, job, servers and roster of `Start`, and return the action that adopts the job's
+        id.
+        """
         first = not self.joined
         self.state = ACTIVE
         self.waiting_text = ""
@@ -331,19 +372,25 @@ class Member:
         self.servers = list(message.servers)
         self.min_workers = message.min_workers
         self.incarnation = message.incarnation
+
         if first or self.returns:
             self._events.append(message)
         self._update_roster(message.roster)
         return [Adopt(message.job)]
 
     def _update_roster(self, roster: Roster) -> None:
+        """Merge the scheduler's roster into the local copy, and queue an event for each other process that is newly
+        gone.
+        """
         others = [gone for gone in roster.gone if not self._is_self(gone)]
         self._events += self.roster.follow(structs.replace(roster, gone=others))
 
     def _read_roster(self, roster: Roster) -> None:
+        """Apply the roster in a heartbeat's answer, and leave or drop out if it lists this process as gone."""
         if self.returns:
             self.roster.forget_returned(roster)
         self._update_roster(roster)
+
         for gone in filter(self._is_self, roster.gone):
             if self.state is LEAVING and not gone.lost:
                 self.state = LEFT
@@ -355,6 +402,7 @@ class Member:
                 self.drop_out(PeerLostError(text, role=str(gone.role), rank=gone.rank, age=gone.age))
 
     def _lose_scheduler(self) -> None:
+        """Drop out with a PeerLostError for the silent scheduler. Unless it may be replaced, record it as gone."""
         age = self._silence
         text = (
             f"the scheduler at {self.scheduler} was lost: {self.name} has received no heartbeat from it for {age:.1f} "
@@ -367,21 +415,29 @@ class Member:
         self.drop_out(error)
 
     def _may_return(self, error: KVStoreError) -> bool:
+        """Return whether this process may register again after `error`, instead of failing.
+
+        It must have joined before, and `error` must be a loss that is not final. Then it needs either `returns`, or a
+        job with `min_workers` whose lost scheduler may still be replaced.
+        """
         if not isinstance(error, PeerLostError) or self.rank is None:
             return False
-        if error.is_final:  # the whole job restarts or fails, so no scheduler takes this one's place
+        if error.is_final:  # The whole job restarts or fails, so no scheduler takes this one's place.
             return False
         # Once the scheduler counts as lost, a new one has `timeout` seconds to take its place.
         awaited = self._silence <= silence_limit(self.config) + self.config.timeout
         return self.returns or (self.min_workers > 0 and error.role == Role.SCHEDULER and awaited)
 
     def drop_out(self, error: KVStoreError) -> None:
-        """The job refused, removed or lost this process. It joins again where it may, else it has left or failed."""
+        """Handle that the job has refused, removed or lost this process: join again if allowed, or else fail.
+
+        A process that may return but was already leaving counts as having left.
+        """
         if not self._may_return(error):
             self.state = FAILED
             self.error = error
             self._events.append(error)
-        elif self.state is LEAVING:  # the scheduler ends with the last process, whose answer may have been lost
+        elif self.state is LEAVING:  # The scheduler ends with the last process, whose answer may have been lost.
             self.state = LEFT
         else:
             self.state = JOINING
@@ -393,6 +449,7 @@ class Member:
         return (self._answered and self.config.join_timeout) or self.config.timeout
 
     def _join_error(self) -> JoinError:
+        """Return the error for a timeout of joining, with the scheduler's last status or the likely causes."""
         if self._answered:
             reason = f"the last status from the scheduler at {self.scheduler} was: {self.waiting_text}"
         elif self.config.local_steps:
@@ -403,23 +460,27 @@ class Member:
                 "the host (DMLC_PS_ROOT_URI) is wrong or unreachable; the port (DMLC_PS_ROOT_PORT) is wrong or "
                 "blocked by a firewall; it has a different KVSTORE_SECRET. To diagnose, run: gradkv check"
             )
+
         setting = "KVSTORE_JOIN_TIMEOUT" if self._answered else "KVSTORE_TIMEOUT"
         text = f"{self.name} could not join the job within {self._patience:g} s: {reason} ({setting} sets the limit)"
         return JoinError(text, role=str(self.role), rank=self.wanted_rank, address=self.scheduler)
 
 
 class MemberStateMachine(StateMachine):
-    """A state machine that is a member of a job: that of a worker or a server."""
+    """The base class of the state machines that are members of a job: those of workers and servers."""
 
     member: Member
 
     @property
     def finished(self) -> bool:
-        """Whether this process has left the job. After a refusal the state machine runs on, to report the error."""
+        """Whether this process has left the job.
+
+        After a refusal, the state machine keeps running to report the error.
+        """
         return self.member.state is LEFT
 
     def transfer(self) -> Transfer | None:
-        """Return the transfer whose progress the user should see."""
+        """Return the transfer whose progress the user should see, or None."""
         return None
 
     def end(self, error: KVStoreError) -> None:

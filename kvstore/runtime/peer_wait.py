@@ -1,9 +1,9 @@
-"""A worker's side of waiting for peers that are alive and busy, as when rank 0 evaluates or saves. Pure.
+"""A worker's side of waiting for peers that are alive and busy, as when rank 0 evaluates or saves. No I/O.
 
 A call fails after `timeout` seconds without progress. A worker whose call has been stalled for a while says so in its
 heartbeats. If other workers are busy, the scheduler answers with `Progress` notices, which extend deadlines as those of
-a transfer do (`server/scheduler/busy.py`). The worker ends that by reporting that its `peer_timeout` is used up.
-The default of that limit does not apply to commands that are still starting (`server/scheduler/slow_start.py`).
+a transfer do (`server/scheduler/busy.py`). The worker ends that by reporting that its `peer_timeout` is used up. The
+default of that limit does not apply to commands that are still starting (`server/scheduler/slow_start.py`).
 """
 
 from __future__ import annotations
@@ -20,9 +20,11 @@ from kvstore.network.messages.membership import Activity
 log = logging.getLogger("kvstore")
 
 FIRST_LOG = 30.0
+"""Seconds of waiting until the first log line. The pauses between later lines double."""
 LONGEST_LOG_PAUSE = 300.0
-"""Seconds of waiting until the first log line, and between two lines at most. The pauses double."""
+"""The maximum seconds between two log lines."""
 _RANKS_SHOWN = 8
+"""The most ranks that a log line lists."""
 
 
 class Stall(NamedTuple):
@@ -33,7 +35,10 @@ class Stall(NamedTuple):
 
 
 class PeerWait:
-    """The worker's state machine keeps `stall` up to date, and passes on the scheduler's notices."""
+    """Tracks how long a worker has waited for busy peers, for its heartbeats and for log lines.
+
+    The worker's state machine keeps `stall` up to date, and passes on the scheduler's notices.
+    """
 
     def __init__(self, config: Config) -> None:
         self.stall: Stall | None = None
@@ -46,7 +51,11 @@ class PeerWait:
         self._extended_at = -math.inf
 
     def activity(self, now: float) -> Activity:
-        """Return what the next heartbeat says."""
+        """Return the activity for the next heartbeat: `BUSY`, `WAITING` or `TIMING_OUT`.
+
+        A worker is busy until a call has stalled for an eighth of the timeout. It is timing out when at most one
+        ordinary timeout is left of its `peer_timeout`.
+        """
         if self.stall is None or now - self.stall.since < self._timeout / 8:
             return Activity.BUSY
         # After the last notice, the call waits for its ordinary timeout once more.
@@ -54,7 +63,10 @@ class PeerWait:
         return Activity.WAITING if has_time else Activity.TIMING_OUT
 
     def receive(self, notice: Progress, who: str, now: float) -> None:
-        """Take a notice of the scheduler, and log from time to time which workers are awaited."""
+        """Record a `Progress` notice of the scheduler, and log at growing intervals which busy workers are awaited.
+
+        `who` names this worker in the log.
+        """
         if not notice.busy:
             self._transferred_at = now
         elif self.stall is not None:
@@ -62,6 +74,7 @@ class PeerWait:
             if notice.starting and self._has_default_limit:
                 state = "still starting"
                 self._extended_at = now
+
             since = self._since(self.stall)
             pause = min(max(self._logged_at - since, FIRST_LOG), LONGEST_LOG_PAUSE)
             if now >= max(since, self._logged_at) + pause:
@@ -76,9 +89,11 @@ class PeerWait:
                 )
 
     def _since(self, stall: Stall) -> float:
+        """Return when the wait began: at the stall's start, or at the last progress of any transfer in the job."""
         return max(stall.since, self._transferred_at)
 
 
 def _subject(ranks: list[int]) -> str:
+    """Return "worker 1 is" or "workers 1, 2 are" for `ranks`, to begin a sentence."""
     names = listed_ranks(ranks, _RANKS_SHOWN)
     return f"worker {names} is" if len(ranks) == 1 else f"workers {names} are"

@@ -1,4 +1,4 @@
-"""The memory and disk space that this process can still use. None means that the system does not tell."""
+"""Measures the memory and disk space that this process can still use. None means that the system does not say."""
 
 from __future__ import annotations
 
@@ -16,12 +16,17 @@ _CGROUP_FILES = {
 
 
 class FreeMemory(NamedTuple):
+    """The `size` in bytes of the available memory, and whether a container's limit determines it."""
+
     size: int
     is_container_limit: bool
 
 
 def free_memory(root: Path = Path("/")) -> FreeMemory | None:
-    """In a container, /proc/meminfo describes the host, which may have many times the container's limit."""
+    """Return the smaller of the host's available memory and the room in this process's cgroups, or None.
+
+    In a container, /proc/meminfo describes the host, which may have many times the container's limit.
+    """
     found = []
     with suppress(OSError, ValueError, KeyError):
         found.append(FreeMemory(1024 * _numbers(root / "proc/meminfo")["MemAvailable:"], False))
@@ -31,7 +36,10 @@ def free_memory(root: Path = Path("/")) -> FreeMemory | None:
 
 
 def free_disk(folder: Path) -> int | None:
-    """The folder need not exist yet. Some mounted buckets report a size of zero."""
+    """Return the free bytes on the file system of `folder`, which need not exist yet, or None if unknown.
+
+    Some mounted buckets report a size of zero, which counts as unknown.
+    """
     with suppress(OSError, StopIteration):
         usage = shutil.disk_usage(next(path for path in (folder, *folder.absolute().parents) if path.exists()))
         return usage.free if usage.total else None
@@ -39,16 +47,20 @@ def free_disk(folder: Path) -> int | None:
 
 
 def _left_in_cgroups(root: Path) -> Iterator[int]:
-    """Any ancestor may set a limit. In a container, the mount begins at its own group, and deeper paths may lack."""
+    """Yield the bytes that are left under the memory limit of this process's cgroup and of each ancestor.
+
+    Any ancestor may set a limit. In a container, the mount begins at its own group, so deeper paths may be missing.
+    """
     for line in (root / "proc/self/cgroup").read_text().splitlines():
         _, controller, path = line.split(":", 2)
         if controller not in _CGROUP_FILES:
             continue
+
         limit, usage, prefix = _CGROUP_FILES[controller]
         own = Path(path.lstrip("/"))
         for group in (own, *own.parents):
             folder = root / "sys/fs/cgroup" / controller / group
-            with suppress(OSError, ValueError):  # a group without a limit says "max"
+            with suppress(OSError, ValueError):  # A group without a limit says "max".
                 left = int((folder / limit).read_text()) - int((folder / usage).read_text())
                 stat = _numbers(folder / "memory.stat")
                 # The usage includes the page cache, which the kernel frees when it has to.
@@ -56,4 +68,5 @@ def _left_in_cgroups(root: Path) -> Iterator[int]:
 
 
 def _numbers(path: Path) -> dict[str, int]:
+    """Read a file with a name and an integer on each line into a dict."""
     return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}

@@ -145,6 +145,7 @@ class Peers:
                     connection.sendall(_NUMBER.pack(len(header)) + header, socket.MSG_NOSIGNAL)
                     if item[1] is not None:
                         connection.sendall(as_bytes_view(item[1]), socket.MSG_NOSIGNAL)
+
                 del item
                 with self._changed:
                     self._unsent[peer] -= 1
@@ -288,6 +289,7 @@ def _dial(address: str, rank: int, timeout: float) -> socket.socket | None:
             connection.sendall(_NUMBER.pack(rank), socket.MSG_NOSIGNAL)
         except ConnectionError:
             return None
+
         connection.settimeout(None)
         unless_used.pop_all()
         return connection

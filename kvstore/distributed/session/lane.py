@@ -1,7 +1,7 @@
-"""What one worker has queued for one other process, and what is on its way there.
+"""`Lane`: the parts that one worker has queued for one other process, or has in flight to it.
 
 A part is the push or pull of a chunk, or of a bucket. The credit is the number of bytes that may be in flight: sending
-a part uses some of it, and the answer gives that back. Unless the user has set it, it grows with the link's
+a part uses some of it, and the answer gives that back. Unless the user has set the credit, it grows with the link's
 bandwidth-delay product. `distributed/session` describes the whole exchange.
 """
 
@@ -27,31 +27,38 @@ from kvstore.runtime.state_machine import Action, Reconnect, Send
 from kvstore.shared_types import MAX_ENTRIES, Key
 
 MAX_STRETCH = 1 << 20
-"""How many times the usual credit pulls may have at most, see `Lane.stretch`."""
+"""The largest factor by which `Lane.stretch` may multiply the credit of pulls."""
 CREDIT_GAIN = 4
 """The credit in bandwidth-delay products. It must exceed what TCP has in flight, or the rate could never rise."""
 PULL_BATCH = 4
 """One pull request may ask for this many times `message_bytes`: the request is small, and servers split the answer."""
 FAR_MESSAGES = 64
-"""On a far link, the pushes of a `pushpull` are cut into about this many messages. No result returns before the first
-message has arrived whole, so the link's other direction is idle for that long."""
-LEAST_FAR_BYTES, LEAST_FAR_SECONDS = 4 << 10, 0.01
-"""What such a message takes of the link at least, so that its header and its handling cost little."""
+"""The approximate number of messages into which the pushes of a `pushpull` are cut on a far link.
+
+No result returns before the first message has arrived whole, so the link's other direction is idle for that long.
+"""
+LEAST_FAR_BYTES = 4 << 10
+"""The minimum size of such a message, so that its header and its handling cost little."""
+LEAST_FAR_SECONDS = 0.01
+"""The minimum time that such a message takes on the link, for the same reason."""
 FAR_PULL_CREDIT = 4
-"""On a far link, pulls have this many times the credit: one that waits for credit is sent behind all queued pushes."""
+"""The factor on the credit of pulls on a far link. A pull that waits for credit is sent behind all queued pushes."""
 MAX_CARRIED = MAX_ENTRIES // 2
-"""A push carries the pull of so many keys at most. Longer headers might exceed the limit together."""
+"""The most keys whose pull may ride in a push message. Two longer headers together might exceed the limit."""
 PAUSE = 0.2
-"""Least seconds between two reconnections: a peer that refuses our messages closes each new connection too."""
+"""The minimum seconds between two reconnections. A peer that refuses our messages closes each new connection too."""
 
 P = TypeVar("P", Push, Pull)
 
 
 @dataclass
 class _Window(Generic[P]):
-    """A priority queue of parts. `bytes` is the size of all that are in flight.
+    """The pushes or the pulls of one lane: a priority queue of parts, and the messages in flight.
 
-    `flights` has the messages in flight by their numbers, each with its parts and their sizes.
+    Attributes:
+        flights: The messages in flight by sequence number, each with its parts and their sizes.
+        bytes: The total size of the parts in flight.
+        link: The estimate of the link's rate and round trip, from the answers.
     """
 
     queue: list[tuple[int, int, P]] = field(default_factory=list)
@@ -62,18 +69,24 @@ class _Window(Generic[P]):
     _order: int = 0
     _is_sorted: bool = True
     _answered: dict[int, tuple[Departure, int]] = field(default_factory=dict)
-    """By message, the bytes that `link` has yet to be told of."""
+    """By message, the answered bytes that have not been reported to `link` yet."""
 
     def put(self, part: P) -> None:
+        """Queue a part. Higher priorities are sent first, and equal ones in the order of arrival."""
         self._order += 1
         self.queue.append((-part.priority, self._order, part))
         self._is_sorted = False
 
     def batch(self, credit: int, message_bytes: int, is_far: bool = False) -> dict[P, int]:
-        """Take the next parts that fit one message and the credit, with their sizes; an oversized part goes alone."""
-        if not self._is_sorted:  # parts come nearly in order, so this is faster than a heap
+        """Remove the next parts that fit into one message and the free credit from the queue, and return their sizes.
+
+        The result maps each part to its size, and is empty if no credit is free. An oversized part is sent alone. With
+        `is_far`, an operation is spread over about `FAR_MESSAGES` messages.
+        """
+        if not self._is_sorted:  # Parts come nearly in order, so this is faster than a heap.
             self.queue.sort()
             self._is_sorted = True
+
         parts: dict[P, int] = {}
         size = 0
         least = max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
@@ -90,33 +103,39 @@ class _Window(Generic[P]):
                 break
             size += more
             parts[part] = more
+
         del self.queue[: len(parts)]
         return parts
 
     def launch(self, sequence: int, parts: dict[P, int], now: float) -> None:
+        """Record `parts` as in flight in the message numbered `sequence`, which uses up their credit."""
         self._departures[sequence] = self.link.depart(now, idle=not self.flights)
         self.flights[sequence] = parts
         self.bytes += sum(parts.values())
 
     def answer(self, sequence: int, now: float) -> list[P]:
-        """Give back the credit of a message that has arrived, and return its parts. A repeated answer gives none."""
+        """Give back the credit of an answered message, update `link`, and return the message's parts.
+
+        A repeated answer returns no parts.
+        """
         parts = list(self.flights.get(sequence, ()))
         if parts:
             self.link.deliver(self._departures[sequence], self.land(sequence, parts), now)
         return parts
 
     def answer_part(self, sequence: int, part: P) -> None:
-        """As `answer`, for one of many parts that arrive at once. Call `report_answers` after them."""
+        """Give back the credit of one answered part of a message. Call `report_answers` after a series of these."""
         departure, size = self._answered.get(sequence) or (self._departures[sequence], 0)
         self._answered[sequence] = departure, size + self.land(sequence, (part,))
 
     def report_answers(self, now: float) -> None:
+        """Report the bytes of the parts that `answer_part` has collected to the link's estimate."""
         for departure, size in self._answered.values():
             self.link.deliver(departure, size, now)
         self._answered.clear()
 
     def land(self, sequence: int, landed: Iterable[P]) -> int:
-        """Give back the credit of some parts of a message, and return its amount."""
+        """Remove the `landed` parts from a message in flight, give back their credit, and return their total size."""
         flight = self.flights[sequence]
         size = sum(map(flight.pop, landed))
         self.bytes -= size
@@ -125,12 +144,13 @@ class _Window(Generic[P]):
         return size
 
     def parts(self) -> Iterator[P]:
+        """Yield all parts: first the queued ones, then those in flight."""
         yield from (part for _, _, part in self.queue)
         for flight in self.flights.values():
             yield from flight
 
     def drop(self, unwanted: Callable[[P], bool]) -> list[P]:
-        """Remove and return some parts."""
+        """Remove and return the `unwanted` parts, whether queued or in flight, and give back their credit."""
         dropped = [part for part in self.parts() if unwanted(part)]
         self.queue = [item for item in self.queue if not unwanted(item[2])]
         for sequence, flight in list(self.flights.items()):
@@ -141,18 +161,19 @@ class _Window(Generic[P]):
 class _ChunkOrder(msgspec.Struct, gc=False):
     """The unanswered pulls of one chunk, and the pushes of later rounds that wait for them.
 
-    Each pull has the number of its message, or None while it is queued.
+    `pulls` maps each pull to the sequence number of its message, or to None while it is queued.
     """
 
     pulls: dict[Pull, int | None] = {}
     blocked: tuple[Push, ...] = ()
 
     def holds(self, push: Push) -> bool:
+        """Return whether `push` has to wait, because a pull of an earlier round is unanswered."""
         return any(pull.entry.round < push.entry.round for pull in self.pulls)
 
 
 def _chunks_of(part: Push | Pull) -> Iterable[tuple[Key, int, int]]:
-    """Return the key, the chunk and the round of a part, or those of each key in its bucket."""
+    """Return the (key, chunk, round) of a part, or of each key in its bucket."""
     bucket = part.asked if isinstance(part, BucketPull) else part.entry.bucket
     if bucket is None:
         return [(part.entry.key, part.entry.chunk, part.entry.round)]
@@ -160,26 +181,30 @@ def _chunks_of(part: Push | Pull) -> Iterable[tuple[Key, int, int]]:
 
 
 class Lane:
-    """The traffic between this worker and one server or the scheduler. Pushes and pulls have separate credits.
+    """One worker's queues and flow control toward one server or the scheduler.
+
+    A lane keeps a push behind the earlier pulls of its chunk, fuses parts into messages, and repeats the unanswered
+    ones after a reconnection. Pushes and pulls have separate credits.
 
     A push is acknowledged on receipt, unless its worker is several rounds ahead of the others (`NEAR` in
-    `server/shard/push_pull.py`): then the credits hold that worker back, and no other.
+    `server/shard/push_pull.py`). The credits then hold back that worker, and no other.
     """
 
     def __init__(self, config: Config, address: str, rank: int, numbers: Iterator[int]) -> None:
-        """`numbers` gives each message of this worker its number."""
+        """`numbers` yields the sequence numbers of this worker's messages, and is shared by all its lanes."""
         self.address = address
         self.lost: KVStoreError | None = None
-        """Why nothing can be delivered here any more."""
+        """The error that says why nothing can be delivered to this peer any more, or None."""
         self.complaint = ""
-        """Why the peer last refused a message that it could not read."""
+        """The peer's reason for the last message that it refused as unreadable."""
         self.link_problem = ""
-        """The peer's address and why there is no connection to it, if there is none."""
+        """The peer's address and the reason why there is no connection to it, or "" while it is connected."""
         self.disconnected = False
         self.is_far = False
         self.notified_at = -math.inf
         """When the peer last said that it keeps waiting, because a transfer in the job makes progress."""
         self.requests: dict[int, Request] = {}
+
         self._config = config
         self._rank = rank
         self._numbers = numbers
@@ -192,11 +217,16 @@ class Lane:
         self._reconnected_at = -math.inf
 
     def queue_push(self, push: Push, first: int = 0) -> None:
-        """Queue a push, unless an unanswered pull of one of its chunks, from `first` on, has to come before it."""
+        """Queue a push, or hold it back until the pulls of earlier rounds of its chunks are answered.
+
+        Chunks before `first` are not checked again. A bucket is split if one of its keys has an unanswered pull.
+        """
         if push.entry.bucket is not None and self._is_pulling(push.entry.bucket.keys):
-            for part in push.split():  # the keys that need not wait must not, since other workers may wait for them
+            # Keys that need not wait must not, since other workers may be waiting for them.
+            for part in push.split():
                 self.queue_push(part)
             return
+
         bucket = self._bucket_pulls.get(push.entry.key)
         if bucket is not None and bucket.asked.rounds[bucket.asked.keys.index(push.entry.key)] < push.entry.round:
             bucket.blocked.append(push)
@@ -210,7 +240,7 @@ class Lane:
         self._pushes.put(push)
 
     def queue_pull(self, pull: Pull) -> None:
-        """Queue a pull. A bucket is split if one of its keys has an unanswered pull already."""
+        """Queue a pull. A bucket is split if one of its keys already has an unanswered pull."""
         if isinstance(pull, BucketPull):
             if self._is_pulling(pull.asked.keys):
                 for part in pull.split():
@@ -228,20 +258,26 @@ class Lane:
         return not (self._order.keys().isdisjoint(zip(keys, repeat(0))) and self._bucket_pulls.keys().isdisjoint(keys))
 
     def send_request(self, request: Request, now: float) -> Send:
+        """Number a request, record it as unanswered, and return its message. Requests need no credit."""
         sequence = next(self._numbers)
         self.requests[sequence] = request
         return request.send(sequence, now)
 
     def pump(self, now: float) -> list[Action]:
-        """Send what the credits allow, small chunks fused into messages of up to `message_bytes`."""
+        """Return the messages that the credits allow now, with small parts fused into messages of `message_bytes`.
+
+        After a broken connection, first reconnect and repeat all unanswered messages.
+        """
         actions: list[Action] = []
         self._pulls.report_answers(now)
         if self.disconnected and now - self._reconnected_at >= PAUSE:
             self.disconnected = False
             self._reconnected_at = now
             actions += [Reconnect(self.address), *self.repeat(now)]
+
         if not (self._pushes.queue or self._pulls.queue):
             return actions
+
         pushes = []
         pulls = []
         limit = self._config.message_bytes
@@ -250,6 +286,7 @@ class Lane:
             sequence = next(self._numbers)
             self._pushes.launch(sequence, parts, now)
             pushes.append(self._push_message(sequence, parts))
+
         while self._pulls.queue and (asked := self._pulls.batch(self._pull_credit(), limit * PULL_BATCH)):
             sequence = next(self._numbers)
             self._pulls.launch(sequence, asked, now)
@@ -257,57 +294,68 @@ class Lane:
                 self._order[part.entry.key, part.entry.chunk].pulls[part] = sequence
             pulls.append(self._pull_message(sequence, asked, now))
 
-        if self.is_far:  # the server can then answer each chunk at once, while later pushes are still arriving
+        # On a far link, pulls go first. The server can then answer each chunk while later pushes are still arriving.
+        if self.is_far:
             return [*actions, *pulls, *pushes]
         if len(pushes) == len(pulls) == 1 and len(self._order) + len(self._bucket_pulls) <= MAX_CARRIED:
-            # For a few small keys, each message is a large part of the round.
+            # Let the push carry the pull, because for a few small keys each message is a large part of the round.
             message = msgspec.structs.replace(pushes[0].message, pull=pulls[0].message)
             return [*actions, Send(self.address, message, [*pushes[0].frames, *pulls[0].frames])]
         return [*actions, *pushes, *pulls]
 
     def _credit(self, link: LinkEstimate, factor: int = 1) -> int:
+        """Return the bytes that may be in flight over `link`: the configured credit times `factor`.
+
+        If the user has not set the credit, it is at least `CREDIT_GAIN` bandwidth-delay products.
+        """
         least = self._config.credit_bytes * factor
         return (
             max(least, CREDIT_GAIN * link.bandwidth_delay()) if self._config.credit_bytes == DEFAULT_CREDIT else least
         )
 
     def _pull_credit(self) -> int:
+        """Return the credit of pulls, scaled for the next queued pull's receiver, for a far link, and by `stretch`."""
         factor = self._pulls.queue[0][2].receiver.credit if self._pulls.queue else 1
         if self.is_far and self._config.credit_bytes == DEFAULT_CREDIT:
             factor *= FAR_PULL_CREDIT
         return self._credit(self._pulls.link, factor) * self._stretched
 
     def stretch(self) -> None:
-        """Double the credit of pulls, at every tick, while some wait for credit and none was answered.
+        """Double the credit of pulls if some are queued while others are in flight, and otherwise reset it.
 
-        A pull may wait on its server for pushes of other workers, which may wait for what this worker does after a
-        pull that has no credit yet: with a fixed limit they could wait for each other for ever.
+        This is called at every tick, and any answer resets the credit too. A pull may wait on its server for other
+        workers' pushes, which may in turn wait for this worker to get a pull that has no credit yet. With a fixed
+        limit, that could deadlock.
         """
         self._stretched = min(self._stretched * 2, MAX_STRETCH) if self._pulls.queue and self._pulls.flights else 1
 
     @property
     def peak_bandwidth(self) -> float:
-        """The most bytes per second that pushes have reached, if they cross a launcher's gateway; else 0."""
+        """The highest rate of pushes in bytes per second, if they cross a launcher's gateway, and otherwise 0."""
         return self._pushes.link.peak if self._config.gateway else 0.0
 
     @property
     def bytes_in_flight(self) -> int:
-        """In both directions. Pulls count uncompressed."""
+        """The bytes of the unanswered pushes, pulls and requests. Pulls count with their uncompressed size."""
         return self._pushes.bytes + self._pulls.bytes + sum(request.size for request in self.requests.values())
 
     @property
     def pushing(self) -> bool:
-        """Whether a push is on its way."""
+        """Whether a push is in flight."""
         return bool(self._pushes.flights)
 
     @property
     def pulling(self) -> bool:
-        """Whether a pull waits for its value."""
+        """Whether a pull has been sent and awaits its value."""
         return bool(self._pulls.flights)
 
     def repeat(self, now: float) -> list[Action]:
-        """Send what is unanswered again: its connection is lost. Servers ignore pushes that they already have."""
-        # The old connection's notice that a pull is split may still be read. A new answer in one frame would not fit.
+        """Return all unanswered messages, to be sent again after their connection was lost.
+
+        Servers ignore pushes that they already have.
+        """
+        # Split the pulls of buckets. The old connection's notice that a pull is split may still be read, and a new
+        # answer in one frame would then not fit.
         for bucket in dict.fromkeys(self._bucket_pulls.values()):
             self.split_pull(bucket.entry)
 
@@ -318,29 +366,30 @@ class Lane:
         ]
 
     def repeat_push(self, sequence: int) -> list[Action]:
-        """Send a push again that the server could not keep when it came."""
+        """Return the push message `sequence` again, if it is in flight, because the server could not keep it yet."""
         pushes = self._pushes.flights.get(sequence)
         return [self._push_message(sequence, pushes)] if pushes else []
 
     def acknowledge(self, sequence: int, now: float) -> list[Push]:
-        """Return the pushes of a message that has arrived; a repeated acknowledgement gives none."""
+        """Give back the credit of an acknowledged message, and return its pushes. A repeat returns none."""
         return self._pushes.answer(sequence, now)
 
     def sent_pull(self, entry: ChunkEntry) -> Pull | None:
-        """Return an unanswered pull that was sent with this entry."""
+        """Return an unanswered pull that was sent with exactly this entry, or None."""
         order = self._order.get((entry.key, entry.chunk))
         pulls = order.pulls.items() if order else ()
         return next((pull for pull, sequence in pulls if sequence is not None and pull.entry == entry), None)
 
     def take_pulls(self, entry: ChunkEntry) -> list[Pull]:
-        """Return the pulls that asked for exactly this version of a chunk, which has arrived.
+        """Mark the pulls that were sent with exactly this entry as answered, and return them.
 
-        Pass each to `end_pull`, or to `queue_pull` again. Until it ends, it holds back the pushes of later rounds.
-        The next `pump` counts their bytes as delivered.
+        Pass each to `end_pull`, or to `queue_pull` again. Until it ends, it holds back the pushes of later rounds. The
+        next `pump` counts their bytes as delivered.
         """
         order = self._order.get((entry.key, entry.chunk))
         if order is None:
             return []
+
         answered = []
         for pull, sequence in order.pulls.items():
             if sequence is not None and pull.entry == entry:
@@ -351,10 +400,14 @@ class Lane:
         return answered
 
     def split_pull(self, entry: ChunkEntry) -> None:
-        """Expect a separate answer for each key of the bucket that was pulled with this entry."""
+        """Replace the bucket's pull that was sent with `entry` by one pull in flight for each of its keys.
+
+        The server will answer each key separately. Nothing happens if no such pull is unanswered.
+        """
         bucket = self.sent_pull(entry)
         if not isinstance(bucket, BucketPull):
             return
+
         sequence = self._order[entry.key, 0].pulls[bucket]
         flight = self._pulls.flights[sequence or 0]
         del flight[bucket]
@@ -364,7 +417,7 @@ class Lane:
         self.end_pull(bucket)
 
     def operations_of(self, sequence: int, entries: Sequence[ChunkEntry]) -> set[Operation]:
-        """Return the operations that wait for a message, or for those of its parts that `entries` name."""
+        """Return the operations that wait for the message `sequence`, or for its parts that `entries` name."""
         if sequence in self.requests:
             return {self.requests[sequence].operation}
         flight: list[Push | Pull] = [*self._pushes.flights.get(sequence, ()), *self._pulls.flights.get(sequence, ())]
@@ -372,7 +425,7 @@ class Lane:
         return {part.operation for part in flight if not named or not named.isdisjoint(_chunks_of(part))}
 
     def operations(self) -> set[Operation]:
-        """Return the operations that have a part here."""
+        """Return the operations that have a part in this lane, whether blocked, queued or in flight."""
         holders: list[_ChunkOrder | BucketPull] = [*self._order.values(), *set(self._bucket_pulls.values())]
         blocked = (push for holder in holders for push in holder.blocked)
         groups = self._pushes.parts(), self._pulls.parts(), blocked, self.requests.values()
@@ -387,11 +440,12 @@ class Lane:
             push.operation.release(push)
 
     def end_pull(self, pull: Pull) -> None:
-        """Let the pushes go on that waited only for this pull."""
+        """Forget a finished pull, and queue the pushes that were waiting only for it."""
         key = pull.entry.key
         chunk = pull.entry.chunk
         order = self._order[key, chunk]
         del order.pulls[pull]
+
         while order.blocked and not order.holds(order.blocked[0]):
             push = order.blocked[0]
             order.blocked = order.blocked[1:]
@@ -406,10 +460,12 @@ class Lane:
                 self.queue_push(push)
 
     def _push_message(self, sequence: int, parts: Collection[Push]) -> Send:
+        """Return the `Push` message that carries the entries and frames of `parts`."""
         message = messages.Push(sequence=sequence, rank=self._rank, entries=[part.entry for part in parts])
         return Send(self.address, message, [part.frame for part in parts])
 
     def _pull_message(self, sequence: int, parts: Collection[Pull], now: float) -> Send:
+        """Return the `Pull` message for `parts`, whose timeout ends shortly before their latest deadline."""
         timeout = receiver_timeout(max([part.operation.deadline for part in parts]) - now)
         entries = [part.ask() for part in parts]
         message = messages.Pull(sequence=sequence, rank=self._rank, entries=entries, timeout=timeout)

@@ -1,48 +1,48 @@
-"""How a worker keeps track of what it has asked of the servers and the scheduler.
+"""`Session`: tracks a worker's unanswered requests to the servers and the scheduler.
 
-The session has no socket, thread or clock. The worker's thread tells it of three things: that a caller wants something
-(`queue`), that a message has arrived (`receive`), and that time has passed (`tick`). Each time it returns the messages
-to send. It has one `Lane` for each process that it talks to, which holds all that is queued or unanswered there.
+The session has no socket, thread or clock. The background thread notifies it of three things: that a caller submits
+parts (`queue`), that a message has arrived (`receive`), and that time has passed (`tick`). Each call returns the
+messages to send. The session has one `Lane` for each process that it talks to, which holds all parts that are queued or
+unanswered there.
 
-An `Operation` is what a caller waits for, such as a push, a pull or a barrier. It has a deadline and a number of parts,
-and it ends when its last part is done, or with the first error. There are three kinds of parts:
+A caller waits for an `Operation`, such as a push, a pull or a barrier. It has a deadline and a number of parts, and it
+ends when its last part is done, or with the first error. There are three kinds of parts:
 
     Push     an encoded chunk; done when the server has acknowledged it
     Pull     a chunk as it is after a round; done when its value has been copied into `target`
     Request  any other message; done when it is answered
 
 A push. Say that a worker pushes round 7 of key 'w', which has two chunks on two servers. The caller's thread encodes
-one chunk after the other (`exchange`) and hands them over, a few megabytes at a time, to the worker's thread,
-which calls `queue` here. So some chunks are sent while others are encoded. The session puts each chunk into the `Lane`
-of its server. A lane limits the bytes that are in flight, so a chunk may have to wait there for credit, and small
-chunks share a message. The server acknowledges the message by its sequence number when it has it, whether or not the
-other workers have pushed round 7, as long as they are not far behind. The acknowledgement returns the credit, and the
-part is done.
+one chunk after the other (`exchange`) and hands them over, a few megabytes at a time, to the background thread, which
+calls `queue` here. So some chunks are sent while others are encoded. The session puts each chunk into the `Lane` of its
+server. A lane limits the bytes that are in flight, so a chunk may have to wait there for credit, and small chunks share
+a message. The server acknowledges the message by its sequence number on receipt, whether or not the other workers have
+pushed round 7, as long as they are not far behind. The acknowledgement returns the credit, and the part is done.
 
 A pull. The worker then asks for both chunks as they are after round 7. These parts go into the same lanes, where pulls
-have credit of their own. The server answers once round 7 is complete (`server/shard/quorum`). Its answer repeats what
-was asked for; by that the session finds the part that waits, and copies the value to where the caller wants it. When
-the last chunk is there, the operation ends, and the caller's `Handle` has the result.
+have credit of their own. The server answers once round 7 is complete (`server/shard/quorum`). Its answer echoes the
+request's entry, by which the session finds the waiting part and copies the value to the caller's array. When the last
+chunk has arrived, the operation ends, and the caller's `Handle` has the result.
 
-Buckets. One push or pull may stand for many small keys (`plan`). It is split into their own parts if one of these keys
-has to wait and another has not.
+Buckets. One push or pull may cover many small keys (`plan`). It is split into one part for each key if some of these
+keys have to wait and others do not.
 
-Order. Messages between two processes arrive in the order in which they were sent. On top of that, a push of a chunk
-waits until every pull of that chunk at an earlier round is answered, so that a pull sees exactly the rounds that
-preceded it. Pushes never wait for pulls of other chunks, so workers that use different orders of keys cannot block each
-other.
+Order. Messages between two processes arrive in the order in which they were sent. In addition, a push of a chunk waits
+until every pull of that chunk at an earlier round is answered, so that a pull sees exactly the rounds that preceded it.
+Pushes never wait for pulls of other chunks, so workers that use different orders of keys cannot block each other.
 
 Failures. Nothing is repeated because an answer is slow: messages are lost only with their connection. The connection is
-then reopened, which drops what was queued for it, and what is unanswered there is sent again. Servers apply each
-push once, and ask by `Again` for one that came too early to be kept. A deadline ends the wait of the caller, but not
+then reopened, which drops the data that was queued for it, and its unanswered messages are sent again. Servers apply
+each push once, and send `Again` for a push that came too early to be kept. A deadline ends the caller's wait, but not
 the delivery of its pushes, because the other workers wait for these rounds.
 
-Deadlines. An operation times out when nothing has moved for its timeout. Progress of this worker's own transfers
-extends all its operations. Progress of other workers extends an operation only if each process that it waits for has
-said so (`Progress`), so a broken link times out while the rest of the job goes on. Pulling the same version of a value
-over and over is no progress. The same notices keep an operation waiting for a busy worker (`runtime/peer_wait`).
+Deadlines. An operation times out when there has been no progress for its timeout. Progress of this worker's own
+transfers extends all its operations. Progress of other workers extends an operation only if each process that it waits
+for has said so (`Progress`), so a broken link times out while the rest of the job continues. Pulling the same version
+of a value repeatedly is not progress. The same notices keep an operation waiting for a busy worker
+(`runtime/peer_wait`).
 
-Memory. What is pushed is encoded, or copied, before it comes here, so the caller may change its arrays at once. Pulled
+Memory. Pushed arrays are encoded or copied before they reach the session, so the caller may change them at once. Pulled
 values are written to the caller's arrays until the operation is done, and never after.
 """
 
@@ -87,10 +87,10 @@ from kvstore.runtime.transfer import Transfer
 from kvstore.shared_types import Frame, Key
 
 QUIET = 20.0
-"""Seconds before the progress of a push or pull is shown: ordinary training steps print nothing."""
+"""Seconds before the progress of a push or pull is shown, so that ordinary training steps print nothing."""
 
 LARGE_TRANSFER = 500_000
-"""In bytes. If an operation times out with less in flight, the link's bandwidth is no likely cause."""
+"""The bytes in flight from which a timeout's message names the link's bandwidth as a likely cause."""
 
 _OPERATION = attrgetter("operation")
 _SIZE = attrgetter("size")
@@ -98,15 +98,19 @@ _PULLING = attrgetter("pulling")
 
 
 class Session:
-    """One worker's requests. `send_queued`, `receive` and `tick` return what to send."""
+    """A worker's state machine for its operations: it routes their parts to lanes, matches answers, and times out.
+
+    `send_queued`, `receive` and `tick` return the messages to send.
+    """
 
     def __init__(
         self, config: Config, rank: int, num_servers: int, timer: Timer | None = None, run: RunTasks = in_order
     ) -> None:
-        """`run` decodes the chunks of one message."""
+        """`run` runs the tasks that decode the chunks of one message. `timer` records steps for a trace."""
         self._rank = rank
         self._run = run
         self._timer = timer
+
         numbers = itertools.count(1)
         addresses = [SCHEDULER, *map(server_address, range(num_servers))]
         self._lanes = {address: Lane(config, address, rank, numbers) for address in addresses}
@@ -114,46 +118,52 @@ class Session:
         self._pushing: set[Lane] = set()
         self._has_ended_parts = False
         """Whether lanes still hold parts of operations that have ended."""
+
         self.push_seconds = 0.0
-        """For how long at least one push was on its way to a server."""
+        """The total time for which at least one push was in flight to a server."""
         self.link_seconds = 0.0
-        """The time that those pushes take at the link's best recent rate."""
+        """The total time that those pushes would take at the link's best recent rate."""
         self._uplink = LinkEstimate()
         self._downlink = LinkEstimate()
-        """The rates of pushes, and of the encoded results of pushpulls, over all lanes: these share one link."""
+        """The rate of the encoded results of pushpulls, as `_uplink` is that of pushes. All lanes share one link."""
         self._pumped_at = 0.0
         self.exchanges = Exchanges()
         self._exchanged_at = -math.inf
+
         self.progressed_at = -math.inf
         """When a transfer of this worker last made progress."""
         self.extended_at = -math.inf
         """When deadlines were last extended, for any progress in the job."""
         self.covered = 0
-        """The sum of the sizes of all pulls and requests that were answered."""
+        """The total bytes of all answered pulls and requests, by their `size`. It measures a transfer's progress."""
         self._has_progress = False
         self._heartbeat = config.heartbeat
+
         self._versions: dict[tuple[Key, int], int] = {}
         """The version of each chunk that was pulled last."""
         self._awaited: dict[int, Key] = {}
-        """By rank, a key whose pull waits for a push of this worker, which has pushed nothing since."""
+        """By rank, a key whose pull by that rank waits for a push of this worker. Any push clears this."""
         self._remote: frozenset[str] = frozenset()
         self._link_timer: LinkTimer | None = None
         self.local_pulled_bytes = 0
         """The uncompressed bytes from servers on this host, in a job that also has remote ones."""
 
     def watch_links(self, remote: Collection[int], costs: PullCosts | None) -> None:
-        """Note the ranks of the servers that lie across a network, and time their answers for lossless pulls."""
+        """Record the ranks of the servers that are across a network, and time their answers if there are `costs`."""
         self._remote = frozenset(map(server_address, remote))
         self._link_timer = None if costs is None else costs.link
 
     def queue(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
-        """Queue parts of an operation, which may come in several batches, and return the requests among them.
+        """Put an operation's parts into their lanes, and return the messages of the requests among them.
 
-        Pushes and pulls wait for `send_queued`, so that those of several operations share messages.
+        The parts may come in several batches. Pushes and pulls wait for `send_queued`, so that those of several
+        operations share messages. A part for a lost peer fails the operation. Of an operation that has ended, only the
+        pushes are still queued.
         """
         actions: list[Action] = []
         if not operation.done:
             self._operations.add(operation)
+
         push_departure = pull_departure = None
         for part in parts:
             part.operation = operation
@@ -162,6 +172,7 @@ class Session:
                 self.fail(operation, lane.lost)
                 operation.release(part)
                 continue
+
             if isinstance(part, Push):
                 self._awaited.clear()
                 part.departure = push_departure = push_departure or self._uplink.depart(now, idle=not self._pushing)
@@ -179,13 +190,19 @@ class Session:
         return actions
 
     def send_queued(self, now: float) -> list[Action]:
+        """Return the messages for the queued pushes and pulls of all lanes, as far as their credits allow."""
         return self._pump(self._lanes.values(), now)
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
-        """Handle an answer. One that is late or repeated finds nothing that waits for it, and is dropped."""
+        """Handle a message from a server or the scheduler, and return the messages that its lane may then send.
+
+        A late or repeated answer is dropped. Raise ProtocolError for an unknown sender or an unexpected type of
+        message.
+        """
         lane = self._lanes.get(sender)
         if lane is None:
             raise ProtocolError(f"message from {sender}, which is not a server of this job")
+
         match message:
             case Values(entries=entries) if sender != SCHEDULER:
                 self._receive_values(lane, entries, frames, message.sent_at, now)
@@ -210,10 +227,14 @@ class Session:
                 lane.complaint = message.failure.text
             case _:
                 raise ProtocolError(f"a worker received an unexpected {type(message).__name__} from {sender}")
+
         return self._pump([lane], now)
 
     def tick(self, now: float) -> list[Action]:
-        """End the operations whose deadline has passed, and forget what has ended."""
+        """Extend the deadlines after progress, fail the operations that have timed out, and return messages to send.
+
+        This also drops the parts of ended operations, and stretches the credit of waiting pulls.
+        """
         if self._has_progress:
             self._extend_deadlines(now)
         if late := [operation for operation in self._operations if operation.deadline <= now]:
@@ -221,6 +242,7 @@ class Session:
             for operation in late:
                 silent = [lane for lane, operations in waiting.items() if operation in operations]
                 self.fail(operation, self._timed_out(operation, silent, now))
+
         if self._has_ended_parts:
             self._forget_ended()
         for lane in self._lanes.values():
@@ -229,25 +251,32 @@ class Session:
 
     @property
     def peak_bandwidth(self) -> float:
+        """The highest rate of pushes through a gateway that any lane has reached, in bytes per second."""
         return max(lane.peak_bandwidth for lane in self._lanes.values())
 
     def transfer(self) -> Transfer | None:
-        """Return the progress of the oldest operation that has made some."""
+        """Return the progress of the oldest partly finished operation, or None if there is no long transfer."""
         moving = (operation for operation in self._operations if operation.parts < operation.all_parts)
         oldest = min(moving, key=lambda operation: operation.started, default=None)
-        if oldest is None or self.progressed_at < oldest.started + self._heartbeat:  # it only waits for other workers
+        if oldest is None or self.progressed_at < oldest.started + self._heartbeat:  # It only waits for other workers.
             return None
         return Transfer(oldest.what, oldest.started, 1 - oldest.parts / oldest.all_parts, QUIET)
 
     def stall(self) -> Stall | None:
-        """Return the oldest operation that may be waiting for other workers."""
+        """Return the oldest operation that may be waiting for other workers, with the start of its wait, or None."""
         waiting = (operation for operation in self._operations if operation.extends)
         oldest = min(waiting, key=lambda operation: operation.started, default=None)
         return None if oldest is None else Stall(oldest.what, max(oldest.started, self.progressed_at))
 
     def _extend_deadlines(self, now: float) -> None:
+        """Restart each operation's timeout from the latest progress that concerns it.
+
+        That is this worker's own progress, or the time by which all lanes of the operation had sent a `Progress`
+        notice.
+        """
         self._has_progress = False
         self.extended_at = now
+
         notified: dict[Operation, float] = {}
         for lane in self._lanes.values():
             for operation in lane.operations():
@@ -256,33 +285,41 @@ class Session:
             operation.extend(max(self.progressed_at, notified.get(operation, -math.inf)))
 
     def _progressed(self, operation: Operation, now: float) -> None:
+        """Record that a transfer of this worker made progress `now`, and restart the timeout of `operation`."""
         self.progressed_at = now
         self._has_progress = True
         operation.extend(now)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
-        """Reopen a broken connection. Any message in flight, in either direction, may have been lost."""
+        """Mark the connection to `to` as broken, so that its lane reconnects and repeats its unanswered messages.
+
+        Any message in flight, in either direction, may have been lost.
+        """
         self._lanes[to].disconnected = True
         return self._pump([self._lanes[to]], now)
 
     def note_link(self, to: str, problem: str) -> bool:
-        """Record why a peer cannot be reached, '' if it can. Returns whether this is a new outage of a live peer."""
+        """Record why a peer cannot be reached, or "" if it can. Return whether this is a new outage of a live peer."""
         lane = self._lanes[to]
         is_news = bool(problem) and not lane.link_problem and lane.lost is None
         lane.link_problem = problem
         return is_news
 
     def note_distance(self, to: str, is_far: bool) -> None:
+        """Record whether the link to `to` has a long round trip, which changes how its lane batches messages."""
         self._lanes[to].is_far = is_far
 
     def fail(self, operation: Operation, error: KVStoreError) -> None:
-        """End an operation; its pulls and requests are forgotten at the next tick, its pushes are still delivered."""
+        """Fail an operation.
+
+        Its pulls and requests are dropped at the next tick, but its pushes are still delivered.
+        """
         operation.fail(error)
         self._operations.discard(operation)
         self._has_ended_parts = True
 
     def fail_all(self, error: KVStoreError) -> None:
-        """End every operation, present and future, because the job is over for this worker."""
+        """Fail every operation, present and future, because the job is over for this worker."""
         for lane in self._lanes.values():
             lane.lost = error
         for operation in list(self._operations):
@@ -290,8 +327,8 @@ class Session:
         self._forget_ended()
 
     def fail_server(self, server: int, error: KVStoreError) -> None:
-        """End every operation, present and future, that needs a server which is lost."""
-        if lane := self._lanes.get(server_address(server)):  # the number came over the network
+        """Fail every operation, present and future, that needs a server which is lost."""
+        if lane := self._lanes.get(server_address(server)):  # The number came over the network.
             lane.lost = lane.lost or error
             for operation in lane.operations():
                 self.fail(operation, error)
@@ -300,8 +337,15 @@ class Session:
     def _receive_values(
         self, lane: Lane, entries: Sequence[ValueEntry], frames: Sequence[Frame], sent_at: float, now: float
     ) -> None:
+        """Match the values of one `Values` message with their pulls, decode them, and complete those pulls.
+
+        An unusable answer is requested again if its receiver asks for that, and otherwise fails its operation.
+        """
         if len(entries) != len(frames):
             raise ProtocolError(f"{len(entries)} values but {len(frames)} frames from {lane.address}")
+
+        # Find the waiting pulls. A bucket's entry without a version says that its keys are answered separately, and the
+        # answer to a pull of rows may come in several pieces.
         fills: list[tuple[Pull, ValueEntry, Frame]] = []
         for value, frame in zip(entries, frames, strict=True):
             if value.asked.bucket is not None and not value.version:
@@ -321,16 +365,22 @@ class Session:
                 operation.note_value(frame_bytes(frame), now)
                 self._versions[chunk] = value.version
                 fills.append((pull, value, frame))
+
+        # Update the estimates of the link.
         if fills and (first := fills[0][0]).operation.pushed_bytes:
             self._downlink.deliver(first.departure, sum(map(frame_bytes, frames)), now)
         if fills and self._remote:
             self._note_transfer(lane, fills, sent_at, now)
+
+        # Decode the values into their targets.
         try:
             errors = self._fill_all(fills)
-        except Exception:  # of a user's codec; the other workers still need this worker's later pushes
+        except Exception:
+            # A user's codec has failed. The other workers still need this worker's later pushes.
             for pull, _, _ in fills:
                 lane.end_pull(pull)
             raise
+
         for (pull, _, _), error in zip(fills, errors, strict=True):
             if isinstance(error, PullAgainError):
                 lane.queue_pull(pull)
@@ -344,7 +394,7 @@ class Session:
     def _note_transfer(
         self, lane: Lane, fills: Sequence[tuple[Pull, ValueEntry, Frame]], sent_at: float, now: float
     ) -> None:
-        """Count the values of one message, in a job with remote servers."""
+        """Count the uncompressed bytes of a message from a nearby server, or time a message from a remote one."""
         if lane.address not in self._remote:
             self.local_pulled_bytes += sum([frame_bytes(frame) for _, value, frame in fills if value.codec == "none"])
         elif self._link_timer is not None:
@@ -354,14 +404,19 @@ class Session:
             self._link_timer.note_values(lane.address, sent_at, now, chunks, size, size + saved)
 
     def _fill_all(self, fills: Sequence[tuple[Pull, ValueEntry, Frame]]) -> list[KVStoreError | PullAgainError | None]:
+        """Decode each value into its pull's target, and return each one's error or None.
+
+        Compressed values of distinct chunks go through `run`, which may decode them in parallel.
+        """
         needs_decoding = any(value.codec not in ("none", ROWS) for _, value, _ in fills)
         if needs_decoding and len({(value.asked.key, value.asked.chunk) for _, value, _ in fills}) == len(fills):
             return self._run([partial(self._fill, *fill) for fill in fills])
         return list(itertools.starmap(self._fill, fills))
 
     def _fill(self, part: Pull, value: ValueEntry, frame: Frame) -> KVStoreError | PullAgainError | None:
+        """Write one value to its pull's target, unless the operation has ended. Return the error, or None."""
         if part.operation.done:
-            return None  # its caller has got an error, and may use the memory for something else
+            return None  # Its caller has got an error, and may use the memory for something else.
         try:
             if self._timer is None:
                 part.take(value, frame)
@@ -371,20 +426,27 @@ class Session:
         except KVStoreError as error:
             return error.fresh()
         except PullAgainError:
-            return PullAgainError()  # without the traceback, which holds the caller's arrays
+            return PullAgainError()  # A new one has no traceback, which would hold the caller's arrays.
         return None
 
     def _receive_answer(self, lane: Lane, sequence: int, answer: Answer, now: float) -> None:
+        """Complete the request or the pushes that were sent in the message `sequence`.
+
+        A request gets `answer`. Acknowledged pushes free their queue space, count as progress, and update the uplink's
+        rate.
+        """
         if request := lane.requests.pop(sequence, None):
             request.answer = answer
             self.covered += request.size
             if request.size or request.frames or answer[1]:
                 self._progressed(request.operation, now)
             self._part_done(request.operation, now)
+
         if acknowledged := lane.acknowledge(sequence, now):
             size = sum(map(_SIZE, acknowledged))
             self._uplink.deliver(acknowledged[0].departure, size, now)
             self.link_seconds += self._uplink.seconds_for(size)
+
         for operation, group in itertools.groupby(acknowledged, _OPERATION):
             pushes = list(group)
             self._progressed(operation, now)
@@ -394,10 +456,11 @@ class Session:
             if self._timer is not None:
                 for push in pushes:
                     with self._timer(SEND, push.entry.key, push.entry.round):
-                        pass  # only records the time of the acknowledgement
+                        pass  # This only records the time of the acknowledgement.
             self._part_done(operation, now, len(pushes))
 
     def _part_done(self, operation: Operation, now: float, count: int = 1) -> None:
+        """Count `count` parts of `operation` as done, and update the statistics if that ends a push with its pull."""
         if operation.parts <= count and operation.pushed_bytes and operation.pulled_bytes:
             # The rate of pulls includes the wait for other workers, which is no time of the link.
             pull_seconds = self._downlink.seconds_for(operation.pulled_bytes) - operation.handle.idle_seconds
@@ -406,6 +469,7 @@ class Session:
         operation.part_done(count)
         if not operation.done:
             return
+
         self._operations.discard(operation)
         if operation.pushed_bytes and operation.pulled_bytes and operation.error is None:
             # Operations may overlap, and each moment counts once.
@@ -416,10 +480,11 @@ class Session:
             self._exchanged_at = now
 
     def _pump(self, lanes: Iterable[Lane], now: float) -> list[Action]:
-        """Return what these lanes may send now, and keep `push_seconds` up to date."""
+        """Return the messages that these lanes may send now, and keep `push_seconds` up to date."""
         if self._pushing:
             self.push_seconds += max(now - self._pumped_at, 0.0)
         self._pumped_at = now
+
         actions: list[Action] = []
         for lane in lanes:
             actions += lane.pump(now)
@@ -430,12 +495,13 @@ class Session:
         return actions
 
     def _forget_ended(self) -> None:
+        """Drop the parts of ended operations from all lanes."""
         self._has_ended_parts = False
         for lane in self._lanes.values():
             lane.forget_ended()
 
     def _explained(self, error: KVStoreError) -> KVStoreError:
-        """Add the cause to the timeout of a pull whose missing worker waits for this one."""
+        """Return `error`, with an explanation added if it is a timeout for a rank that itself waits for this one."""
         missing = str(error.missing).split() if isinstance(error, OperationTimeoutError) else []
         rank = next((rank for rank in self._awaited if str(rank) in missing), None)
         if rank is None:
@@ -448,6 +514,10 @@ class Session:
         )
 
     def _timed_out(self, operation: Operation, silent: Sequence[Lane], now: float) -> OperationTimeoutError:
+        """Return the error for an operation whose deadline has passed while the `silent` lanes had not answered.
+
+        It names a rejected message or a broken link as the cause, or else a slow link if many bytes are in flight.
+        """
         waited = now - operation.started
         said = "".join(f"; {lane.address} rejected a message: {lane.complaint}" for lane in silent if lane.complaint)
         said += "".join(f"; cannot reach {lane.address} at {lane.link_problem}" for lane in silent if lane.link_problem)
@@ -458,6 +528,7 @@ class Session:
                 f"up to {in_flight / 1e6:.1f} MB are still on their way between this machine and {names}. Unless that "
                 "is overloaded, this machine's link is too slow: allow more time, or use a faster link"
             )
+
         return OperationTimeoutError(
             f"{operation.what} did not finish within {waited:.1f} s: {cause} "
             "(KVSTORE_TIMEOUT sets the limit; `gradkv status` lists the job's processes)",

@@ -1,4 +1,4 @@
-"""How keys come to be: rank 0 gives values to the servers, the other ranks wait for that and compare what they see.
+"""Creates keys: rank 0 sends their values to the servers, and the other ranks wait for that and compare definitions.
 
     rank 0                                                    rank 1
     Assign(chunks)          ──▶ the chunks' servers
@@ -7,10 +7,10 @@
 
 Rank 0 declares keys only when all their chunks are in place, so no push can come before the value.
 
-A worker that took the place of a lost one gives no values, even as rank 0. At its first push it enters the rounds: it
-declares its keys again with the round after which it pushes. Each server answers with that round, or with a later one
-if that is complete already; from then on its rounds wait for this worker. So the question is repeated, with the latest
-of all answers, until the servers agree. `LocalSteps` enters earlier, at a round of its choice (`startup/catch_up`).
+A replacement worker sends no values, even as rank 0. At its first push it *enters* the rounds: it declares its keys
+again, with the round after which it will push. Each server answers with that round, or with a later one if that round
+is already complete. From then on, the server's rounds wait for this worker. The declaration is repeated with the latest
+of all answers until the servers agree. `LocalSteps` enters earlier, at a round of its choice (`startup/catch_up`).
 """
 
 from __future__ import annotations
@@ -44,14 +44,17 @@ Supplied: TypeAlias = Mapping[tuple[DistKey, int], str]
 
 
 class Assigner:
-    """One rank's part in giving keys their values. It remembers where each key lies."""
+    """One rank's part in giving keys their values on the servers, and in entering their rounds.
+
+    It also remembers the placement of each key.
+    """
 
     def __init__(self, calls: Calls, config: Config, rank: int, incarnation: int) -> None:
-        """`incarnation` says how many processes had this rank before, and were lost."""
+        """`incarnation` is the number of processes that held this rank before."""
         self.entered = not incarnation
-        """Whether servers wait for the pushes of this worker."""
+        """Whether the servers wait for this worker's pushes. It is False at first for a replacement."""
         self.positions: list[Position | None] = []
-        """Where the training was, by the answers to the last declaration."""
+        """The position of the training according to each answer to the last declaration."""
         self._calls = calls
         self._rank = rank
         self._incarnation = incarnation
@@ -59,13 +62,14 @@ class Assigner:
         self._placement = Placement(config.num_servers)
 
     def place(self, keys: Iterable[DistKey]) -> None:
-        """Choose the servers of keys, if this rank gives the values. Keys that have a place keep it."""
+        """Choose the first server of each key, largest first, if this rank sends the values. Placed keys stay put."""
         if self._gives:
             for key in sorted(keys, key=lambda key: key.nbytes, reverse=True):
                 key.first = self._placement.place(key.key, key.held_together)
 
     @property
     def _gives(self) -> bool:
+        """Whether this worker sends the values: it is rank 0, and has entered the rounds."""
         return self._rank == 0 and self.entered
 
     def check_new(self, new: Sequence[DistKey]) -> None:
@@ -79,7 +83,11 @@ class Assigner:
             )
 
     def assign(self, values: Mapping[DistKey, Any], supplied: Supplied | None = None) -> None:
-        """Return once the servers have rank 0's values (None: zeros) of the keys, and the keys know where they lie."""
+        """Block until the servers have rank 0's `values` of the keys, and each key knows its servers.
+
+        Rank 0 sends the values, except the chunks that other workers have `supplied`. None means zeros. The other ranks
+        declare their keys, which the servers compare with rank 0's.
+        """
         tables = {
             key: initial_value(key.template, value, key.key) for key, value in values.items() if isinstance(key, RowKey)
         }
@@ -89,7 +97,7 @@ class Assigner:
             self._declare(list(values))
 
     def defined_dtypes(self, keys: Sequence[DistKey]) -> dict[DistKey, DType]:
-        """Wait for rank 0's values, and return their dtypes."""
+        """Wait until rank 0 has defined `keys`, and return their dtypes there. On rank 0, return an empty dict."""
         if self._gives:
             return {}
         answers = self._send_declarations(f"rank 0's value of {listed(keys)}", keys, any_dtype=True)
@@ -97,57 +105,75 @@ class Assigner:
         return {key: named_dtype(names[key.key], key.key) for key in keys}
 
     def enter(self, keys: Collection[DistKey]) -> None:
-        """Take part in the rounds of keys from now on, if this worker came in the place of a lost one.
+        """Make the servers wait for this replacement worker's pushes of all `keys`, unless it has already entered.
 
-        Keys that are pushed equally often are at the same round, or at two that follow each other: all go on with the
-        later one, so that this worker and the others push them in the same steps.
+        Keys that are pushed equally often are at the same round, or at two consecutive ones. All continue with the
+        later round, so that this worker and the others push them in the same steps.
         """
         if not self.entered:
             self._enter([key for key in keys if not key.entered], keys)
             self.entered = True
 
     def enter_pushed(self, keys: Collection[DistKey]) -> None:
-        """`enter` the keys that the job has pushed. Until its first push, this worker may still create others."""
+        """Enter the rounds of only the keys that the job has pushed.
+
+        Until its first push, this worker may create others.
+        """
         self._enter([key for key in keys if key.round and not key.entered], keys)
 
     def _enter(self, keys: list[DistKey], all_keys: Collection[DistKey]) -> None:
+        """Declare `keys` as entering until all servers agree on their rounds, and then mark them as entered.
+
+        A key that is one round behind the latest of `all_keys` is moved up to that round.
+        """
         agreed = not keys
         while not agreed:
             asked = [key.round for key in keys]
             self._declare(keys, enters=True)
             latest = max(key.round for key in all_keys)
             for key in keys:
-                if key.round == latest - 1 and key.round:  # a key still at round 0 may never be pushed
+                if key.round == latest - 1 and key.round:  # A key that is still at round 0 may never be pushed.
                     key.round = latest
             agreed = asked == [key.round for key in keys]
+
         for key in keys:
             key.entered = True
 
     def _give(self, values: Mapping[DistKey, Any], supplied: Supplied | None, tables: Mapping[RowKey, Any]) -> None:
-        """Row-sparse keys are assigned zeros, and then get the values in `tables`."""
+        """On rank 0, place the keys, send their values to the servers, and then declare them as defined.
+
+        Row-sparse keys are assigned zeros first, and then get the values in `tables`.
+        """
         keys = list(values)
         flats = [
             (key, None if value is None else host_view(value, key.key).reshape(-1)) for key, value in values.items()
         ]
         self.place(keys)
+
         what = f"value of {listed(keys)}"
         size = sum(key.nbytes for key, flat in flats if flat is not None or key in tables)
         size -= sum(key.chunk_bytes(chunk) for key, chunk in supplied or ())
         with self._calls.showing("sending values", size):
             try:
                 self._calls.run_in_waves(what, assignments(flats, self._message_bytes, supplied))
-            except KeyNotInitializedError:  # a supplier has failed
+            except KeyNotInitializedError:  # A supplier has failed, so send all chunks.
                 self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
             for table, value in tables.items():
                 write_value(self._calls, table, value)
+
         self._send_declarations(what, keys, defines=True)
 
     def _declare(self, keys: Sequence[DistKey], enters: bool = False) -> None:
-        """Wait for rank 0's values, compare shape, dtype and settings with them, and learn where the keys lie."""
+        """Declare `keys` to the servers, wait for rank 0's values, and adopt the placement from the answers.
+
+        The servers compare shape, dtype and settings with rank 0's. A replacement also adopts each key's round and
+        epoch. With `enters`, the servers wait for this worker from then on.
+        """
         for key in keys:
             key.first = self._placement.first.get(key.key, 0)
         answers = self._send_declarations(f"worker 0's value of {listed(keys)}", keys, enters=enters)
         self.positions = [declared.position for declared, _ in answers]
+
         by_name = {key.key: key for key in keys}
         for entry in (entry for declared, _ in answers for entry in declared.entries):
             key = by_name[entry.definition.key]
@@ -160,7 +186,10 @@ class Assigner:
                     key.encoder.earlier = entry.earlier
 
     def _send_declarations(self, what: str, keys: Sequence[DistKey], **flags: bool) -> list[Answer]:
-        """Declare keys. A broadcast of known keys does without a lost server that holds nothing of them."""
+        """Send the declarations of `keys`, with `flags`, to all servers, and return the answers.
+
+        A lost server is skipped if it holds no chunk of these keys and none of them is new, as in a repeated broadcast.
+        """
         lost: set[str] = set()
         while True:
             requests = [request for request in declarations(keys, self._incarnation, **flags) if request.to not in lost]
@@ -176,12 +205,13 @@ class Assigner:
 def assignments(
     values: Iterable[tuple[DistKey, NDArray | None]], message_bytes: int, supplied: Supplied | None = None
 ) -> Iterator[Request]:
-    """Yield the messages that bring rank 0's flat values to the servers. Chunks are copied as they are needed.
+    """Yield the `Assign` requests that send rank 0's flat values to the servers, in batches of `message_bytes`.
 
-    A digest stands for each chunk that is all zeros or `supplied`.
+    A chunk that is all zeros or was `supplied` is sent as a digest only. Other chunks are copied as they are needed.
     """
 
     def chunks() -> Iterator[tuple[str, AssignEntry, Frame]]:
+        """Yield the server, the entry and the frame of each chunk. The frame is empty if the entry has a digest."""
         for key, flat in values:
             fields = structs.asdict(key.entry())
             for chunk in key.chunks:
@@ -206,9 +236,13 @@ def declarations(
     withdraws: bool = False,
     any_dtype: bool = False,
 ) -> list[Request]:
-    """Return the messages that tell all servers how this rank sees the keys; see `Declare`."""
+    """Return the `Declare` requests that send this rank's definitions of `keys` to all servers.
+
+    `Declare` explains the flags.
+    """
     # An entry's `round` tells servers how often this worker has pushed, which is never if it has not entered.
     entries = [key.entry() if key.entered or enters else structs.replace(key.entry(), round=0) for key in keys]
+
     requests = []
     for start in range(0, len(keys), MAX_ENTRIES):
         message = Declare(

@@ -1,10 +1,10 @@
-"""`broadcast` without sending what the receiver already has, such as the weights of a pretrained model.
+"""Implements `broadcast` without sending values that the receiver already has, such as pretrained weights.
 
 1. Every rank computes a digest of each chunk of its own values, and the ranks compare them key by key.
 2. A key that is equal on all ranks, and that the servers do not need, is not sent: servers get zeros in its place.
-3. Otherwise each server needs its chunks. If a worker on the server's machine has rank 0's value and rank 0 is
-   on another machine, that worker supplies them, and rank 0's assignment names them by digest. Rank 0 sends the rest.
-4. Each rank pulls with the digests of its own chunks, and the servers send only those that differ.
+3. Otherwise each server needs its chunks. If a worker on the server's machine has rank 0's value and rank 0 is on
+   another machine, that worker supplies them, and rank 0's assignment names them by digest. Rank 0 sends the rest.
+4. Each rank pulls with the digests of its own chunks, and the servers send only the chunks that differ.
 """
 
 from __future__ import annotations
@@ -44,10 +44,12 @@ from kvstore.values.dtypes import DTYPES, DType, NDArray, as_bytes_view
 
 @dataclass
 class Comparison:
-    """What one rank knows after all have compared their values.
+    """The outcome of comparing the values of a broadcast across ranks, as one rank knows it.
 
-    `digests` has those of this rank's chunks. `shared` keys are not sent. `suppliers` has, by key and server, the rank
-    that supplies the chunks in place of rank 0.
+    Attributes:
+        digests: The digests of this rank's chunks, by key.
+        shared: The keys that are equal on all ranks and are not sent.
+        suppliers: By key and server, the rank that supplies the chunks in place of rank 0.
     """
 
     digests: dict[DistKey, list[str]]
@@ -65,10 +67,14 @@ class Comparison:
 
 
 class _Holdings(msgspec.Struct, array_like=True):
-    """One rank's view of a batch of keys.
+    """One rank's contribution to the all-gather that compares a batch of keys.
 
-    `names` describes all keys of the broadcast. `needed` and `first` have an entry for each digest: whether the servers
-    must get the value, and the server of its first chunk. `beside` lists the servers on the rank's machine.
+    Attributes:
+        names: Describes all keys of the broadcast.
+        digests: The digest of each key's value on this rank.
+        needed: For each key, whether the servers must get the value.
+        first: For each key, the server of its first chunk.
+        beside: The servers on this rank's machine.
     """
 
     names: str
@@ -79,32 +85,38 @@ class _Holdings(msgspec.Struct, array_like=True):
 
 
 class Comparer:
-    """One rank's part in the steps of the module's text."""
+    """One rank's part in a broadcast: it compares digests, supplies nearby servers, and pulls differing chunks."""
 
     def __init__(self, calls: Calls, group: Group, config: Config, servers: Sequence[str]) -> None:
-        """`servers`: their endpoints, by rank."""
+        """`servers` has the servers' endpoints, by rank."""
         self._calls = calls
         self._group = group
         self._message_bytes = config.message_bytes
         self._beside = [server for server, endpoint in enumerate(servers) if is_on_this_machine(endpoint)]
 
     def root_dtypes(self, keys: Collection[DistKey]) -> dict[DistKey, DType]:
-        """Wait for all ranks, and return the first one's dtypes. If they name different keys, `compare` raises."""
+        """Return the dtype that the root rank has for each key. This is a collective.
+
+        If the ranks name different keys, the error is left to `compare`.
+        """
         keys = sorted(keys, key=lambda key: repr(key.key))
         known = list(DTYPES.values())
         codes = self._group.all_gather([known.index(key.dtype) for key in keys], "the dtypes of a broadcast", list[int])
         return {key: known[code] for key, code in zip(keys, codes[codes.root], strict=False)}
 
     def compare(self, values: Mapping[DistKey, Any], needed: Collection[DistKey]) -> Comparison:
-        """Wait for all ranks, and compare values with them. Servers get those that are `needed` in any case.
+        """Exchange digests of `values` with all ranks, and return which keys are shared and who supplies the others.
 
-        Raises MismatchError if the ranks name different keys.
+        This is a collective. Keys in `needed` are sent to the servers even if all ranks have them. Raise MismatchError
+        if the ranks name different keys.
         """
         keys = sorted(values, key=lambda key: repr(key.key))
         names_and_types = [{"row-sparse": key.key} if key.template.row_sparse else key.key for key in keys]
         names = abridged(json.dumps(names_and_types))
-        keys = [key for key in keys if not key.template.row_sparse]  # rows are sent without comparing them
+
+        keys = [key for key in keys if not key.template.row_sparse]  # Rows are sent without comparing them.
         found = Comparison({key: _digests(key, values[key]) for key in keys})
+
         for start in range(0, max(len(keys), 1), MAX_ENTRIES):
             batch = keys[start : start + MAX_ENTRIES]
             own = _Holdings(
@@ -117,16 +129,22 @@ class Comparer:
             holdings = self._group.all_gather(own, "broadcast", _Holdings)
             if any(other.names != names for other in holdings.values()):
                 raise mismatch_error("broadcast", {rank: other.names for rank, other in holdings.items()})
-            if 0 in holdings:  # otherwise rank 0 is gone, or this worker has joined later and pulls the job's values
+
+            # Without rank 0, either it is gone, or this worker has joined later and pulls the job's values.
+            if 0 in holdings:
                 _plan(batch, holdings, found)
         return found
 
     def supply(self, values: Mapping[DistKey, Any], comparison: Comparison, rank: int) -> None:
-        """Give the servers on this machine the chunks that this rank supplies, and wait for the other suppliers."""
+        """Send the chunks that this rank supplies to the servers on its machine, and wait for all other ranks.
+
+        Nothing happens if the comparison has no suppliers.
+        """
         if not comparison.suppliers:
             return
 
         def chunks() -> Iterator[tuple[str, SupplyEntry, Frame]]:
+            """Yield the server, the entry and a copy of each non-zero chunk that this rank supplies."""
             for key in mine:
                 flat = flat_value(key, values[key])
                 for chunk, digest in enumerate(comparison.digests[key]):
@@ -139,7 +157,9 @@ class Comparer:
             Request(server, Supply(sequence=0, rank=rank, entries=entries), frames)
             for server, entries, frames in batched(chunks(), self._message_bytes)
         )
-        with contextlib.suppress(KVStoreError):  # rank 0 sends what the servers lack, and reports a lost server
+
+        # Errors are left to rank 0, which sends the chunks that the servers lack, and reports a lost server.
+        with contextlib.suppress(KVStoreError):
             self._calls.run_in_waves(f"value of {listed(mine)}", requests)
         self._group.all_gather(None, "supplied values")
 
@@ -151,22 +171,30 @@ class Comparer:
         rounds: Rounds,
         priority: int,
     ) -> list[Destination]:
-        """Pull the keys that have an entry in `outs`, unless they are shared, and return where they have arrived."""
+        """Pull the keys that are in `outs` and not shared, wait for them, and return their unfinished destinations.
+
+        Chunks that equal this rank's own `values` are copied locally instead of being downloaded.
+        """
         keys = [key for key in values if key.key in outs and key not in comparison.shared]
         flats = {key: flat_value(key, values[key]) for key in keys if not key.template.row_sparse}
         destinations = [destination_of(key, outs[key.key]) for key in keys]
         avoid_overlap(destinations, flats)
+
         own = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
         parts = pull_parts(destinations, priority)
         for part in parts:
             part.receiver = own.get(part.entry.key, part.receiver)
+
         with self._calls.showing("receiving values", sum(key.nbytes for key in keys)):
             self._calls.wait(rounds.pull(keys, parts, lambda: None))
         return destinations
 
 
 def _plan(keys: Sequence[DistKey], holdings: Gathered[_Holdings], comparison: Comparison) -> None:
-    """Note in `comparison` which of these keys all ranks share, and which rank supplies each server with the others."""
+    """Record in `comparison` which of `keys` all ranks share, and which rank supplies each server with the others.
+
+    The keys also adopt rank 0's placement.
+    """
     holders = ranks_like_root(Gathered({rank: held.digests for rank, held in holdings.items()}))
     for index, key in enumerate(keys):
         key.first = holdings[0].first[index]
@@ -174,6 +202,8 @@ def _plan(keys: Sequence[DistKey], holdings: Gathered[_Holdings], comparison: Co
         if len(holders[index]) == len(holdings) and not is_needed:
             comparison.shared.add(key)
             continue
+
+        # A server's supplier is the lowest rank on its machine that has rank 0's value.
         lowest_holder: dict[int, int] = {}
         for rank in holders[index]:
             for server in holdings[rank].beside:
@@ -184,9 +214,10 @@ def _plan(keys: Sequence[DistKey], holdings: Gathered[_Holdings], comparison: Co
 
 
 class OwnValue(Receiver):
-    """Pulls only the chunks of a key that differ from `flat`, this rank's own value, and takes the others from there.
+    """A receiver that downloads only the chunks that differ from `flat`, this rank's own value of the key.
 
-    The key's usual receiver sees all of them, so the copy that compressed pulls build on is complete.
+    Other chunks are taken from `flat`. The key's usual receiver sees all chunks, so the copy that compressed pulls
+    build on is complete.
     """
 
     def __init__(self, key: DistKey, flat: NDArray, digests: Sequence[str]) -> None:
@@ -195,9 +226,11 @@ class OwnValue(Receiver):
         self._digests = digests
 
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        """Return the usual entry, with the digest of this rank's own chunk added."""
         return structs.replace(self._key.receiver.ask(entry), digest=self._digests[entry.chunk])
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
+        """Pass the chunk to the key's usual receiver. If only a digest has arrived, use the own chunk or zeros."""
         if value.digest:
             if value.digest not in (ZEROS, value.asked.digest) or frame_bytes(frame):
                 text = (
@@ -217,5 +250,6 @@ def flat_value(key: DistKey, value: Any) -> NDArray:
 
 
 def _digests(key: DistKey, value: Any) -> list[str]:
+    """Return the digest of each chunk of `value`."""
     flat = flat_value(key, value)
     return [digest_of(flat[key.part(chunk)]) for chunk in key.chunks]

@@ -7,7 +7,7 @@
 4. It enters at that position (`startup/assign`), and pulls the values of exactly those rounds. No later round can
    complete without it, unless it is late again.
 
-`steps_to_catch_up` decides, without a thread or a clock of its own. `DistParticipation` carries its steps out.
+`steps_to_catch_up` decides, without a thread or a clock of its own. `DistParticipation` carries out its steps.
 """
 
 from __future__ import annotations
@@ -36,21 +36,29 @@ from kvstore.wording import setting
 log = logging.getLogger("kvstore")
 
 SHORT_PASS = 1.0
-"""Seconds. Where rounds are shorter than a few round trips, no pass ends before the next round does."""
+"""A pass of pulls that takes fewer seconds than this is the last one, however many rounds it has missed.
+
+Where rounds are shorter than a few round trips, no pass ends before the next round does.
+"""
 STALLED_PASSES = 3
-"""After so many passes that were no faster than an earlier one, the link is too slow."""
-POLLS, SHORTEST_POLL = 50, 0.01
-"""How often the servers are asked within the time that a round may take, and the least seconds in between."""
+"""The link counts as too slow after this many consecutive passes that were no faster than an earlier one."""
+POLLS = 50
+"""How many times the servers are polled within the time that a round may take."""
+SHORTEST_POLL = 0.01
+"""The minimum seconds between two polls."""
 
 ENTRY_ATTEMPTS = 1000
-"""The servers agree after two or three, unless the keys are also pushed without an announcement."""
+"""The most attempts to agree with the servers on the round at which to enter.
+
+They agree after two or three, unless the keys are also pushed without an announcement.
+"""
 
 Step: TypeAlias = Sequence[Part] | float
-"""Parts to submit and wait for, or seconds to pause."""
+"""One step of catching up: parts to submit and wait for, or seconds to pause."""
 
 
 class _Answers(NamedTuple):
-    """What all servers said: the latest of their positions, the longest wait, and each key's latest round."""
+    """The merged answers of all servers to a declaration: the latest position, longest wait, and latest rounds."""
 
     position: Position | None
     wait: float
@@ -60,7 +68,10 @@ class _Answers(NamedTuple):
 def position_of(
     keys: Sequence[DistKey], starting: Collection[Key], previous: Position | None, step: int, final: bool = False
 ) -> Position:
-    """Return where a worker is once it has pushed the `starting` keys."""
+    """Return the `Position` of a worker at `step`, once it has pushed the next round of the `starting` keys.
+
+    It has the rounds of all `keys`. Its number is that of `previous` plus the number of starting keys.
+    """
     number = (previous.number if previous else 0) + len(starting)
     return Position(number, step, [key.key for key in keys], [k.round + (k.key in starting) for k in keys], final)
 
@@ -73,20 +84,25 @@ def steps_to_catch_up(
     optional: bool,
     rounds_adapt: bool = False,
 ) -> Generator[Step, None, Position | None]:
-    """Yield the steps of the module's text, and return the position at which the worker has entered.
+    """Yield the steps that catch a worker up with the job, and return the position at which it has entered.
+
+    The worker withdraws, pulls until it is current, waits for the next round, enters, and pulls once more.
 
     Args:
-        own: the last position that this worker has announced. It cannot enter before that.
-        optional: the job was not planned with this worker. If its link is too slow, it raises JoinError
-            instead of slowing the others down.
-        rounds_adapt: see `Participation.catch_up`.
+        destinations: The buffers that receive the keys' values.
+        own: The last position that this worker has announced. It cannot enter before that.
+        optional: The job was not planned with this worker. If its link is too slow, raise JoinError instead of slowing
+            the others down.
+        rounds_adapt: Rounds lengthen to suit a slow worker, so it enters as soon as its passes stop getting faster. See
+            `Participation.catch_up`.
     """
     keys = [destination.key for destination in destinations]
     for key in keys:
         key.entered = False
-        key.encoder.forget_unsent()  # it belongs to weights that are out of date
+        key.encoder.forget_unsent()  # The residual belongs to weights that are out of date.
     answers = yield from _ask(keys, incarnation, withdraws=True)
 
+    # Pull until a pass misses at most one round, or is short.
     fastest = math.inf
     stalled = 0
     while True:
@@ -98,6 +114,7 @@ def steps_to_catch_up(
         missed = max(answers.rounds[name] - number for name, number in before.items())
         if missed <= 1 or seconds < SHORT_PASS:
             break
+
         fastest, stalled = (seconds, 0) if seconds < 0.98 * fastest else (fastest, stalled + 1)
         if stalled and rounds_adapt:
             break
@@ -112,11 +129,13 @@ def steps_to_catch_up(
             log.warning("%s. It enters anyway, so rounds will wait for it", text)
             break
 
+    # Wait until the next round completes.
     seen = answers.position
     while seen is not None and not seen.final and answers.position == seen and answers.wait:
         yield max(answers.wait / POLLS, SHORTEST_POLL)
         answers = yield from _ask(keys[:1], incarnation)
 
+    # Propose the rounds at which to enter, until all servers agree.
     for _ in range(ENTRY_ATTEMPTS):
         own = _latest([own, answers.position])
         rounds = answers.rounds | (own.by_key() if own else {})
@@ -125,7 +144,7 @@ def steps_to_catch_up(
         answers = yield from _ask(keys, incarnation, enters=True)
         if all(answers.rounds[key.key] == key.round for key in keys):
             break
-        if answers.position == own:  # a push has overtaken its announcement, after a lost connection
+        if answers.position == own:  # A push has overtaken its announcement, after a lost connection.
             yield SHORTEST_POLL
     else:
         text = f"rank {keys[0].rank} found no round at which to enter: only LocalSteps may push {listed(keys)}"
@@ -139,8 +158,10 @@ def steps_to_catch_up(
 
 
 def _ask(keys: Sequence[DistKey], incarnation: int, **flags: bool) -> Generator[list[Request], None, _Answers]:
+    """Yield the requests that declare `keys` with `flags` to all servers, and return their merged answers."""
     requests = declarations(keys, incarnation, **flags)
     yield requests
+
     answers = [cast(Declared, request.answer[0]) for request in requests if request.answer]
     rounds: dict[Key, int] = {}
     for entry in (entry for answer in answers for entry in answer.entries):
@@ -149,11 +170,12 @@ def _ask(keys: Sequence[DistKey], incarnation: int, **flags: bool) -> Generator[
 
 
 def _latest(positions: Sequence[Position | None]) -> Position | None:
+    """Return the most advanced of `positions`, or None if all are None."""
     return max(filter(None, positions), key=lambda position: position.order, default=None)
 
 
 class DistParticipation(Participation):
-    """`store.participation` of a distributed store."""
+    """A distributed store's `participation` object, which announces rounds and lets a late worker catch up."""
 
     def __init__(
         self,
@@ -167,7 +189,14 @@ class DistParticipation(Participation):
         replaceable: bool,
         grows: bool,
     ) -> None:
-        """`replaceable`: workers may join the running job. `grows`: also in addition to those that it began with."""
+        """Create the object. A replacement worker starts as behind.
+
+        Args:
+            locked: Returns a context that holds the store's lock.
+            skip_checkpoints: Called after catching up, to skip the checkpoints of missed rounds.
+            replaceable: Whether workers may join the running job.
+            grows: Whether they may also join in addition to the workers that the job began with.
+        """
         self._calls = calls
         self._assigner = assigner
         self._keys = keys
@@ -181,12 +210,17 @@ class DistParticipation(Participation):
 
     @property
     def job_step(self) -> int | None:
+        """The job's latest step according to the servers' answers to the last declaration, or None."""
         position = _latest(self._assigner.positions)
         return None if position is None else position.step
 
     def announce(
         self, keys: Collection[Key], starting: Collection[Key], step: int, final: bool, deadline: float | None
     ) -> None:
+        """Send the servers this worker's position after its next push of the `starting` keys, without waiting.
+
+        Nothing is sent unless the round has a `deadline` or workers may join.
+        """
         if not keys or (deadline is None and not self._replaceable):
             return
         with self._locked():
@@ -196,10 +230,14 @@ class DistParticipation(Participation):
             self._calls.start("announcing a round", to_all_servers(known[0].num_servers, message))
 
     def is_behind(self, keys: Collection[Key]) -> bool:
+        """Return whether this worker must catch up: it has not entered yet, or rounds of `keys` continue without it."""
         return self._behind or any(self._keys[name].receiver.late for name in keys)
 
     def missed_finish(self, key: Key) -> int | None:
+        """Ask the servers whether the others have announced their final round without us. Return its step, or None."""
+
         def steps() -> Generator[Step, None, Position | None]:
+            """Ask the servers, and return the later of their position and this worker's own."""
             answers = yield from _ask(keys, self._incarnation)
             return _latest([self._position, answers.position])
 
@@ -209,8 +247,13 @@ class DistParticipation(Participation):
         return latest.step if latest is not None and latest is not self._position and latest.final else None
 
     def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
+        """Catch up with the job, write the keys' current values to `outs`, and enter their rounds.
+
+        Return the step at which this worker has entered and whether it is final, or None if the job has announced no
+        position.
+        """
         with self._locked():
-            self._behind = True  # until it has succeeded
+            self._behind = True  # This stays set if catching up fails.
             destinations = [Destination(self._keys[name], [out]) for name, out in outs.items()]
             keys = [destination.key for destination in destinations]
             optional = self._grows and self._incarnation > 0 and self._position is None
@@ -218,6 +261,7 @@ class DistParticipation(Participation):
                 destinations, self._position, self._incarnation, time.monotonic, optional, rounds_adapt
             )
             position = self._run(steps, keys)
+
             finish_all(destinations)
             self._skip_checkpoints()
             self._assigner.enter_pushed(self._keys.values())
@@ -226,6 +270,7 @@ class DistParticipation(Participation):
         return None if position is None else Entered(position.step, position.final)
 
     def _run(self, steps: Generator[Step, None, Position | None], keys: Sequence[DistKey]) -> Position | None:
+        """Carry out each of the generator's steps, by sleeping or by submitting parts, and return its result."""
         while True:
             try:
                 step = next(steps)

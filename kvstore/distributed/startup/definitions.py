@@ -1,4 +1,4 @@
-"""`init` and `broadcast` of a distributed store: makes the worker's keys, and gives them their values."""
+"""`init` and `broadcast` of a distributed store: creates the worker's keys, and gives them their values."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kvstore.values.trainable import is_trainable
 
 
 class KeySettings(NamedTuple):
-    """What all keys of a worker have in common; see `DistKey`. `is_extrapolated` tells it for one key."""
+    """The `DistKey` fields that all keys of a worker share. `is_extrapolated` returns `extrapolated` for a key."""
 
     rank: int
     sync: bool
@@ -38,7 +38,10 @@ class KeySettings(NamedTuple):
 
 
 class Definitions:
-    """Callers hold the store's lock."""
+    """Creates a worker's keys for `init` and `broadcast`, and gives them their values on the servers.
+
+    Callers hold the store's lock.
+    """
 
     def __init__(
         self,
@@ -61,6 +64,9 @@ class Definitions:
         self._checkpoints = checkpoints
 
     def init(self, pairs: Iterable[tuple[Key, Any]], trainable: bool) -> None:
+        """Create the keys in `pairs`, and wait until the servers have rank 0's values, or those of a resumed
+        checkpoint.
+        """
         values = {self._new_key(name, array, trainable): array for name, array in pairs}
         self._assign(values | self._resumed_values(values))
 
@@ -73,27 +79,35 @@ class Definitions:
         needed: bool,
         trainable: bool | None,
     ) -> Sequence[Destination]:
-        """Return the destinations of rank 0's values, to be finished.
+        """Create or redefine the keys with rank 0's values, pull these, and return the destinations to be finished.
 
-        Unless the servers have `needed` them, keys that all ranks share are left out.
+        Every rank must call this. Unless the servers need the values (`needed`), keys that are already equal on all
+        ranks are not sent and get no destination.
         """
         values = {self._new_key(name, array, trainable): array for name, array in pairs}
         check_outs(outs, {new.key: new.template for new in values})
         saved = self._resumed_values(values)
         values |= saved
         self._assigner.place(values)
-        # All ranks wait here for each other: none may see the new value before its own call.
+
+        # All ranks wait for each other here, because none may see the new value before its own call.
         comparison = self._comparer.compare(values, values if needed else saved)
         self._comparer.supply(values, comparison, self._common.rank)
         self._assign(values, comparison)
+
         # A seeded table is pulled only into an `out`, since it may not fit into a worker's memory.
         seeded = {name for name, array in pairs if isinstance(array, SeededTable)}
         targets = {name: arrays for name, arrays in outs if arrays or name not in seeded}
         return self._comparer.receive(values, comparison, targets, rounds, priority)
 
     def differing_dtypes(self, arrays: Mapping[Any, Any], is_joiner: bool) -> dict[Any, DType]:
+        """Return rank 0's dtype for each floating-point array whose dtype differs on this worker, by key.
+
+        This is a collective, except for a joiner, which asks the servers. No key is created.
+        """
         keys = [self._new_key(name, array) for name, array in arrays.items()]
         self._assigner.check_new([key for key in keys if key.key not in self._keys])
+
         # A joiner takes no part in the others' collectives, and they cannot wait for a definition that needs them.
         dtypes = self._assigner.defined_dtypes(keys) if is_joiner else self._comparer.root_dtypes(keys)
         floats = [key for key in dtypes if is_float(key.dtype) and is_float(dtypes[key])]
@@ -105,26 +119,36 @@ class Definitions:
         return {} if resumption is None else resumption.values([key for key in keys if key.key not in self._keys])
 
     def _assign(self, values: dict[DistKey, Any], comparison: Comparison | None = None) -> None:
-        """Give keys their values on the servers."""
+        """Give the keys their `values` on the servers, add them to the store, and restore the state of resumed keys.
+
+        With a `comparison`, shared keys get zeros on the servers, and supplied chunks are not sent again.
+        """
         new = [key for key in values if key.key not in self._keys]
         self._assigner.check_new(new)
+
         if comparison is None:
             self._assigner.assign(values)
         else:
             self._assigner.assign(values | dict.fromkeys(comparison.shared), comparison.supplied())
+
         self._keys.update((key.key, key) for key in values)
         self._counts.forget(key.key for key in values)
         if (resumption := self._checkpoints.resumption) is not None:
             resumption.restore({key: values[key] for key in new})
 
     def _new_key(self, key: Key, array: Any, trainable: bool | None = None) -> DistKey:
+        """Return a new `DistKey` or `RowKey` for `array`, without adding it to the store.
+
+        If the key already exists, the new one continues its counts.
+        """
         config = self._config
         common = self._common
         check_attached(config)
         template = describe_value(array, key, config.chunk_elements)
         trainable = is_trainable(trainable, key, template, self._keys.get(key), common.sync)
         on_one_server = self._settings.needs_one_server(key, template, config.chunk_elements, trainable)
-        average = common.average and not is_piggyback_key(key)  # a mean of integers would be rounded
+        average = common.average and not is_piggyback_key(key)  # A mean of integers would be rounded.
+
         new = (RowKey if template.row_sparse else DistKey)(
             key=key,
             template=template,
@@ -142,8 +166,9 @@ class Definitions:
             lossless=common.lossless,
             trainable=trainable,
         )
+
         new.encoder.earlier = self._checkpoints.round_offset
         new.follow(self._settings.compression)
-        if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on
+        if old := self._keys.get(key):  # A broadcast redefines the key.
             new.succeed(old)
         return new
