@@ -1,8 +1,8 @@
-"""`kvstore-server bench-codec`: what each codec makes of an array, how fast, and when that pays.
+"""`gradkv bench-codec`: measures each codec's size, error and speed on given arrays, and predicts when it pays.
 
-The predicted round is that of n workers and n servers, each on its own link of the given bandwidth. It consists of the
-pushes and then the pulls. Chunks are encoded, sent and decoded in a pipeline, so each of the two takes as long as its
-slowest stage. Pulls use the setting's `pull` codec if it has one, and else their cheapest lossless form.
+The predicted round has n workers and n servers, each on its own link of the given bandwidth. It consists of the pushes
+and then the pulls. Chunks are encoded, sent and decoded in a pipeline, so each of the two phases takes as long as its
+slowest stage. Pulls use the setting's `pull` codec if it has one, and otherwise their cheapest lossless form.
 """
 
 from __future__ import annotations
@@ -32,26 +32,36 @@ from kvstore.units import AmbiguousError, read_rate
 from kvstore.validation import wrong_parameter
 
 Floats = NDArray[np.float32]
-_FASTEST = 1e15  # bytes per second
+_FASTEST = 1e15
+"""The highest bandwidth that is accepted, in bytes per second."""
 LATE_ROUND = 1_000_001
-"""The round that is measured. It comes after all warm-ups, and is one in which `SentShare` counts."""
+"""The round number that is measured. It comes after all warm-ups, and is one in which `SentShare` counts."""
 PAYS = 0.95
-"""Compression pays if its round takes at most this share of the raw one's."""
+"""Compression pays if its round takes at most this fraction of an uncompressed round's time."""
 DEFAULT_WORKERS = 2
 
 ACCURATE = 0.1
-"""NMSE up to which a codec loses little of a gradient in a single push, without what error feedback makes up for."""
+"""The NMSE up to which a codec counts as accurate, in a single push and without error feedback."""
 
 
 @dataclass(frozen=True)
 class Figure:
-    """One codec over all arrays. `nmse` is |decoded - x|^2 / |x|^2 of the first push, and `bits` is per element.
+    """The measurements of one codec setting over all arrays.
 
-    Seconds are the calling thread's own, which other processes disturb little.
+    Times are the CPU time of the calling thread, which other processes disturb little.
 
-    `unfit`: why the setting does not suit the arrays. `error`: why it could not be measured.
-    `pull`: the figure of the setting's `pull` codec, if it has one. `traits`: the fields of `coding()` other than
-    its size and times.
+    Attributes:
+        name: The setting's label.
+        bits: The bits that are sent per element.
+        nmse: The normalized mean squared error of the first push, |decoded - x|^2 / |x|^2.
+        encode_seconds: The time to encode all arrays.
+        decode_seconds: The time to decode all arrays.
+        sent_bytes: The size of the payloads.
+        raw_bytes: The size of the arrays as float32.
+        unfit: Why the setting does not suit the arrays, or "".
+        error: Why it could not be measured, or "".
+        pull: The measurements of the setting's `pull` codec, if it has one.
+        traits: The fields of `coding()` other than its size and times.
     """
 
     name: str
@@ -73,11 +83,11 @@ class Figure:
 
     @property
     def round_nmse(self) -> float:
-        """The error of a push plus that of a `pull` codec. Lossless pulls add none."""
+        """The NMSE of a push plus that of the `pull` codec. Lossless pulls add no error."""
         return self.nmse + (self.pull.nmse if self.pull else 0.0)
 
     def coding(self) -> Coding:
-        """Return the size and the times of a push, per byte of the arrays."""
+        """Return the codec's `Coding`: its traits, with the size and times of a push per byte of the arrays."""
         if not self.raw_bytes:
             return self.traits
         amounts = self.sent_bytes, self.encode_seconds, self.decode_seconds
@@ -85,14 +95,20 @@ class Figure:
         return replace(self.traits, share=share, encode=encode, decode=decode)
 
     def predict_pull(self, bandwidth: float, workers: int = DEFAULT_WORKERS) -> Pull:
-        """Predict what each worker receives; `bandwidth` is in bytes per second."""
+        """Predict the form, size and decoding time of a pull, by the `pull` codec or else losslessly.
+
+        `bandwidth` is in bytes per second.
+        """
         if self.pull is None:
             return lossless_pull(self.coding(), workers, bandwidth)
         coding = self.pull.coding()
         return Pull("codec", coding.share, coding.decode)
 
     def round_seconds(self, bandwidth: float, workers: int = DEFAULT_WORKERS) -> float:
-        """Predict the time of a round; `bandwidth` is in bytes per second."""
+        """Predict the seconds of a push followed by a pull, each limited by its slowest stage.
+
+        The stages are encoding, sending at `bandwidth` bytes per second, and decoding.
+        """
         pushing = max(self.encode_seconds, self.sent_bytes / bandwidth, self.decode_seconds)
 
         # Each server encodes its share of the result once, for all workers.
@@ -102,13 +118,17 @@ class Figure:
 
 
 def parse_bandwidth(text: str, option: str = "--bandwidth") -> float:
-    """Return the bytes per second of a rate that `units.read_rate` reads. Raises ParameterError."""
+    """Parse a rate such as '1gbit' or '10MB/s', and return it in bytes per second.
+
+    Raises `ParameterError`, which names `option`, if the rate is ambiguous or not between 1 B/s and 1000 TB/s.
+    """
     allowed = "a rate above 0, such as 1gbit, from 1B/s to 1000TB/s"
     try:
         if 1 <= (rate := float(read_rate(text))) <= _FASTEST:
             return rate
     except AmbiguousError as error:
-        if 0 < float(error.choices[0].rstrip(string.ascii_letters + "/")) <= _FASTEST:  # else no unit would mend it
+        # Otherwise no unit would make it valid.
+        if 0 < float(error.choices[0].rstrip(string.ascii_letters + "/")) <= _FASTEST:
             allowed = str(error)
     except ValueError as error:
         allowed = str(error)
@@ -116,12 +136,15 @@ def parse_bandwidth(text: str, option: str = "--bandwidth") -> float:
 
 
 def parse_codec(text: str) -> Params:
-    """Read parameters such as 'qsgd,bits=8'. Raises ParameterError, UnknownNameError."""
+    """Parse a codec setting such as 'qsgd,bits=8'. Raises `ParameterError` or `UnknownNameError`."""
     return parse_params(text, top_level=False)
 
 
 def read_array(path: Path) -> list[Floats]:
-    """Read the array of an .npy file as float32. Raises ArrayError."""
+    """Load an .npy file, and return its array as float32 in a list of one.
+
+    Raises `ArrayError` unless the file holds a non-empty array of finite floating-point values.
+    """
     try:
         with path.open("rb") as file:
             array = np.lib.format.read_array(file, allow_pickle=False)
@@ -133,7 +156,10 @@ def read_array(path: Path) -> list[Floats]:
 
 
 def resnet50() -> list[Floats]:
-    """Stand-ins for the gradients of ResNet-50: its 161 shapes, 25.6 million normal numbers, a scale for each array."""
+    """Return synthetic gradients with the 161 shapes of ResNet-50, 25.6 million elements in all.
+
+    They are seeded normal numbers, with a random scale between 1e-4 and 1e-2 for each array.
+    """
     rng = np.random.default_rng(0)
     return [
         rng.standard_normal(shape, np.float32) * np.float32(10.0 ** rng.uniform(-4, -2)) for shape in resnet50_shapes()
@@ -141,7 +167,10 @@ def resnet50() -> list[Floats]:
 
 
 def resnet50_shapes() -> Iterator[tuple[int, ...]]:
-    """He et al. 2015, arXiv:1512.03385: convolutions without bias, each with a batch norm's two vectors."""
+    """Yield the shapes of ResNet-50's parameters (He et al. 2015, arXiv:1512.03385).
+
+    Each convolution has no bias, and is followed by the two vectors of a batch norm. The classifier comes last.
+    """
 
     layers = [(64, 3, 7)]
     into = 64
@@ -150,6 +179,7 @@ def resnet50_shapes() -> Iterator[tuple[int, ...]]:
             layers += [(width, into, 1), (width, width, 3), (4 * width, width, 1)]
             layers += [(4 * width, into, 1)] if block == 0 else []
             into = 4 * width
+
     for out, into, size in layers:
         yield from ((out, into, size, size), (out,), (out,))
     yield from ((1000, 2048), (1000,))
@@ -158,26 +188,33 @@ def resnet50_shapes() -> Iterator[tuple[int, ...]]:
 def measure_all(
     arrays: Sequence[Floats], params: Sequence[Params], repeats: int = 3, tell: Callable[[str], object] = lambda _: None
 ) -> list[Figure]:
-    """Measure each codec, and report progress to `tell`. The figure of a codec that fails holds its error."""
+    """Warm up and measure each codec setting in `params`, and return one `Figure` for each.
+
+    `tell` is called with a progress message before each. If a codec raises, its figure holds the error.
+    """
     figures = []
     for number, codec in enumerate(params, 1):
         tell(f"measuring {label(codec)} ({number} of {len(params)})")
         try:
-            warm_up(CompressionPolicy(codec))  # or a single repeat would time the loading of kernels
+            warm_up(CompressionPolicy(codec))  # Otherwise a single repeat would time the loading of kernels.
             figures.append(measure(arrays, codec, repeats))
-        except Exception as error:  # codecs of others are measured too: one that fails must not hide the rest
+        except Exception as error:  # Third-party codecs are measured too, and one that fails must not hide the rest.
             figures.append(Figure(label(codec), error=f"{type(error).__name__}: {error}"))
     return figures
 
 
 def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figure:
-    """Encode and decode every array `repeats` times as a store does, also for a `pull` codec; the best times count."""
+    """Encode and decode `arrays` as a store does, and return the codec's size, error and times.
+
+    The times are the best of `repeats` runs. A `pull` codec in `params` is measured in the same way.
+    """
     encoders = [KeyEncoder(str(i), x.size, x.dtype, shape=x.shape) for i, x in enumerate(arrays)]
     encoded, encode = _encode(arrays, encoders, params, LATE_ROUND)
     decoded, decode = _decode(encoders, encoded)
     for repeat in range(1, repeats):
         encode = min(encode, _encode(arrays, encoders, params, LATE_ROUND + repeat)[1])
         decode = min(decode, _decode(encoders, encoded)[1])
+
     error = _squares(out - x.reshape(-1) for out, x in zip(decoded, arrays, strict=True))
     sent = sum(chunk.nbytes for chunks in encoded for chunk in chunks)
     n = sum(x.size for x in arrays)
@@ -196,9 +233,10 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figur
 
 
 def _traits(encoders: Sequence[KeyEncoder], params: Params) -> Coding:
-    """Return a codec's `Coding` without its size and times, such as its density and whether the hook supports it.
+    """Return a codec's `Coding` with only its traits set, such as its density and whether the hook supports it.
 
-    The density comes from the `encoders`, which must have encoded their arrays already.
+    The size and times keep their defaults. The density comes from the `encoders`, which must have encoded their arrays
+    already.
     """
     codec = make_codec(params)
     return Coding(
@@ -212,15 +250,17 @@ def _traits(encoders: Sequence[KeyEncoder], params: Params) -> Coding:
 
 
 def _squares(arrays: Iterable[Floats]) -> float:
+    """Return the sum of the squares of all elements of `arrays`, computed in float64."""
     return sum(float(np.square(x, dtype=np.float64).sum()) for x in arrays)
 
 
 def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Params) -> str:
-    """Return advice if a codec with a threshold lets unusually many or few elements through, and else no text."""
+    """Return advice if a codec with a threshold sends unusually many or few elements, and otherwise ""."""
     codec = make_codec(params)
     share = share_of(encoder.sent for encoder in encoders)
-    if not isinstance(codec, Scaled) or codec.masks_momentum:  # these send a share that was asked for
+    if not isinstance(codec, Scaled) or codec.masks_momentum:  # These codecs send a share that the user has asked for.
         return ""
+
     least, most = codec.usual_shares
     if least <= share <= most or codec.is_set_to(threshold := thresholds(arrays)[1]):
         return ""
@@ -228,7 +268,11 @@ def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Par
 
 
 def thresholds(arrays: Sequence[Floats]) -> tuple[float, float, float]:
-    """Return the least, the median (over all elements) and the largest threshold that 2bit chooses for the arrays."""
+    """Return the minimum, median and maximum of the thresholds that `2bit` chooses for the arrays.
+
+    The median is weighted by the arrays' sizes. Thresholds of zero are ignored, and if all are zero, so are the
+    results.
+    """
     chosen = sorted((threshold, x.size) for x in arrays if (threshold := threshold_for(x.reshape(-1))))
     if not chosen:
         return 0.0, 0.0, 0.0
@@ -239,6 +283,7 @@ def thresholds(arrays: Sequence[Floats]) -> tuple[float, float, float]:
 def _encode(
     arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Params, round: int
 ) -> tuple[list[list[EncodedChunk]], float]:
+    """Encode each array for round number `round`. Return each array's chunks, and the CPU seconds taken."""
     start = time.thread_time()
     encoded = [
         list(encoder.encode(encoder.prepare(x, params, round))) for encoder, x in zip(encoders, arrays, strict=True)
@@ -247,7 +292,10 @@ def _encode(
 
 
 def _decode(encoders: Sequence[KeyEncoder], encoded: Sequence[Sequence[EncodedChunk]]) -> tuple[list[Floats], float]:
-    outs = [np.full(encoder.n, 0, np.float32) for encoder in encoders]  # np.zeros would map its pages while decoding
+    """Decode each array's chunks into a new flat array. Return the arrays, and the CPU seconds taken."""
+    # With `np.zeros`, the pages would be mapped only during the timed decoding.
+    outs = [np.full(encoder.n, 0, np.float32) for encoder in encoders]
+
     start = time.thread_time()
     for out, encoder, chunks in zip(outs, encoders, encoded, strict=True):
         for chunk in chunks:
@@ -256,31 +304,37 @@ def _decode(encoders: Sequence[KeyEncoder], encoded: Sequence[Sequence[EncodedCh
 
 
 def default_codecs() -> list[Params]:
-    """Return `auto`, and every registered codec with its defaults."""
+    """Return the settings that are measured by default: `auto`, and every registered codec with its defaults."""
     return list(map(parse_codec, ["auto", *known_names()]))
 
 
 def best_first(figures: Iterable[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> list[Figure]:
-    """Sort by predicted time; codecs that do not suit the arrays and those that failed come last."""
+    """Return the figures sorted by predicted round time. Unfit codecs follow the others, and failed ones are last."""
 
     def rank(figure: Figure) -> tuple[bool, bool, float, str]:
+        """Return the sort key of `figure`: whether it failed, whether it is unfit, its round time, and its name."""
         return bool(figure.error), bool(figure.unfit), figure.round_seconds(bandwidth, workers), figure.name
 
     return sorted(figures, key=rank)
 
 
 def verdict(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:
-    """Say whether compression pays, which codec pays most, and which does among those that lose little."""
+    """Return a sentence on whether compression pays at `bandwidth`, and which codec gives the shortest round.
+
+    If that codec's NMSE exceeds `ACCURATE`, the best accurate codec is named too. `figures` must include "none".
+    """
     raw = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth, workers)
     ordered = best_first(figures, bandwidth, workers)
     best = ordered[0]
     accurate = next(figure for figure in ordered if figure.usable and figure.round_nmse <= ACCURATE)
     share, accurate_share = (figure.round_seconds(bandwidth, workers) / raw for figure in (best, accurate))
+
     if share > PAYS:
         return (
             f"Compression does not help at this bandwidth: a round takes {raw * 1e3:.1f} ms uncompressed, and "
             f"{best.round_seconds(bandwidth, workers) * 1e3:.1f} ms with the best codec."
         )
+
     text = f"Compression helps at this bandwidth: {best.name} takes {share:.0%} of the uncompressed {raw * 1e3:.1f} ms"
     if accurate is best:
         return f"{text}."
@@ -289,10 +343,14 @@ def verdict(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_
 
 
 def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers: int = DEFAULT_WORKERS) -> None:
-    """Print a row for each codec, best first, and whether compression pays."""
+    """Print a table with a row for each codec, best first, followed by any problems and the verdict.
+
+    `bandwidth` is in bytes per second, and `asked` is the same rate as the user wrote it.
+    """
     raw = next(figure for figure in figures if figure.name == "none").raw_bytes
     title = f"Codecs on {raw / 4e6:.1f} million elements at {asked}, with {workers} worker{'s' * (workers > 1)}"
     shown = table(title, ("codec",), ("push", "pull", "NMSE", "encode", "decode", "round"))
+
     for figure in best_first(figures, bandwidth, workers):
         if figure.error:
             continue
@@ -303,6 +361,7 @@ def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers
         bits = f"{figure.bits:.3f}", f"{32 * figure.predict_pull(bandwidth, workers).share:.3f}"
         seconds = figure.round_seconds(bandwidth, workers)
         shown.add_row(figure.name, *bits, f"{figure.round_nmse:.3g}", *speeds, f"{seconds * 1e3:.1f} ms")
+
     remarks = [
         f"{figure.name} failed: {figure.error}" if figure.error else f"{figure.name} {figure.unfit}."
         for figure in figures
@@ -313,7 +372,7 @@ def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str, workers
 
 
 def bench_json(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAULT_WORKERS) -> str:
-    """Return the figures, best first, with the predicted pull and round of each."""
+    """Return the benchmark as JSON: the figures, best first, with their predictions, and the verdict."""
     rows = [_json_row(figure, bandwidth, workers) for figure in best_first(figures, bandwidth, workers)]
     summary = verdict(figures, bandwidth, workers)
     return msgspec.json.encode(
@@ -322,6 +381,7 @@ def bench_json(figures: Sequence[Figure], bandwidth: float, workers: int = DEFAU
 
 
 def _json_row(figure: Figure, bandwidth: float, workers: int) -> dict[str, object]:
+    """Return one codec's measurements as a dictionary for JSON, with its predicted pull and round time."""
     measured = {name: value for name, value in vars(figure).items() if name not in ("pull", "traits")}
     pull = figure.predict_pull(bandwidth, workers)
     pulled_bytes = round(figure.raw_bytes * pull.share)

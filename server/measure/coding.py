@@ -1,4 +1,4 @@
-"""What a codec costs in bytes and time, and which form a lossless pull of its sums takes. Pure.
+"""Describes a codec's cost in bytes and time, and predicts which form a lossless pull of its sums takes.
 
 `gradkv plan` and `gradkv bench-codec` both predict pulls with `lossless_pull`.
 """
@@ -12,7 +12,7 @@ from kvstore.compression.levels import MOST_LEVELS, packed_bytes
 from kvstore.distributed.pull_costs import COPYING_SECONDS_PER_BYTE, CPU_WEIGHT
 
 HANDLING = 1.5
-"""CPU time of a round for each second in its codec: the rest goes to messages, checks and cache misses."""
+"""The CPU time of a round per second spent in its codec. The rest goes to messages, checks and cache misses."""
 SPARSE_ELEMENT_BYTES = 5
 """Bytes for a non-zero element of a sparse sum: its float32 value, and the distance from the previous one."""
 _LEVEL_SAMPLE = 30
@@ -28,18 +28,21 @@ class GpuTimes(NamedTuple):
 
 @dataclass(frozen=True)
 class Coding:
-    """A measured codec.
+    """The measured cost of a codec in bytes and time, with the traits that predictions depend on.
+
+    The default instance describes uncompressed gradients.
 
     Attributes:
-        share: the bytes that it sends, per byte of a float32 gradient.
-        encode: the CPU's seconds to encode, per byte of the gradient.
-        decode: the CPU's seconds to decode one payload, per byte of the gradient.
-        suits_hook: it works in `codec_hook`, since it needs no servers and keeps its whole residual.
-        two_stages: the hook sums a share on each worker and encodes the mean again, instead of all-gathering gradients.
-        density: the share of the elements that are non-zero in the decoded push of one worker.
-        has_levels: a sum of its pushes has only a few distinct values, as with `2bit`.
-        decodes_on_workers: servers may forward its payloads to the other workers.
-        gpu: its times on the workers' GPUs, if it runs there and they are known.
+        share: The bytes that it sends, per byte of a float32 gradient.
+        encode: The CPU's seconds to encode, per byte of the gradient.
+        decode: The CPU's seconds to decode one payload, per byte of the gradient.
+        suits_hook: Whether it works in `codec_hook`, since it needs no servers and keeps its whole residual.
+        two_stages: Whether the hook sums a share on each worker and encodes the mean again, instead of all-gathering
+            the gradients.
+        density: The fraction of the elements that are non-zero in the decoded push of one worker.
+        has_levels: Whether a sum of its pushes has only a few distinct values, as with `2bit`.
+        decodes_on_workers: Whether servers may forward its payloads to the other workers.
+        gpu: Its times on the workers' GPUs, if it runs there and they are known.
     """
 
     share: float = 1.0
@@ -57,9 +60,12 @@ UNCOMPRESSED = Coding()
 
 
 class Pull(NamedTuple):
-    """A form in which a worker receives a round's result.
+    """The predicted form and cost of the pull in which a worker receives a round's result.
 
-    `share` is its size, and `decode` the worker's CPU seconds for it. Both are per byte of the float32 values.
+    Attributes:
+        form: "plain", "levels", "sparse", "payloads" or "codec".
+        share: Its size, per byte of the float32 values.
+        decode: The worker's CPU seconds to decode it, per byte of the float32 values.
     """
 
     form: str

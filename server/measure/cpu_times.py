@@ -1,4 +1,4 @@
-"""Times on this CPU what the predictions of `gradkv plan` depend on: codecs, copies, the outer step, and PowerSGD."""
+"""Measures the CPU times on which `gradkv plan` bases its predictions: codecs, copies, the outer step and PowerSGD."""
 
 from __future__ import annotations
 
@@ -17,15 +17,17 @@ from kvstore.server.measure.coding import UNCOMPRESSED, Coding
 from kvstore.server.measure.every_step import POWERSGD_RANK
 
 _LARGE_SHAPE = (16384, 1024)
-"""That of 64 MiB of float32, which exceed most caches."""
+"""The shape of a float32 array of 64 MiB, which exceeds most caches."""
 
 
 def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
-    """Measure pushes and pulls of a codec such as 'qsgd,bits=8' as `bench-codec` does, on two million normal numbers.
+    """Measure a codec setting such as 'qsgd,bits=8', and return the costs of its pushes and of its pulls.
 
-    Without a `pull` codec, the second result is `UNCOMPRESSED`.
+    It is measured as `bench-codec` does, on two million normal numbers. Without a `pull` codec, the second result is
+    `UNCOMPRESSED`.
 
-    Raises ParameterError, UnknownNameError: a store of so many workers would refuse it.
+    Raises:
+        ParameterError, UnknownNameError: A store with this number of `workers` would refuse the setting.
     """
     policy = CompressionPolicy.parse(text)
     policy.check_workers(workers)
@@ -38,7 +40,7 @@ def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
 
 @cache
 def measure_merge() -> float:
-    """Return the seconds per byte of a model that the default outer step takes here."""
+    """Time the default outer step's merge on this CPU, and return the seconds per byte of a model. Cached."""
     chunk = np.random.default_rng(0).standard_normal((256, 1024), np.float32)
     seconds = []
     for _ in range(3):
@@ -49,7 +51,7 @@ def measure_merge() -> float:
 
 
 def measure_copy() -> float:
-    """Return the seconds that copying a byte takes here, in arrays that exceed most caches."""
+    """Time a copy between arrays that exceed most caches, and return the seconds per byte."""
     source, target = np.ones((2, *_LARGE_SHAPE), np.float32)
     seconds = []
     for _ in range(3):
@@ -61,9 +63,10 @@ def measure_copy() -> float:
 
 @cache
 def measure_powersgd() -> float:
-    """Return the seconds per byte of a gradient that the steps of PyTorch's PowerSGD hook take here, done in NumPy.
+    """Time the steps of PyTorch's PowerSGD hook, imitated in NumPy, and return the seconds per gradient byte.
 
-    The hook passes over all gradients in each of these steps, and allocates two new arrays of their size.
+    The hook passes over all gradients in each of these steps, and allocates two new arrays of their size. The result is
+    cached.
     """
     rng = np.random.default_rng(0)
     gradient = rng.random(_LARGE_SHAPE, np.float32)
@@ -84,9 +87,10 @@ def measure_powersgd() -> float:
 
 
 def _allocate_as_pytorch() -> NDArray[np.float32]:
-    """Return a large array in new memory, of which each page faults when it is first written.
+    """Return a float32 array of `_LARGE_SHAPE` in newly mapped memory, whose pages fault on their first write.
 
-    These faults can take several times as long as the writing. NumPy's own arrays avoid them by asking for huge pages.
+    As in PyTorch, these faults can take several times as long as the writing. NumPy's own arrays avoid them by asking
+    for huge pages.
     """
     memory = mmap.mmap(-1, 4 * math.prod(_LARGE_SHAPE), access=mmap.ACCESS_COPY)
     return np.frombuffer(memory, np.float32).reshape(_LARGE_SHAPE)

@@ -21,32 +21,46 @@ from kvstore.server.measure.job import Job
 from kvstore.server.observe.traffic import gigabytes_per_hour
 
 BACKWARD = 2 / 3
-"""The share of a training step that `backward` takes (twice the multiplications of `forward`)."""
+"""The fraction of a training step that `backward` takes, with twice the multiplications of `forward`."""
 BUCKET = 25 << 20
 """Bytes of gradients that DistributedDataParallel gathers before it sends any."""
 UNEVEN = 1.2
-"""How much longer gloo's all-to-all takes than its bytes need: its streams share a link unevenly, and all wait for the
-slowest. A ring has one stream per link, and the servers' connections limit their buffers to prevent it."""
+"""The factor by which gloo's all-to-all takes longer than its bytes need.
+
+Its streams share a link unevenly, and all wait for the slowest. A ring has one stream per link, and the servers'
+connections limit their buffers to prevent it.
+"""
 GRADIENT_COPIES = 2
-"""Every method copies the gradients into its own buffers, and copies the results back."""
+"""The copies of the gradients that every method makes: into its own buffers, and the results back."""
 TCP_COPIES = 6
-"""Sending and receiving a byte take the CPU as long as this many copies, since TCP also handles packets. On an AMD EPYC
-with Linux, one thread took 0.70 ns per byte for both ends of a loopback connection, and 0.11 to 0.12 ns for a copy."""
+"""The CPU time to send and receive a byte, in copies of a byte. TCP also has to handle packets.
+
+On an AMD EPYC with Linux, one thread took 0.70 ns per byte for both ends of a loopback connection, and 0.11 to 0.12 ns
+for a copy.
+"""
 LINK_COPIES = TCP_COPIES + 1
-"""After TCP's work, each byte on the link is added or stored."""
+"""The CPU time for each byte on the link, in copies: TCP's work, and then adding or storing the byte."""
 POWERSGD_RANK = 4
 _WRAPPED = "DistributedOptimizer(optimizer, model.named_parameters()"
 
 
 @dataclass(frozen=True)
 class Way:
-    """A way of training that exchanges gradients in every step. `code`: what switches it on.
+    """A training method that exchanges gradients in every step, with its costs per round.
 
-    `computing` and `gpu_computing`: the seconds of a round's encoding and decoding on the CPU and on a GPU.
-    `passes`: the method's further passes over all gradients, which convert or divide them. Each counts as a copy.
-    `gathered`: the share of the gradients that leave together, as one bucket. `uneven`: see `UNEVEN`.
-    `connections`: the most that a worker sends over. `for_comparison`: it is listed, but never recommended.
-    `for_horovod`: nor is this one, since the hook does the same without servers.
+    Attributes:
+        name: The method's name.
+        code: The code that switches it on.
+        bytes: The bytes on the busiest link, in one direction.
+        trips: The number of network round trips.
+        computing: The CPU's seconds for encoding and decoding.
+        gathered: The fraction of the gradients that is sent together, as one bucket.
+        uneven: The factor by which streams that share a link slow the transfer (see `UNEVEN`).
+        connections: The maximum number of connections over which a worker sends.
+        for_comparison: Whether it is listed, but never recommended.
+        for_horovod: Whether it is not recommended because the hook does the same without servers.
+        gpu_computing: A GPU's seconds for encoding and decoding.
+        passes: The method's further passes over all gradients, which convert or divide them. Each counts as a copy.
     """
 
     name: str
@@ -68,22 +82,26 @@ class Way:
         return self.name.replace(", raw", ", uncompressed")
 
     def round_seconds(self, job: Job) -> float:
-        """Predict the time of an exchange that overlaps with nothing."""
+        """Predict the seconds of an exchange that overlaps with nothing: the transfer, plus the codec's time."""
         return self._transfer_seconds(job) + self.computing + self.gpu_computing
 
     def seconds(self, job: Job) -> float:
-        """Predict the time of a step."""
-        hidden = job.step / job.accumulation * BACKWARD * (1 - self.gathered)  # only the last batch sends gradients
+        """Predict the seconds of a training step: its computation, plus the exchange that `backward` does not hide."""
+        hidden = job.step / job.accumulation * BACKWARD * (1 - self.gathered)  # Only the last batch sends gradients.
         never_hidden = self.gathered * self._transfer_seconds(job) + self._competing_seconds(job)
         return job.step + max(self.round_seconds(job) - hidden, never_hidden)
 
     def _transfer_seconds(self, job: Job) -> float:
+        """Predict a round's seconds on the network, limited by the link or by TCP's window, plus TCP's delays."""
         by_link = self.uneven * self.bytes / job.rate + self.trips * job.latency
         by_window = self.bytes / job.throughput(self.connections)
         return max(by_link, by_window) + job.tcp_delay(self.bytes, self.connections)
 
     def _competing_seconds(self, job: Job) -> float:
-        """Predict how long a round occupies the processor that trains. A GPU copies so fast that only codecs count."""
+        """Predict the seconds for which a round occupies the processor that trains.
+
+        On a CPU, that is the codec and all copies. A GPU copies so fast that only the codec counts.
+        """
         if not job.trains_on_cpu:
             return self.gpu_computing
         copied = (GRADIENT_COPIES + self.passes) * 4 * job.elements + LINK_COPIES * self.bytes
@@ -94,29 +112,30 @@ class Way:
         return job.machines * job.step / self.seconds(job)
 
     def traffic(self, job: Job) -> str:
-        """Predict what each machine sends."""
+        """Return the predicted data that each machine sends, as text in gigabytes per hour."""
         return gigabytes_per_hour(self.bytes, self.seconds(job))
 
 
 def plain_ddp(job: Job) -> Way:
-    """DistributedDataParallel without a hook: a ring all-reduce for each bucket."""
+    """Return the costs of DistributedDataParallel without a hook, which runs a ring all-reduce for each bucket."""
     sent, trips = job.ring(4 * job.elements)
     bucket = _bucket_share(job)
     return Way("DistributedDataParallel", "no code change", sent, trips / bucket, gathered=bucket)
 
 
 def fp16_hook(job: Job) -> Way:
-    """PyTorch's `fp16_compress_hook`: the same all-reduces with half of the bytes."""
+    """Return the costs of PyTorch's `fp16_compress_hook`: DDP's all-reduces with half of the bytes."""
     sent, trips = job.ring(2 * job.elements)
     bucket = _bucket_share(job)
     return Way("fp16 hook", "", sent, trips / bucket, gathered=bucket, for_comparison=True, passes=2)
 
 
 def codec_hook(job: Job, codec: str, push: Coding) -> Way:
-    """Our hook with a codec such as 'qsgd,bits=8'. Where the codec runs on a GPU, so does all of its decoding.
+    """Return the costs of gradkv's DDP hook with the setting `codec`, such as 'qsgd,bits=8', measured as `push`.
 
-    Each stage exchanges sizes, then bytes, for one bucket after another. Between distant machines the hook sends all
-    buckets over streams without waiting, and needs as many trips as the servers.
+    If the codec runs on a GPU, so does all of its decoding. Each stage exchanges sizes and then payloads, for one
+    bucket after another. Between distant machines the hook sends all buckets over streams without waiting, and needs as
+    many trips as the servers.
     """
     n = job.machines
     size = 4 * job.elements
@@ -124,11 +143,11 @@ def codec_hook(job: Job, codec: str, push: Coding) -> Way:
     is_far = job.latency >= FAR
     times = push.gpu or push
 
-    if n > 2 and push.two_stages:  # each machine sums a share, and encodes that again
+    if n > 2 and push.two_stages:  # Each machine sums a share, and encodes that again.
         stages = 2
         sent = 2 * (n - 1) / n * size * push.share
         coding = times.encode * (1 + 1 / n) + 2 * times.decode
-    else:  # each machine gathers and decodes all gradients
+    else:  # Each machine gathers and decodes all gradients.
         stages = 1
         sent = (n - 1) * size * push.share
         coding = times.encode + n * times.decode
@@ -144,23 +163,27 @@ def codec_hook(job: Job, codec: str, push: Coding) -> Way:
         gathered=bucket,
         uneven=UNEVEN if n > 2 and not is_far else 1.0,
         connections=_connections(job),
-        passes=1,  # the sum is divided by the number of machines
+        passes=1,  # The sum is divided by the number of machines.
     )
 
 
 def servers(job: Job, codec: str | None = None, push: Coding = UNCOMPRESSED, pull: Coding = UNCOMPRESSED) -> Way:
-    """`DistributedOptimizer` with a server on each machine. Without a `pull` codec, pulls are lossless.
+    """Return the costs of `DistributedOptimizer` with a server on each machine.
 
-    Only the encoding of pushes can run on a GPU: servers have none, and workers decode pulls on the host. A round
-    takes two trips, since TCP needs about one to come up to speed.
+    `codec` is the setting's text, and `push` and `pull` are its measurements. Without a `pull` codec, pulls are
+    lossless. Only the encoding of pushes can run on a GPU, because servers have none and workers decode pulls on the
+    host. A round takes two trips, since TCP needs about one to come up to speed.
     """
     n = job.machines
     size = 4 * job.elements
-    remote = (n - 1) / n  # the share of the servers that are on other hosts
+    remote = (n - 1) / n  # The fraction of the servers that are on other hosts.
 
     if pull == UNCOMPRESSED:
         lossless = lossless_pull(push, n, job.rate)
-        pull_share, pull_decode = lossless.share, remote * lossless.decode  # the host's own server sends plain values
+
+        # The host's own server sends plain values, which need no decoding.
+        pull_share = lossless.share
+        pull_decode = remote * lossless.decode
     else:
         pull_share = pull.share
         pull_decode = pull.decode
@@ -189,14 +212,16 @@ def _bucket_share(job: Job) -> float:
 
 
 def _connections(job: Job) -> int:
-    """Return how many connections a machine has under our methods, which open many to each distant host."""
+    """Return the number of connections of a machine under gradkv's methods, which open many to a distant host."""
     return (job.machines - 1) * (MAX_CONNECTIONS if job.latency >= FAR else 1)
 
 
 def powersgd_hook(job: Job, seconds_per_byte: float) -> Way:
-    """PyTorch's PowerSGD hook: three ring all-reduces after the backward pass, of vectors and of the two factors.
+    """Return the costs of PyTorch's PowerSGD hook, whose computing takes `seconds_per_byte` of the gradients.
 
-    A layer of a transformer has 12 width² parameters, and 16 width rows and columns. The width is an estimate.
+    It runs three ring all-reduces after the backward pass: of the vectors, and of the two factors. The factors' size
+    assumes a transformer, in which a layer has 12 width^2 parameters, and 16 width rows and columns. The width is
+    estimated from the number of parameters.
     """
     size = 4 * job.elements
     width = 2 * job.elements ** (1 / 3)

@@ -1,7 +1,8 @@
-"""What a way of pairing workers does to their models, and how long that takes, without training or a network.
+"""`gradkv simulate-gossip`: simulates how fast a pairing scheme brings the workers' models to consensus.
 
-Models start apart at random and are only averaged. Speeds are known; a round lasts as long as its slowest link needs.
-An exchange fails where it would in a job with the default timeouts (`kvstore/gossip/deadlines.py`).
+There is no training and no network. The models start at random points, and are only averaged. Link speeds are known,
+and a round lasts as long as its slowest link needs. An exchange fails where it would in a job with the default timeouts
+(`kvstore/gossip/deadlines.py`).
 """
 
 from __future__ import annotations
@@ -30,21 +31,25 @@ from kvstore.server.measure.matrix import read_speeds as read_speeds
 from kvstore.server.tables import console, table
 
 SAMPLE = 2000
-"""How many elements are simulated, in place of the whole model."""
+"""The number of elements that are simulated, in place of the whole model."""
 
 VALUE_BYTES = 4
 
 NEAR = 0.01
-"""Models have come together at this share of their first mean square distance: they are ten times nearer then."""
+"""The fraction of the initial mean squared distance that counts as consensus. Models are then ten times nearer."""
 
 OVERTIME = 20
-"""To use up its time in a comparison, a scheme may run this many times the requested rounds."""
+"""The multiple of the requested rounds that a scheme may run, to use up its time in a comparison."""
 
 _DEFAULTS = Config()
 
 
 class Scheme(StrEnum):
-    """ADAPTIVE: pairs on fast links. RANDOM: pairs at random. RING: whole models to both neighbours (D-PSGD)."""
+    """A way of choosing whose models a worker averages in each round.
+
+    `ADAPTIVE` pairs workers on fast links, and `RANDOM` pairs them at random. `RING` sends whole models to both
+    neighbours, as in D-PSGD.
+    """
 
     ADAPTIVE = "adaptive"
     RANDOM = "random"
@@ -60,13 +65,16 @@ _LOOKS = {
 
 @dataclass(frozen=True)
 class Trace:
-    """One way of pairing over some rounds.
+    """The results of simulating one scheme for a number of rounds.
 
-    rho: second eigenvalue of the mean mixing matrix; the nearer to 1, the slower models come together.
-    slowest, mean: MB/s of the links used, by round. reconnects: share of rounds that were for reconnecting.
-    distance, seconds: the models' mean square distance from their mean (1 at first), and the elapsed time. Both have
-        an item for the start and one for each round.
-    failed: the number of exchanges that stalled.
+    Attributes:
+        rho: The second eigenvalue of the mean mixing matrix. The nearer it is to 1, the slower the models converge.
+        slowest: The speed of the slowest link that each round used, in MB/s.
+        mean: The mean speed of the links that each round used, in MB/s.
+        reconnects: The fraction of the rounds that served to reconnect workers.
+        distance: The models' mean squared distance from their mean, at the start (where it is 1) and after each round.
+        seconds: The elapsed time, at the start and after each round.
+        failed: The number of exchanges that stalled.
     """
 
     scheme: Scheme
@@ -80,11 +88,11 @@ class Trace:
 
     @property
     def harmonic(self) -> float:
-        """Harmonic mean of the slowest links: the inverse of a round's mean time."""
+        """The harmonic mean of the rounds' slowest links in MB/s, which is inverse to a round's mean time."""
         return float(1 / np.mean(1 / self.slowest))
 
     def time_to(self, distance: float) -> float:
-        """Return the seconds until the models were that near, infinity if they never were."""
+        """Return the seconds until the models' distance first fell to `distance`, or infinity if it never did."""
         reached = np.flatnonzero(self.distance <= distance)
         return float(self.seconds[reached[0]]) if reached.size else np.inf
 
@@ -92,9 +100,10 @@ class Trace:
 def compared(
     schemes: Sequence[Scheme], speeds: Matrix, settings: GossipSettings, rounds: int, elements: int
 ) -> list[Trace]:
-    """Simulate each scheme for `rounds`, and for longer if it may yet be the first to reach consensus.
+    """Simulate each scheme for `rounds`, or for longer if it may yet be the first to reach consensus.
 
-    A scheme with fast rounds may need many more of them, and still win by the clock.
+    A scheme with fast rounds may need many more of them, and still win by the clock. So a scheme without consensus is
+    simulated again, for as much time as the winner took, or the longest run if there is no winner.
     """
     traces = [simulate(scheme, speeds, settings, rounds, elements) for scheme in schemes]
     to_beat = min(trace.time_to(NEAR) for trace in traces)
@@ -111,17 +120,22 @@ def compared(
 def simulate(
     scheme: Scheme, speeds: Matrix, settings: GossipSettings, rounds: int, elements: int, until: float = 0.0
 ) -> Trace:
-    """Mix models of `elements` float32 values for some rounds.
+    """Simulate the averaging of random models under one scheme, and return its `Trace`.
 
     Args:
-        speeds: (workers, workers), symmetric, MB/s; 0: unreachable.
-        until: continue after `rounds` until consensus or these seconds, within `OVERTIME`.
+        scheme: How workers are paired.
+        speeds: The links' speeds in MB/s, symmetric and of shape (workers, workers). 0 means unreachable.
+        settings: The gossip settings, including the seed and the fraction of elements that is exchanged.
+        rounds: The minimum number of rounds.
+        elements: The number of float32 values in a model, which determines the duration of an exchange.
+        until: After `rounds`, continue until consensus or until this many seconds have passed, within `OVERTIME`.
     """
     workers = np.arange(len(speeds))
     c = 1 if scheme is Scheme.RING else settings.c
     size = VALUE_BYTES * elements / c
     models = np.random.default_rng(settings.seed).standard_normal((len(speeds), SAMPLE))
     models /= np.sqrt(_distance(models))
+
     mixing = np.zeros(speeds.shape)
     distance = [1.0]
     seconds = [0.0]
@@ -129,19 +143,23 @@ def simulate(
     mean = []
     reconnects = failed = 0
     taken: deque[float] = deque(maxlen=REMEMBERED)
+
     for round, (partners, reconnect) in enumerate(exchanges(scheme, speeds, settings, OVERTIME * rounds), 1):
         links = speeds[workers, partners]
         used = links[partners != workers]
         slowest.append(used.min(initial=np.inf))
         mean.append(used.mean() if used.size else np.nan)
         reconnects += reconnect
-        if scheme is Scheme.RING or not used.size:  # the ring is another system, whose timeouts are unknown
+
+        # The ring is a different system, whose timeouts are unknown, so its exchanges never fail.
+        if scheme is Scheme.RING or not used.size:
             with np.errstate(divide="ignore"):
                 duration = size / 1e6 / slowest[-1]
         else:
             stalled, duration = _exchange(np.where(partners[1] != workers, links[1] * 1e6, np.nan), size, taken)
             partners = np.where(stalled, workers, partners)
             failed = failed + int(stalled.sum()) // 2
+
         np.add.at(mixing, (workers, partners), 1 / len(partners))
         mix(models, partners, masks(settings.seed, round, [SAMPLE], c)[0])
         distance.append(_distance(models))
@@ -149,25 +167,28 @@ def simulate(
         taken.append(duration)
         if round >= rounds and (distance[-1] <= NEAR or seconds[-1] >= until):
             break
+
     mixing /= len(slowest)
-    squared = mixing @ mixing if scheme is Scheme.RING else mixing  # a matrix that averages pairs is its own square
+    squared = mixing @ mixing if scheme is Scheme.RING else mixing  # A matrix that averages pairs is its own square.
     rho = float(np.linalg.eigvalsh(squared)[-2])
     share = reconnects / len(slowest)
     return Trace(scheme, rho, np.array(slowest), np.array(mean), share, np.array(distance), np.array(seconds), failed)
 
 
 def _exchange(speeds: NDArray[np.float64], size: float, taken: Sequence[float]) -> tuple[NDArray[np.bool_], float]:
-    """Return whose exchange fails, and the seconds of the round.
+    """Return a mask of the workers whose exchange times out in this round, and the round's seconds.
 
     Args:
-        speeds: each worker's bytes per second to its peer; NaN if it is idle.
+        speeds: Each worker's bytes per second to its peer, or NaN if it is idle.
+        size: The bytes of an exchange.
+        taken: The durations of recent rounds, on which the timeouts depend.
     """
     stalled = np.zeros(len(speeds), bool)
     longest = 0.0
     for speed in np.unique(speeds[~np.isnan(speeds)]).tolist():
         seconds, completes = predict(_DEFAULTS, taken, math.ceil(size), speed)
         longest = max(longest, seconds)
-        if completes:  # and so do all faster links, sooner
+        if completes:  # All faster links then complete too, and sooner.
             break
         stalled |= speeds == speed
     return stalled, longest
@@ -176,19 +197,23 @@ def _exchange(speeds: NDArray[np.float64], size: float, taken: Sequence[float]) 
 def exchanges(
     scheme: Scheme, speeds: Matrix, settings: GossipSettings, rounds: int
 ) -> Iterator[tuple[NDArray[np.intp], bool]]:
-    """Yield whose models each worker averages with equal weights, and whether the round is one to reconnect workers.
+    """Yield, for each round, the ranks whose models each worker averages, and whether it is a reconnecting round.
 
-    The array has the shape (models, workers); the first model is the worker's own.
+    The ranks are an array of shape (models, workers), whose first row is the workers' own ranks. A worker without a
+    partner has its own rank twice. The models are averaged with equal weights.
     """
     workers = np.arange(len(speeds))
     if scheme is Scheme.RING:
         yield from repeat((np.stack([workers, np.roll(workers, 1), np.roll(workers, -1)]), False), rounds)
         return
-    speeds = speeds * 1e6 if scheme is Scheme.ADAPTIVE else np.where(speeds > 0, np.nan, 0)  # NaN: none is preferred
+
+    # For random pairing, every link's speed becomes NaN, so that none is preferred.
+    speeds = speeds * 1e6 if scheme is Scheme.ADAPTIVE else np.where(speeds > 0, np.nan, 0)
     matcher = Matcher(settings.seed, settings.t_thres, settings.variant)
     for rank in range(len(speeds)):
         matcher.join(rank, 0)
     threshold = choose_threshold(settings.b_thres, speeds)
+
     for round in range(1, rounds + 1):
         pairing = matcher.pair(round, range(len(speeds)), speeds, threshold)
         first, second = np.array(pairing.pairs, np.intp).reshape(-1, 2).T
@@ -198,18 +223,24 @@ def exchanges(
 
 
 def mix(models: NDArray[np.floating[Any]], partners: NDArray[np.intp], selected: NDArray[np.int64]) -> None:
-    """Average the selected elements, in place; models: (workers, elements). `partners`: see `exchanges`."""
+    """Replace each worker's `selected` elements by their mean over its `partners`, in place.
+
+    `models` has the shape (workers, elements), and `partners` is an array from `exchanges`.
+    """
     models[:, selected] = models[partners[..., None], selected].mean(axis=0)
 
 
 def uniform(workers: int, seed: int) -> Matrix:
-    """Draw speeds above 0 and up to 5 MB/s."""
+    """Return a symmetric matrix of link speeds, drawn uniformly from above 0 to 5 MB/s."""
     upper = np.triu(5 - np.random.default_rng(seed).uniform(0, 5, (workers, workers)), 1)
     return upper + upper.T
 
 
 def cities(workers: int, seed: int) -> Matrix:
-    """Speeds as between data centres: two in seven reach nobody faster than 0.25 MB/s, others 2.5 to 37.5 MB/s."""
+    """Return a symmetric matrix of random link speeds in MB/s, like those between data centres.
+
+    Two in seven workers reach no other faster than 0.25 MB/s. The other links have 2.5 to 37.5 MB/s.
+    """
     rng = np.random.default_rng(seed)
     upper = np.triu(np.exp(rng.uniform(np.log(2.5), np.log(37.5), (workers, workers))), 1)
     slow = np.arange(workers) < 2 * workers // 7
@@ -218,11 +249,16 @@ def cities(workers: int, seed: int) -> Matrix:
 
 
 def _distance(models: Matrix) -> float:
+    """Return the models' mean squared distance from the mean model, per element."""
     return float(models.var(axis=0).mean())
 
 
 def print_traces(traces: Sequence[Trace], title: str) -> None:
-    """One row for each way of pairing: its links' mean speed; mean and harmonic mean of each round's slowest link."""
+    """Print a table with a row for each scheme, followed by remarks.
+
+    A row has rho, the mean speed of the links used, the mean and harmonic mean of each round's slowest link, the share
+    of reconnecting rounds, and the time to consensus.
+    """
     columns = ("rho", "mean\nMB/s", "slowest\nMB/s", "harmonic\nMB/s", "reconnect\nrounds", "time to 10 x\nconsensus")
     shown = table(title, ("pairing",), columns)
     for trace in traces:
@@ -230,13 +266,14 @@ def print_traces(traces: Sequence[Trace], title: str) -> None:
         seconds = trace.time_to(NEAR)
         together = _duration(seconds) if np.isfinite(seconds) else f"over {_duration(trace.seconds[-1])}"
         shown.add_row(trace.scheme, f"{trace.rho:.3f}", *speeds, f"{trace.reconnects:.1%}", together)
+
     console().print(shown)
     for remark in _remarks(traces):
         console().print(remark)
 
 
 def _remarks(traces: Sequence[Trace]) -> Iterator[str]:
-    """Say what the table leaves out: extra rounds, open results and failed exchanges."""
+    """Yield sentences about facts that the table omits: extra rounds, undecided results and failed exchanges."""
     fewest = min(len(trace.slowest) for trace in traces)
     best = min(trace.time_to(NEAR) for trace in traces)
     for trace in traces:
@@ -254,11 +291,12 @@ def _remarks(traces: Sequence[Trace]) -> Iterator[str]:
 
 
 def _duration(seconds: float) -> str:
+    """Format `seconds` as whole seconds, or with two significant digits below 10 s."""
     return f"{seconds:,.0f} s" if seconds >= 10 else f"{seconds:.2g} s"
 
 
 def import_figure() -> Any:
-    """Return matplotlib's class of figures, which draws without a screen.
+    """Import and return matplotlib's `Figure` class, which draws without a display.
 
     Raises:
         KVStoreError: matplotlib is not installed.
@@ -271,7 +309,10 @@ def import_figure() -> Any:
 
 
 def plot(traces: Sequence[Trace], title: str, path: Path) -> None:
-    """Write the figure as a PNG of 1440 x 605 pixels."""
+    """Plot each scheme's consensus distance over time, and the distribution of its slowest links, to `path`.
+
+    The file is a PNG of 1440 x 605 pixels.
+    """
     figure = import_figure()(figsize=(10, 4.2), layout="constrained")
     over_time, links = figure.subplots(1, 2)
     for trace in traces:
@@ -281,6 +322,7 @@ def plot(traces: Sequence[Trace], title: str, path: Path) -> None:
         )
         share = np.arange(1, len(trace.slowest) + 1) / len(trace.slowest) * 100
         links.plot(np.sort(trace.slowest), share, label=trace.scheme, linewidth=2, **_LOOKS[trace.scheme])
+
     figure.suptitle(title)
     over_time.axhline(NEAR, color="grey", linewidth=0.8)
     over_time.set(title="Consensus distance", xscale="log", yscale="log")
@@ -290,4 +332,5 @@ def plot(traces: Sequence[Trace], title: str, path: Path) -> None:
     for axes in (over_time, links):
         axes.grid(alpha=0.3)
         axes.legend()
+
     figure.savefig(path, format="png", dpi=144)

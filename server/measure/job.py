@@ -10,21 +10,29 @@ from kvstore.server.observe.traffic import HEADERS
 
 PACKET = 1448
 """Bytes of payload in a TCP packet."""
-FIRST_WINDOW, LARGEST_WINDOW = 10 * PACKET, 3e6
-"""Bytes in flight on a TCP connection after a pause, and at most with a stock Linux's buffers."""
+FIRST_WINDOW = 10 * PACKET
+"""Bytes in flight on a TCP connection after a pause."""
+LARGEST_WINDOW = 3e6
+"""The maximum bytes in flight on a TCP connection, with the buffers of a stock Linux."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """What is to be trained, and over which links.
+    """A description of a model and the machines' links, for which `gradkv plan` makes its predictions.
 
-    elements: parameters of the model, float32. step: seconds that one training step computes. bandwidth: bytes per
-    second that each machine can upload, and also download unless `download` is given. latency: seconds there and back.
-    loss: the probability that a packet is lost. per_machine: how many of the workers share a machine.
-    first_bandwidth: that of the machine of `gradkv launch`, each way, if it differs from the others'.
-    accumulation: the batches of a step, which local steps may divide.
-    trains_on_cpu: the training step runs on the CPU, which the exchange needs too, and not on a GPU.
-    copy_seconds: that CPU's time to copy a byte in memory.
+    Attributes:
+        workers: The number of workers.
+        elements: The number of the model's float32 parameters.
+        step: The seconds that one training step computes.
+        bandwidth: The bytes per second that each machine can upload, and also download unless `download` is given.
+        latency: The round-trip time in seconds.
+        loss: The probability that a packet is lost.
+        download: The bytes per second that each machine can download, if that differs.
+        per_machine: The number of workers that share a machine.
+        first_bandwidth: The bandwidth each way of the machine of `gradkv launch`, if it differs from the others'.
+        accumulation: The number of batches in a step, which local steps may divide.
+        trains_on_cpu: Whether the training step runs on the CPU, which the exchange needs too, and not on a GPU.
+        copy_seconds: That CPU's time to copy a byte in memory.
     """
 
     workers: int
@@ -42,7 +50,7 @@ class Job:
 
     @property
     def parts(self) -> float:
-        """Into so many optimizer steps local steps divide a step, as long as the machines' updates agree."""
+        """The number of optimizer steps into which local steps divide a step, while the machines' updates agree."""
         return next_division(Division(), self.machines, self.accumulation).parts
 
     @property
@@ -50,18 +58,27 @@ class Job:
         return self.workers // self.per_machine
 
     def ring(self, size: float) -> tuple[float, float]:
-        """Bytes on a link, and trips, of a ring all-reduce. It goes twice around all workers, machine by machine."""
+        """Return the bytes on each link, and the round trips, of a ring all-reduce of `size` bytes.
+
+        The data goes twice around all workers, machine by machine.
+        """
         laps = 2 * (self.workers - 1) / self.workers
         return laps * size, laps * self.machines
 
     @property
     def rate(self) -> float:
-        """Bytes of payload per second. Every worker sends as much as it receives, so the slower direction decides."""
+        """The link's payload bytes per second, without headers.
+
+        Every worker sends as much as it receives, so the slower direction decides.
+        """
         return min(self.bandwidth, self.download or math.inf) / HEADERS
 
     @property
     def window(self) -> float:
-        """Bytes that a CUBIC connection sustains per round trip: the greater of its own and Reno's mean window."""
+        """The bytes that a CUBIC connection sustains per round trip at this loss rate.
+
+        It is the greater of CUBIC's and Reno's mean windows, and at most `LARGEST_WINDOW`.
+        """
         if not self.loss:
             return LARGEST_WINDOW
         cubic = 1.054 * math.pow(self.latency / self.loss, 0.75)
@@ -69,13 +86,13 @@ class Job:
         return min(PACKET * max(cubic, reno), LARGEST_WINDOW)
 
     def throughput(self, connections: int) -> float:
-        """Bytes of payload per second over so many connections."""
+        """Return the payload bytes per second over `connections`, limited by the link and by TCP's window."""
         return min(self.rate, connections * self.window / self.latency) if self.latency else self.rate
 
     def tcp_delay(self, size: float, connections: int) -> float:
-        """Seconds that slow start and retransmission add to a transfer of `size` bytes after a pause."""
+        """Return the seconds that slow start and retransmission add to a transfer of `size` bytes after a pause."""
         in_flight = min(self.throughput(connections) * self.latency, size)
         growth = max(in_flight / (connections * FIRST_WINDOW), 1.0)
-        slow_start = math.log2(growth) - (1 - 1 / growth)  # the window doubles in each round trip
-        retransmission = 1 - math.pow(1 - self.loss, in_flight / PACKET)  # a loss in the last window costs a trip
+        slow_start = math.log2(growth) - (1 - 1 / growth)  # The window doubles in each round trip.
+        retransmission = 1 - math.pow(1 - self.loss, in_flight / PACKET)  # A loss in the last window costs a trip.
         return (slow_start + retransmission) * self.latency

@@ -25,14 +25,20 @@ from kvstore.wording import describe_size
 
 DEFAULT_CODEC = "auto"
 UNDERUSE = 1.2
-"""How much longer a round under `launch` takes than its bytes need: workers begin and end at different times."""
+"""The factor by which a round takes longer than its bytes need, since workers begin and end at different times."""
 BLOCKED_PER_PARAMETER = 6e-9
-"""Seconds for which a round of local steps blocks training, to copy the weights and AdamW's state."""
+"""Seconds per parameter for which a round blocks training, to copy the weights and AdamW's state."""
 
 
 @dataclass(frozen=True)
 class Launched:
-    """Local steps under `gradkv launch`, with `sync_every="auto"`. `codec` is a text such as 'qsgd,bits=8'."""
+    """The training method of local steps under `gradkv launch` with `sync_every="auto"`, for predictions.
+
+    Attributes:
+        codec: The codec setting, such as 'qsgd,bits=8'.
+        push: The measured costs of its pushes.
+        pull: The measured costs of its pulls.
+    """
 
     codec: str
     push: Coding
@@ -48,7 +54,7 @@ class Launched:
 
     @property
     def code(self) -> str:
-        """What switches it on."""
+        """The sentence that tells the user how to switch this method on."""
         option = "" if self.codec == DEFAULT_CODEC else f" --local-steps-option compression_params={self.codec}"
         argument = "" if self.codec == DEFAULT_CODEC else f", compression_params={codec_fields(self.codec)}"
         return (
@@ -57,15 +63,15 @@ class Launched:
         )
 
     def round_seconds(self, job: Job) -> float:
-        """Predict the time of an exchange of the whole model."""
+        """Predict the seconds of an exchange of the whole model."""
         return launched_round(job, self.push, self.pull)
 
     def length(self, job: Job) -> int:
-        """Predict the optimizer steps of a round."""
+        """Predict the number of optimizer steps in a round."""
         return launched_length(job, self.round_seconds(job))
 
     def period(self, job: Job) -> float:
-        """Predict the seconds from round to round: steps, copies, and the part of the exchange that no delay hides."""
+        """Predict the seconds from one round to the next: steps, copies, and the exchange that no delay hides."""
         exchange = self.round_seconds(job)
         step = job.step / job.parts
         agreed = _agreement(job, exchange)
@@ -73,7 +79,7 @@ class Launched:
         return agreed.after * step + BLOCKED_PER_PARAMETER * job.elements + max(exchange - hidden, 0.0)
 
     def seconds(self, job: Job) -> float:
-        """Predict the time of a step of the script, with its whole accumulation."""
+        """Predict the mean seconds of one step of the script, with its whole accumulation and its share of a round."""
         return self.period(job) / self.length(job) * job.parts
 
     def speedup(self, job: Job) -> float:
@@ -81,12 +87,12 @@ class Launched:
         return sum(speedup_range(job.machines, self.length(job), job.parts)) / 2
 
     def traffic(self, job: Job) -> str:
-        """Predict what the first machine sends."""
+        """Return the predicted data that the first machine sends, as text in gigabytes per hour."""
         return gigabytes_per_hour((job.machines - 1) * 4 * job.elements * self.pull.share, self.period(job))
 
 
 def launched_round(job: Job, push: Coding, pull: Coding) -> float:
-    """Predict the seconds of a round of local steps under `gradkv launch`, whose machine has a worker and all servers.
+    """Predict the seconds of an exchange of local steps, where the first machine has a worker and all servers.
 
     A chunk's result is sent as soon as all workers have pushed that chunk, so the two directions and the computing
     overlap. The first result and the last push each take about a round trip more.
@@ -100,6 +106,7 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
     connections = MAX_CONNECTIONS if job.latency >= FAR else 1
 
     def transfer(share: float, rate: float) -> float:
+        """Predict the seconds to send `share` times the model's float32 size at `rate` bytes per second."""
         way = Way("", "", size * share, trips=1, connections=connections)
         return way.round_seconds(replace(job, bandwidth=rate, download=None))
 
@@ -110,7 +117,11 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
 
 
 def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
-    """Say how long such a round takes with the codec of this `name`, what limits it, the traffic and the gain."""
+    """Return the paragraphs of `gradkv plan` that predict local steps with the codec `name`.
+
+    They give the utilization, the exchange's time, whether the first machine's link limits it, the round length and the
+    traffic. For the default codec they also give the speed-up.
+    """
     way = Launched(name, push, pull)
     seconds = way.round_seconds(job)
     length = way.length(job)
@@ -118,22 +129,25 @@ def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
         f"With local steps and the codec {name}, workers compute {percent(job.step / way.seconds(job))} of the time. "
         f"An exchange takes {seconds:.1f} s in the background, and all traffic crosses the first machine's link."
     )
+
     enough = (job.machines - 1) * job.bandwidth
     faster = launched_round(replace(job, first_bandwidth=enough), push, pull)
     if faster < 0.75 * seconds:
         text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, an exchange takes {faster:.1f} s."
+
     divided = f", each with {round(job.accumulation / job.parts)} of the {job.accumulation} batches" * (job.parts > 1)
     text += (
         f" sync_every='auto' chooses rounds of about {length} steps{divided}. Each joined machine then sends "
         f"{gigabytes_per_hour(4 * job.elements * push.share, way.period(job))}, and the first one {way.traffic(job)}."
     )
-    if name != DEFAULT_CODEC:  # no other was timed, and error feedback turns the scaling off
+
+    if name != DEFAULT_CODEC:  # No other codec was timed, and error feedback turns the scaling off.
         return f"{text} The speed-up is estimated only for the default codec, {DEFAULT_CODEC}."
     return f"{text}\n\n{describe_speedup(job.machines, length, job.parts)}"
 
 
 def describe_needs(job: Job) -> str:
-    """Say how much host memory and disk space a job of `gradkv launch --local-steps --checkpoint-dir` takes."""
+    """Return a paragraph on the host memory and disk space that local steps with a checkpoint directory need."""
     places = Placement(folder=Path()), Placement(servers=0, folder=Path(), has_joined=True, keeps_copy=True)
     first, joined = (Footprint(round(job.elements), 4, place, has_fragments=True) for place in places)
     return (
@@ -144,20 +158,24 @@ def describe_needs(job: Job) -> str:
 
 
 def launched_length(job: Job, exchange_seconds: float) -> int:
-    """Predict the steps of a round under `sync_every="auto"`, by the job's own rule."""
+    """Predict the number of optimizer steps in a round, by the rule of `sync_every="auto"`."""
     return _agreement(job, exchange_seconds).after
 
 
 def _agreement(job: Job, exchange_seconds: float) -> Agreement:
+    """Apply the rule of `sync_every="auto"` to the job's predicted costs, and return its decision on the rounds."""
     rule = LengthRule(may_split=True, parts=job.parts)
     costs = Costs(
         flight=exchange_seconds / job.step,
         overhead=BLOCKED_PER_PARAMETER * job.elements / job.step,
         flight_seconds=exchange_seconds,
     )
-    first = rule.first()  # its pivot is 0, and a split at step 0 would read as none
+
+    # The first agreement's pivot is 0, and a split at step 0 would read as no split, so move the pivot.
+    first = rule.first()
     return rule.decide(first._replace(pivot=first.after), [costs.in_steps_of(job.parts)])
 
 
 def percent(share: float) -> str:
+    """Format a fraction as a whole percentage, or as "under 1%"."""
     return f"{share:.0%}" if share >= 0.01 else "under 1%"

@@ -1,8 +1,8 @@
 """Reads a matrix of link bandwidths from a CSV file, as people write it and as spreadsheets save it.
 
-The matrix is the smallest block that holds all numbers. All other text is read too, wherever it stands and also in
-comments, for the workers' names and the unit. If that text or the diagonal casts doubt on the unit, on the order of the
-columns or on the number of workers, the file is refused with the line.
+The matrix is the smallest block of cells that holds all numbers. All other text, wherever it is and also in comments,
+is searched for the workers' names and the unit. If that text or the diagonal casts doubt on the unit, the order of the
+columns or the number of workers, the file is refused with an error that names the line.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _NUMERIC = re.compile(
     rf"[~<>\N{{ALMOST EQUAL TO}}]?\s*[+-]?\.?\d[\d.,]*(e[+-]?\d+)?\s*({_RATE}|[kmgt]i?(byte|b)?s?(/s|ps)?)?[*?]?",
     re.IGNORECASE,
 )
-"""What is meant as a value, even if it cannot be read as one."""
+"""Matches a cell that is meant as a value, even if it cannot be read as one."""
 _UNIT_LIKE = re.compile(
     r"(?P<amount>(?<![\w.-])[x*]?\d[\d.,^]*\s*)?(?<![^\W\d_])(?P<unit>"
     r"(?:(?:[kmgt]i?|kilo|mega|giga|tera|kibi|mebi|gibi)?(?:bit|byte|octet)s?|[kmgt]i?b)"
@@ -39,28 +39,31 @@ _UNIT_LIKE = re.compile(
     r")(?![^\W\d_])",
     re.IGNORECASE,
 )
-"""What may be meant as a unit. It is one if it matches `_RATE` and follows no amount."""
+"""Matches text that may be meant as a unit. It is one if it matches `_RATE` and follows no amount."""
 _SUMMARIES = ("total", "sum", "mean", "average", "min", "max")
 _LINK_ENDS = re.compile(r"(src|source|from|sender|client)\S* (dst|dest|target|to|receiver|server)\S*")
 
 
 class _Row(NamedTuple):
+    """One row of the file: its line number, counted from 1, its stripped cells, and its trailing comment."""
+
     line: int
     cells: list[str]
     comment: str = ""
 
     def at(self, columns: Iterable[int]) -> list[str]:
+        """Return the cells in `columns`, with "" for a column beyond the row's end."""
         return [self.cells[column] if column < len(self.cells) else "" for column in columns]
 
 
 def read_speeds(path: Path) -> Matrix:
-    """Return the symmetric bandwidths in MB/s between all workers; 0 means no link.
+    """Read a CSV file, and return the symmetric matrix of bandwidths between all workers in MB/s.
 
-    Row i, column j is the link from i to j, and the slower direction counts. The diagonal is ignored, and one triangle
-    may be left empty or zero.
+    0 means no link. Row i, column j is the link from i to j, and the slower direction counts. The diagonal is ignored,
+    and one triangle may be left empty or zero.
 
     Raises:
-        ParameterError: the file cannot be read or is ambiguous; the text names the line and column.
+        ParameterError: The file cannot be read or is ambiguous. The message names the line and column.
     """
     try:
         return _symmetric(_rows(_decoded(path.read_bytes())))
@@ -72,6 +75,10 @@ def read_speeds(path: Path) -> Matrix:
 
 
 def _decoded(data: bytes) -> str:
+    """Decode the file as UTF-16 if it has that byte order mark, else as UTF-8, else as Latin-1.
+
+    Raises `ValueError` for a spreadsheet's workbook file.
+    """
     if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise ValueError("this is a workbook; save the sheet as CSV")
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -79,16 +86,19 @@ def _decoded(data: bytes) -> str:
     try:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError:
-        return data.decode("latin-1")  # only names are affected
+        return data.decode("latin-1")  # A wrong guess affects only names.
 
 
 def _is_number(cell: str) -> bool:
-    return _NUMERIC.fullmatch(cell) is not None and (cell.count(".") < 2 or "," in cell)  # not an IP address
+    """Return whether `cell` looks like a number, possibly with a unit. An IP address does not count."""
+    return _NUMERIC.fullmatch(cell) is not None and (cell.count(".") < 2 or "," in cell)
 
 
 def _rows(text: str) -> list[_Row]:
-    """Split the text at the delimiter that yields the most numbers."""
-    text = re.sub(r"(?<=\d)[\u00a0\u202f'](?=\d{3})|\x1a", "", text)  # thousands separators; DOS's end of file
+    """Split `text` into rows of cells and comments, using the delimiter that yields the most numbers."""
+    # Remove thousands separators, and DOS's end-of-file character.
+    text = re.sub(r"(?<=\d)[\u00a0\u202f'](?=\d{3})|\x1a", "", text)
+
     lines = []
     comments = []
     for line in text.splitlines():
@@ -97,12 +107,14 @@ def _rows(text: str) -> list[_Row]:
         comments.append(commented[2] if commented else "")
 
     def split(delimiter: str) -> list[_Row]:
+        """Return the rows that result from parsing the lines as CSV with `delimiter`."""
         reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
         return [
             _Row(reader.line_num, [cell.strip() for cell in cells], comments[reader.line_num - 1]) for cells in reader
         ]
 
     def score(rows: list[_Row]) -> tuple[int, int]:
+        """Return a key that ranks a split higher for more numeric cells, and then for fewer non-empty cells."""
         filled = [cell for row in rows for cell in row.cells if cell]
         return sum(map(_is_number, filled)), -len(filled)
 
@@ -110,18 +122,25 @@ def _rows(text: str) -> list[_Row]:
 
 
 def _counts_up(cells: Sequence[str]) -> bool:
+    """Return whether `cells` are at least two consecutive integers, starting at 0 or 1."""
     return len(cells) > 1 and any(list(cells) == [str(start + n) for n in range(len(cells))] for start in (0, 1))
 
 
 def _zero_diagonal(rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether no cell on the diagonal of `rows` contains a nonzero digit."""
     return not any(re.search("[1-9]", cell) for n, row in enumerate(rows) for cell in row[n : n + 1])
 
 
 def _without_ranks(rows: list[_Row]) -> list[_Row]:
-    """Turn ranks that label the first row or column, as pandas writes them, into names."""
+    """Turn ranks that label the first row or column, as pandas writes them, into names such as "rank 0".
+
+    The rows are modified in place and returned, so that the labels no longer count as numbers. Raises `ValueError` if a
+    line may hold either ranks or bandwidths.
+    """
     first, *rest = (row for row in rows if any(map(_is_number, row.cells)))
     top = first.cells
     left = [row.cells[0] for row in rest]
+
     if _counts_up(left) and top[1:] == left and not _is_number(top[0]):
         diagonal = [cell for n, row in enumerate((first, *rest)) for cell in row.cells[n : n + 1]]
         if len(left) == 2 and not any(diagonal):
@@ -131,6 +150,7 @@ def _without_ranks(rows: list[_Row]) -> list[_Row]:
         in_row = _counts_up(top) and len(rest) == len(top) and _zero_diagonal([row.cells for row in rest])
         beside = [row.cells[1:] for row in (first, *rest)]
         in_column = _counts_up([top[0], *left]) and len(top) == len(rest) + 2 and _zero_diagonal(beside)
+
     for row in (first, *rest) if in_column else ():
         row.cells[0] = f"rank {row.cells[0]}"
     if in_row:
@@ -139,8 +159,15 @@ def _without_ranks(rows: list[_Row]) -> list[_Row]:
 
 
 def _symmetric(rows: list[_Row]) -> Matrix:
+    """Extract the block of numbers from `rows`, and return it as a symmetric matrix in MB/s with a zero diagonal.
+
+    Columns are reordered by their names, an empty triangle is mirrored, and each link gets the speed of its slower
+    direction. Raises `ValueError` if the block is not square, is incomplete or ambiguous, or has no link.
+    """
     if not any(_is_number(cell) for row in rows for cell in row.cells):
         raise ValueError("the file holds no numbers")
+
+    # Find the block of numbers, which must be square.
     rows = _without_ranks(rows)
     data = [row for row in rows if any(map(_is_number, row.cells))]
     columns = sorted({n for row in data for n, cell in enumerate(row.cells) if _is_number(cell)})
@@ -152,10 +179,13 @@ def _symmetric(rows: list[_Row]) -> Matrix:
             f"lines {data[0].line} to {data[-1].line} have {len(data)} rows and {len(columns)} columns of numbers; "
             "expected one row and one column for each worker"
         )
+
     header, row_names, column_names = _names(rows, data, columns)
     complete = [names for names in (row_names, column_names) if len(set(names) - {""}) == len(data)]
     bare_names = {name for names in complete for name in names if name.isalpha()}
     speeds = _values(data, columns, _unit(rows, data, bare_names))
+
+    # Match the columns to the rows by their names. Otherwise the block may be a triangle without its diagonal.
     if sorted(row_names) == sorted(column_names) and len(set(row_names)) == len(data) > 1:
         order = [column_names.index(name) for name in row_names]
         speeds = speeds[:, order]
@@ -166,11 +196,14 @@ def _symmetric(rows: list[_Row]) -> Matrix:
     else:
         _check_order(speeds, data, row_names, column_names)
     _check_no_worker_is_dropped(rows, data, header, len(speeds))
+
+    # If one triangle is empty or zero, mirror the other.
     np.fill_diagonal(speeds, 0)
     for half in (np.triu(speeds), np.tril(speeds)):
-        if not np.nan_to_num(speeds - half).any() and not np.isnan(half).any():  # the other triangle is empty or 0
+        if not np.nan_to_num(speeds - half).any() and not np.isnan(half).any():
             speeds = half + half.T
             break
+
     for row, column in np.argwhere(np.isnan(speeds))[:1]:
         place = f"line {data[row].line}, column {columns[column] + 1}"
         raise ValueError(f"{place} is empty; write the bandwidth, or 0 if there is no link")
@@ -181,17 +214,20 @@ def _symmetric(rows: list[_Row]) -> Matrix:
 
 
 def _names(rows: list[_Row], data: list[_Row], columns: list[int]) -> tuple[_Row, list[str], list[str]]:
-    """Return the header, and the names of the block's rows and columns in lower case; '' where there is none.
+    """Return the header row, and the lowercase names of the block's rows and columns, with '' for no name.
 
-    Names may stand on any side. The line and the column of text that have the most names in common hold them.
+    Names may be on any side of the block. They are taken from the row and the column of text that have the most names
+    in common.
     """
 
     def names(cells: Iterable[str]) -> list[str]:
+        """Return `cells` in lower case, with '' for a dash."""
         return ["" if cell.lower() in ("", "-", "--") else cell.lower() for cell in cells]
 
     def over_columns(row: _Row) -> list[str]:
+        """Return the names that the text `row` gives to the block's columns."""
         filled = [cell for cell in row.cells if cell]
-        return names(filled if len(filled) == len(columns) else row.at(columns))  # R omits the corner's cell
+        return names(filled if len(filled) == len(columns) else row.at(columns))  # R omits the corner's cell.
 
     width = max(len(row.cells) for row in data)
     beside = [names(row.at([n])[0] for row in data) for n in range(width) if n not in columns]
@@ -208,16 +244,22 @@ def _names(rows: list[_Row], data: list[_Row], columns: list[int]) -> tuple[_Row
 
 
 def _check_order(block: Matrix, data: list[_Row], row_names: list[str], column_names: list[str]) -> None:
-    """No names confirm that column i is the worker of row i, so refuse whatever suggests that it is not."""
+    """Raise `ValueError` if anything suggests that column i of `block` is not the worker of row i.
+
+    This is for a block whose names do not confirm the order. It is refused if a name has different positions in rows
+    and columns, if it looks like a list of links, or if each row's only zero lies off the diagonal.
+    """
     for row, name, above in zip(data, row_names, column_names, strict=True):
         if name and name != above and name in column_names:
             raise ValueError(
                 f"line {row.line} is named {name!r}, but the column of the same number {above!r}; "
                 "give rows and columns the same names, each once"
             )
+
     empty = np.nan_to_num(block) == 0
     if np.diag(empty).all() or np.array_equal(block, block.T, equal_nan=True):
         return
+
     lines = f"lines {data[0].line} to {data[-1].line}"
     ends = block[:, :2]
     ranks = np.isin(ends, range(2 * len(block) + 1)).all() and (ends[:, 0] != ends[:, 1]).all()
@@ -226,6 +268,7 @@ def _check_order(block: Matrix, data: list[_Row], row_names: list[str], column_n
             f"{lines} look like a list of links; write a matrix with one row and one column for each worker, and 0 on "
             "the diagonal"
         )
+
     if (empty.sum(axis=0) == 1).all() and (empty.sum(axis=1) == 1).all():
         raise ValueError(
             f"{lines} each have one 0 or empty cell, but not on the diagonal; put the columns in the order of the "
@@ -234,10 +277,14 @@ def _check_order(block: Matrix, data: list[_Row], row_names: list[str], column_n
 
 
 def _check_no_worker_is_dropped(rows: list[_Row], data: list[_Row], header: _Row, workers: int) -> None:
-    """A worker's line without a number is not part of the block. Only a triangle without its diagonal has one."""
+    """Raise `ValueError` if a worker's line has no numbers, and so was left out of the block.
+
+    Only a triangle without its diagonal may have one such line. `workers` is the size of the resulting matrix.
+    """
     names = {cell.lower() for cell in header.cells} - set(_MISSING)
 
     def is_a_workers(row: _Row) -> bool:
+        """Return whether `row` looks like a worker's line without values: only placeholders, and at most one name."""
         filled = [cell.lower() for cell in row.cells if cell]
         values = [cell for cell in filled if cell not in names]
         if len(filled) - len(values) == 1 and row.line > header.line:
@@ -251,16 +298,23 @@ def _check_no_worker_is_dropped(rows: list[_Row], data: list[_Row], header: _Row
 def _without_diagonal(
     block: Matrix, data: list[_Row], columns: list[int], row_names: list[str], column_names: list[str]
 ) -> Matrix | None:
-    """Return the whole matrix if the block is one triangle of it without the diagonal, which is one worker short."""
+    """Return the whole symmetric matrix if `block` is one triangle of it without the diagonal, or else None.
+
+    Such a block has one row and one column fewer than there are workers. It is recognized by its names, or by an empty
+    column beside it. Raises `ValueError` for a triangle that may or may not include the diagonal.
+    """
     filled = ~np.isnan(block)
     upper = np.triu(np.ones(block.shape, bool))
     if not np.nan_to_num(np.diag(block)).any():
         return None
+
+    # Check on each side whether the diagonal's empty column is there.
     widest = max(len(row.cells) for row in data)
-    left, right = (  # whether the diagonal's empty column is there
+    left, right = (
         0 <= column < widest and all(row.at([column])[0].lower() in _MISSING for row in data)
         for column in (columns[0] - 1, columns[-1] + 1)
     )
+
     named = any(row_names) and any(column_names)
     if (filled == upper).all() and (row_names[1:] == column_names[:-1] if named else left):
         half = np.pad(np.nan_to_num(block), ((0, 1), (1, 0)))
@@ -274,22 +328,27 @@ def _without_diagonal(
 
 
 def _unit(rows: list[_Row], data: list[_Row], names: set[str]) -> Decimal:
-    """Return the MB/s that a bare number stands for: 1, unless text other than the workers' `names` has a unit."""
+    """Return the unit of the block's bare numbers, in MB/s. It is 1 unless the file's text names a unit.
+
+    The workers' `names` are ignored unless they are clearly a rate. Raises `ValueError` if the file names several
+    units, or has text that leaves the unit in doubt.
+    """
     found = [
         (row.line, match)
         for row in rows
         for text in (*row.cells, row.comment)
         if not _is_number(text)
         for match in _UNIT_LIKE.finditer(text)
-        if text.lower() not in names or re.fullmatch(_RATE, match["unit"], re.IGNORECASE)  # GB may be a country
+        if text.lower() not in names or re.fullmatch(_RATE, match["unit"], re.IGNORECASE)  # GB may be a country.
     ]
+
     block = {row.line for row in data}
-    partly = block if block - {line for line, _ in found} else set()  # a unit beside some rows may be only theirs
+    partly = block if block - {line for line, _ in found} else set()  # A unit beside some rows may apply only to those.
     units: dict[Decimal, str] = {}
     doubts = []
     for line, match in found:
         if match["amount"] and re.fullmatch(r"[kmgt]i?(b|bytes?)", match["unit"], re.IGNORECASE):
-            continue  # a size, as in "iperf with 100 MB"
+            continue  # It is a size, as in "iperf with 100 MB".
         try:
             unit = MEGABYTES_PER_SECOND.read(f"1 {match['unit']}")
         except ValueError:
@@ -298,8 +357,11 @@ def _unit(rows: list[_Row], data: list[_Row], names: set[str]) -> Decimal:
             units.setdefault(unit, match["unit"])
         elif unit != 1 or match["amount"]:
             doubts.append((line, match[0], unit if line in partly and not match["amount"] else None))
+
     if len(units) > 1:
         raise ValueError(f"the file names several units, {' and '.join(sorted(units.values()))}; keep one")
+
+    # Doubtful text matters only if some nonzero number has no unit of its own.
     bare = any(
         re.fullmatch(r".*[1-9].*(?<![a-z])", cell, re.I) for row in data for cell in filter(_is_number, row.cells)
     )
@@ -313,10 +375,15 @@ def _unit(rows: list[_Row], data: list[_Row], names: set[str]) -> Decimal:
 
 
 def _values(data: Sequence[_Row], columns: Sequence[int], unit: Decimal) -> Matrix:
-    """Return the block in MB/s, with NaN for blank cells."""
+    """Parse the block's cells into a matrix in MB/s, with NaN for blank cells.
+
+    A number without a unit is multiplied by `unit`. Whether a comma or a point marks decimals is inferred from all
+    numbers. Raises `ValueError`, with the line and column, for a cell that is not a bandwidth.
+    """
     numbers = [cell for row in data for cell in row.cells if _is_number(cell)]
     decimal_comma = any(re.search(r"^0,\d|,(\d\d?|\d{4,})(?![\d.,])|\.\d{3},", cell) for cell in numbers)
     decimal_point = not decimal_comma and any(re.search(r"^0\.|\.(\d\d?|\d{4,})(?!\d)|,\d{3}\.", c) for c in numbers)
+
     values = np.full((len(data), len(columns)), np.nan)
     for i, row in enumerate(data):
         for j, (column, cell) in enumerate(zip(columns, row.at(columns), strict=True)):
@@ -327,6 +394,7 @@ def _values(data: Sequence[_Row], columns: Sequence[int], unit: Decimal) -> Matr
                 text = re.sub(r"(?<=\d)\.(?=\d{3}(?!\d))(?<!^0\.)", "", cell).replace(",", ".")
             elif decimal_point:
                 text = cell.replace(",", "")
+
             try:
                 values[i, j] = MEGABYTES_PER_SECOND.read(text) * (1 if text[-1].isalpha() else unit)
                 if not 0 <= values[i, j] < np.inf:

@@ -84,9 +84,9 @@ RULE = (
     "Use local steps if the machines are distant, or may come and go. Use the hook if a fixed set of machines shares "
     "a slow local network. Keep plain DDP if the network is fast."
 )
-"""The quick start has the same conditions."""
+"""The rule of thumb that the plan prints. The quick start has the same conditions."""
 ABOUT_AS_FAST = 0.8
-"""The share of the best speed-up that a simpler method must reach. Predicted times can be off by that much."""
+"""The fraction of the best speed-up that a simpler method must reach. Predictions can be off by that much."""
 BUSY = 0.9
 """The utilization from which even distant machines keep plain DDP."""
 THRESHOLDS = (
@@ -98,13 +98,13 @@ THRESHOLDS = (
 
 Method = Way | Launched
 Codings = Mapping[str, tuple[Coding, Coding]]
-"""The codings of pushes and of pulls, by texts such as 'qsgd,bits=8'."""
+"""The measured costs of pushes and of pulls, by codec setting, such as 'qsgd,bits=8'."""
 
 
 def parse_gpu_times(text: str) -> GpuTimes:
-    """Read `--gpu-codec`: the rates at which a GPU encodes and decodes, such as '20GB/s,30GB/s'.
+    """Parse `--gpu-codec`, a GPU's encoding and decoding rates such as '20GB/s,30GB/s', into seconds per byte.
 
-    Raises ParameterError.
+    Raises `ParameterError` unless there are two valid rates.
     """
     rates = text.split(",")
     if len(rates) != 2:
@@ -114,9 +114,11 @@ def parse_gpu_times(text: str) -> GpuTimes:
 
 
 def measure_codecs(texts: Sequence[str], workers: int, gpu: GpuTimes | None = None) -> Codings:
-    """Time codecs on this CPU. `gpu` has the times of the default codec, which is the only one that the doctor times.
+    """Measure each codec setting in `texts` on this CPU, and return its push and pull costs by its text.
 
-    Raises ParameterError, UnknownNameError.
+    `gpu` is attached to the pushes of the default codec, which is the only one that the doctor times. Raises
+    `ParameterError` or `UnknownNameError` for an invalid setting, and `ParameterError` if `gpu` is given without the
+    default codec.
     """
     defaults = [text for text in texts if parse_codec(text) == parse_codec(DEFAULT_CODEC)]
     if gpu is not None and not defaults:
@@ -131,7 +133,11 @@ def measure_codecs(texts: Sequence[str], workers: int, gpu: GpuTimes | None = No
 
 
 def ways(job: Job, codecs: Codings, powersgd: float = 0.0) -> list[Method]:
-    """Return all methods that are compared, plain DDP first. `powersgd` is the result of `measure_powersgd`."""
+    """Return all training methods that are compared, plain DDP first.
+
+    They are PyTorch's hooks and uncompressed servers, and for each codec the hook (if the codec suits it), servers and
+    local steps. `powersgd` is the result of `measure_powersgd`.
+    """
     found: list[Method] = [plain_ddp(job), fp16_hook(job), powersgd_hook(job, powersgd), servers(job)]
     for name, (push, pull) in codecs.items():
         if push.suits_hook:
@@ -141,11 +147,12 @@ def ways(job: Job, codecs: Codings, powersgd: float = 0.0) -> list[Method]:
 
 
 def best_first(found: Sequence[Method], job: Job) -> list[Method]:
-    """Sort by predicted time; of equal ways, those that exchange in every step come first."""
+    """Return the methods sorted by predicted step time. In a tie, local steps come last."""
     return sorted(found, key=lambda way: (round(way.seconds(job), 4), isinstance(way, Launched)))
 
 
 def _best_for_every_step(found: Sequence[Method], job: Job) -> Way:
+    """Return the fastest method that exchanges gradients in every step and may be recommended."""
     offered = (way for way in found if isinstance(way, Way) and not (way.for_comparison or way.for_horovod))
     return min(offered, key=lambda way: way.seconds(job))
 
@@ -181,7 +188,11 @@ def recommended(found: Sequence[Method], job: Job) -> Method:
 
 
 def verdict(found: Sequence[Method], job: Job) -> str:
-    """Say which way to take, how to switch it on, and what limits the others."""
+    """Return the paragraph that recommends a method and says how to switch it on.
+
+    For a method that exchanges in every step, it adds the utilization and the speed-up. For local steps, it says why
+    such a method would be worse.
+    """
     way = recommended(found, job)
     if isinstance(way, Way):
         text = (
@@ -202,7 +213,7 @@ def verdict(found: Sequence[Method], job: Job) -> str:
 
 
 def _bottleneck(way: Way, job: Job) -> str:
-    """Name the largest part of a round."""
+    """Return the name of a round's largest part: bandwidth, latency, or encoding and decoding."""
     sending = way.bytes / job.rate
     computing = way.computing + way.gpu_computing
     waiting = way.round_seconds(job) - computing - way.uneven * sending
@@ -212,7 +223,7 @@ def _bottleneck(way: Way, job: Job) -> str:
 
 
 def describe_codec_times(job: Job, has_gpu_times: bool) -> str:
-    """Say on which processor the predictions assume that training and the codecs run."""
+    """Return a paragraph on the processors on which the predictions assume that training and the codecs run."""
     if job.trains_on_cpu:
         return "Codec times are this CPU's. Training is taken to share that CPU, so they add to each step."
     if has_gpu_times:
@@ -228,6 +239,7 @@ def describe_codec_times(job: Job, has_gpu_times: bool) -> str:
 
 
 def _link(job: Job) -> str:
+    """Describe the job's links, as in '100 Mbit/s and 1 ms', with any different download rate and packet loss."""
     rates = f"{job.bandwidth * 8 / 1e6:g} Mbit/s"
     if job.download not in (None, job.bandwidth):
         rates += f" up, {(job.download or 0) * 8 / 1e6:g} Mbit/s down"
@@ -235,13 +247,14 @@ def _link(job: Job) -> str:
 
 
 def print_plan(job: Job, found: Sequence[Method]) -> None:
-    """Print what was assumed, a row for each way, and the code that switches the recommended one on."""
+    """Print the job's assumptions, a table with each method's predictions, some notes, and the recommendation."""
     count = f"{job.elements / 1e9:g} billion" if job.elements >= 1e9 else f"{job.elements / 1e6:g} million"
     machines = f" on {job.machines} machines" if job.per_machine > 1 else ""
     console().print(
         f"{job.workers} workers{machines}, links of {_link(job)}, "
         f"{count} parameters, {job.step:g} s per step. See --help to change these."
     )
+
     columns = "s/step", "utilization", "speed-up", "first machine sends"
     shown = table("Predicted, shortest step first", ("method",), columns)
     best = recommended(found, job)
@@ -250,6 +263,7 @@ def print_plan(job: Job, found: Sequence[Method]) -> None:
         name = f"> {way.title}" if way is best else way.title
         shown.add_row(name, f"{seconds:.3f}", percent(job.step / seconds), f"{way.speedup(job):.2f}", way.traffic(job))
     console().print(shown)
+
     if job.throughput(1) < job.rate:
         console().print(
             f"One TCP connection carries only {job.throughput(1) * 8 / 1e6:.3g} Mbit/s on this link, with Linux's "
@@ -257,6 +271,7 @@ def print_plan(job: Job, found: Sequence[Method]) -> None:
         )
     if job.loss > 0.05:
         console().print("Above 5 % packet loss TCP stalls in retransmission timeouts: expect much longer steps.")
+
     console().print(
         "The speed-up is over one machine. For local steps it is the middle of the estimated range for the time to a "
         f"loss, as if with {DEFAULT_CODEC}. For the other methods it is the throughput."

@@ -11,19 +11,26 @@ from kvstore.local_steps.timing.auto_length_rule import LengthRule
 from kvstore.local_steps.timing.speeds import worth_of
 
 GAIN = 0.8
-"""What an added machine gains in the shortest rounds, if each has a part of the accumulation."""
+"""The fraction of a machine that each added one contributes in the shortest rounds, if each has a part of the
+accumulation.
+"""
 UNDIVIDED_EXPONENT = 0.25
 """At worst, n machines that share one part count as n to this power. At best, all of them count."""
 SPREAD = 0.25
-"""Timed runs differ from the estimate by up to this share."""
+"""The fraction by which timed runs differ from the estimate at most."""
 POOR_EFFICIENCY = 0.5
-"""Below it, the job takes more than twice the GPU hours of one machine."""
-MOST_MACHINES, LONGEST_ROUND = 8, 30
-"""The timed runs go no further."""
+"""The efficiency below which a job takes more than twice the GPU hours of one machine."""
+MOST_MACHINES = 8
+"""The largest number of machines in a timed run. Beyond it, the estimate is extrapolated."""
+LONGEST_ROUND = 30
+"""The longest round in a timed run, in steps."""
 
 
 def speedup_range(machines: int, length: int, parts: float) -> tuple[float, float]:
-    """Return the range for rounds of `length` optimizer steps, of which `parts` make up one step of the script."""
+    """Return the low and high estimates of how many times sooner than one machine `machines` reach a loss.
+
+    A round has `length` optimizer steps, and `parts` of them make up one step of the script.
+    """
     fewest = parts * math.pow(machines / parts, UNDIVIDED_EXPONENT)
     longer = length / LengthRule().allowed(1)
     worst, best = (1 + GAIN * (worth_of(count, longer) - 1) for count in (fewest, machines))
@@ -31,12 +38,16 @@ def speedup_range(machines: int, length: int, parts: float) -> tuple[float, floa
 
 
 def describe_speedup(machines: int, length: int, parts: float) -> str:
-    """Give that range, and say where no timed run supports it."""
+    """Return a paragraph that gives the range of `speedup_range`, with caveats.
+
+    It says if the estimate is extrapolated, which end of the range to expect, and if more machines may not pay.
+    """
     low, high = speedup_range(machines, length, parts)
     text = (
         f"Estimated speed-up of local steps over one machine, to the same loss: {low:.1f} to {high:.1f} on {machines} "
         "equally fast machines. This estimate comes from emulated runs of small models, and your task may differ."
     )
+
     if machines > MOST_MACHINES or length > LONGEST_ROUND:
         text += f" It is extrapolated: those had at most {MOST_MACHINES} machines and rounds of {LONGEST_ROUND} steps."
     if parts < machines:

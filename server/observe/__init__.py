@@ -1,1 +1,1 @@
-"""Monitoring of a running job: metrics for Prometheus, a page, lines on the terminal."""
+"""Monitoring of a running job: metrics for Prometheus, the dashboard, and progress lines on the terminal."""

@@ -1,4 +1,4 @@
-"""The history of a job, made of one status of its scheduler after another. It reads no clock."""
+"""Builds the history of a job from successive statuses of its scheduler. The caller supplies the time."""
 
 from __future__ import annotations
 
@@ -23,14 +23,15 @@ LATE = 5.0
 SILENT = 10.0
 """Seconds without a heartbeat after which a worker is called late."""
 OUT = ("lost", "left", "vacant")
-"""States of workers that are not there any more."""
+"""The states of workers that are no longer in the job."""
 BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
-"""Seconds that rounds may take, for their histogram."""
+"""The upper bounds, in seconds, of the buckets in the histogram of round durations."""
 PACE = "rounds a minute"
+"""The name of the curve of rounds per minute."""
 MOST = 600
-"""When a curve has more points than this, its neighbouring points are merged in pairs."""
+"""The maximum number of points in a curve. Beyond it, neighbouring points are merged in pairs."""
 NO_STATUS = Status(sequence=0, role=Role.SCHEDULER, rank=0, job="", num_workers=0, num_servers=0)
-"""A job without processes, which is shown until the scheduler's first status has come."""
+"""A job without processes, which is shown until the scheduler's first status has arrived."""
 
 
 class Point(NamedTuple):
@@ -43,20 +44,25 @@ class Point(NamedTuple):
 
 
 class Curve:
-    """A number over the time of a whole job, kept in a few hundred points however long the job runs."""
+    """A time series over a whole job, which is downsampled to at most `MOST` points however long the job runs."""
 
     def __init__(self) -> None:
         self.points: list[Point] = []
         self._latest: list[Point] = []
         self._merged = 1
-        """How many points become one."""
+        """The number of added samples that are merged into one point."""
 
     def add(self, seconds: float, values: Sequence[float]) -> None:
-        """Add the values of one time, at least one."""
+        """Add the mean and range of `values`, which workers reported at time `seconds`. There must be at least one.
+
+        Samples are buffered until they make up a point. If the curve grows beyond `MOST` points, its resolution is
+        halved.
+        """
         finite = [value for value in values if math.isfinite(value)] or [math.nan]
         self._latest.append(Point(seconds, sum(values) / len(values), min(finite), max(finite)))
         if len(self._latest) < self._merged:
             return
+
         self.points.append(_as_one(self._latest))
         self._latest.clear()
         if len(self.points) > MOST:
@@ -65,41 +71,52 @@ class Curve:
 
 
 def _as_one(points: Sequence[Point]) -> Point:
-    """Merge points. One NaN among them must not erase the others, or gaps would widen as the curve is thinned."""
+    """Merge `points` into one with their mean and their whole range, at the time of the last.
+
+    Points with a non-finite mean are ignored unless all have one. Otherwise gaps would widen as the curve is
+    downsampled.
+    """
     finite = [point for point in points if math.isfinite(point.mean)] or points[-1:]
     _, means, least, most = zip(*finite, strict=True)
     return Point(points[-1].seconds, sum(means) / len(means), min(least), max(most))
 
 
 def _listed(ranks: Sequence[int]) -> str:
+    """Format ranks as 'worker 0' or 'workers 0, 1', or only as their count if there are more than four."""
     if len(ranks) > 4:
         return f"{len(ranks)} workers"
     return f"worker{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
 
 
 class Remark(NamedTuple):
-    """Something that somebody should know of a worker."""
+    """A note for the user about one worker, such as that it is a straggler or has been lost."""
 
     rank: int
     text: str
 
 
 class _Sample(NamedTuple):
+    """The workers' reports by rank, at the time at which the job was first seen to have begun a round."""
+
     now: float
     round: int
     reports: Mapping[int, Report]
 
 
 class History:
-    """One job, as its scheduler saw it. Times are seconds of any clock that only goes forward.
+    """Accumulates a job's statuses, and derives recent rates, curves and warnings from them.
+
+    Times are seconds on any monotonic clock.
 
     Attributes:
-        status, reports: the scheduler's latest status, and by rank the workers' reports in it.
-        round: how many rounds the job has begun.
-        round_times: a histogram of round durations, with a count for each of `BUCKETS` and one for longer rounds.
-        round_seconds: the sum of these durations.
-        moved: when each worker began its latest round. curves: by name, what was logged, and `PACE`.
-        logged: by rank and name, the latest value that a worker reported.
+        status: The scheduler's latest status.
+        reports: The workers' reports in that status, by rank.
+        round: The number of rounds that the job has begun.
+        round_times: A histogram of round durations, with a count for each of `BUCKETS` and one for longer rounds.
+        round_seconds: The sum of these durations.
+        moved: The time at which each worker was seen to begin its latest round.
+        curves: The curves of the logged values and of `PACE`, by name.
+        logged: The latest value that each worker has logged, by rank and name.
     """
 
     def __init__(self) -> None:
@@ -115,21 +132,24 @@ class History:
         self._samples: deque[_Sample] = deque()
 
     def add(self, status: Status, now: float) -> None:
-        """Take up what the scheduler knows `now`."""
+        """Record the scheduler's `status` at time `now`, and update the logged values, curves and round counts."""
         if self.status is NO_STATUS:
             self.began = now
         self.status = status
         self.now = now
+
         before = self.reports
         self.reports = {process.rank: process.report for process in self.workers if process.report is not None}
         fresh = {rank: report for rank, report in self.reports.items() if report != before.get(rank)}
         for rank, report in fresh.items():
             if rank not in before or report.round != before[rank].round:
                 self.moved[rank] = now
+
         self._log(fresh)
         self._count_rounds(max((report.round for report in self.reports.values()), default=0))
 
     def _log(self, fresh: Mapping[int, Report]) -> None:
+        """Store the values that workers have logged in their `fresh` reports, and add them to the curve of each name."""
         logged: dict[str, list[float]] = {}
         for rank, report in fresh.items():
             self.logged.setdefault(rank, {}).update(report.logged)
@@ -139,17 +159,21 @@ class History:
             self.curves.setdefault(name, Curve()).add(self.now - self.began, values)
 
     def _count_rounds(self, round: int) -> None:
+        """If the job has advanced to `round`, update the histogram, the window of samples and the pace curve."""
         if round <= self.round:
             return
-        if self._samples:  # the time before the first round does not count
+
+        if self._samples:  # The time before the first round does not count.
             seconds = self.now - self._samples[-1].now
             rounds = round - self.round
             self.round_times[bisect_left(BUCKETS, seconds / rounds)] += rounds
             self.round_seconds += seconds
+
         self.round = round
         self._samples.append(_Sample(self.now, round, self.reports))
         while len(self._samples) > ROUNDS + 1 and self.now - self._samples[1].now >= WINDOW:
             self._samples.popleft()
+
         if self.pace:
             self.curves.setdefault(PACE, Curve()).add(self.now - self.began, [self.pace])
 
@@ -160,12 +184,12 @@ class History:
 
     @property
     def together(self) -> bool:
-        """Whether training is synchronous: servers report staleness only for asynchronous pushes."""
+        """Whether training is synchronous, which it is unless a server has reported stale pushes."""
         return not any(process.report and process.report.staleness for process in self.status.processes)
 
     @property
     def pace(self) -> float:
-        """Rounds a minute of late; 0 while nothing is known."""
+        """The recent number of rounds per minute, or 0 until two rounds have been seen."""
         if len(self._samples) < 2:
             return 0.0
         first = self._samples[0]
@@ -174,7 +198,10 @@ class History:
 
     @property
     def contributors(self) -> int:
-        """How many workers have begun a round recently. Reports are too far apart to count those of a single round."""
+        """The number of workers that have begun a round recently, within `_patience` seconds.
+
+        Reports are too far apart to count the workers of a single round.
+        """
         began = [self.moved[rank] for rank, report in self.reports.items() if report.round]
         return sum(self.now - moved <= self._patience for moved in began)
 
@@ -188,6 +215,7 @@ class History:
         return max(LATE, ROUNDS * (last.now - first.now) / (last.round - first.round))
 
     def spent(self) -> dict[int, Spent]:
+        """Return how each live worker has divided its time during the recent window of rounds, by rank."""
         if not self._samples:
             return {}
         there = {worker.rank for worker in self.workers if worker.state not in OUT}
@@ -195,16 +223,18 @@ class History:
         return spent(self._samples[0].reports, latest, together=self.together)
 
     def shared_link_warning(self) -> str | None:
+        """Return a warning if the first machine's link has limited the job in the recent window, or else None."""
         if not self._samples:
             return None
         return shared_link_warning(self._samples[0].reports, self.live_reports)
 
     @property
     def live_reports(self) -> dict[int, Report]:
+        """The latest reports of the workers that are still in the job, by rank."""
         return {worker.rank: worker.report for worker in self.workers if worker.report and worker.state not in OUT}
 
     def bytes_per_second(self, rank: int) -> tuple[float, float]:
-        """Return what a worker sent and received of late."""
+        """Return the bytes per second that worker `rank` has recently sent and received, or zeros if unknown."""
         first = self._samples[0].reports.get(rank) if self._samples else None
         last = self.reports.get(rank)
         if first is None or last is None or last.seconds <= first.seconds:
@@ -213,15 +243,16 @@ class History:
         return (last.sent_bytes - first.sent_bytes) / seconds, (last.pulled_bytes - first.pulled_bytes) / seconds
 
     def alerts(self) -> list[str]:
-        """Describe the logged values, such as a loss, that are or were NaN or infinite, and the faulty workers."""
+        """Return messages about logged values that are or were NaN or infinite, and about faulty workers."""
         return self.non_finite_values() + [left_out.describe(rank) for rank, left_out in self.left_out.items()]
 
     @property
     def left_out(self) -> dict[int, LeftOut]:
-        """By rank, the workers that were left out of rounds."""
+        """The workers that were left out of rounds as faulty, with the details, by rank."""
         return {rank: report.left_out for rank, report in sorted(self.reports.items()) if report.left_out}
 
     def non_finite_values(self) -> list[str]:
+        """Return a message for each logged name that is or was NaN or infinite, which names the workers."""
         alerts = []
         for name in sorted({name for report in self.reports.values() for name in report.non_finite}):
             ranks = sorted(rank for rank, report in self.reports.items() if name in report.non_finite)
@@ -233,7 +264,10 @@ class History:
         return alerts
 
     def remarks(self) -> list[Remark]:
-        """Name the workers that hold the others back, or contribute nothing."""
+        """Return at most one remark per worker that delays the others or contributes nothing, sorted by rank.
+
+        That covers stragglers, slow links, lost or silent workers, late pushes, standby and all-zero gradients.
+        """
         # Balanced workers are early on purpose. Their wait must not make the fastest one look like a straggler.
         balanced = {rank for rank, report in self.reports.items() if report.takes_fewer_steps}
         shares = {rank: share for rank, share in self.spent().items() if rank not in balanced}
@@ -243,6 +277,8 @@ class History:
             last = self._samples[-1].reports[rank]
             cause = "slow link" if has_slow_link(rank, shares, lost, first, last) else "straggler"
             remarks[rank] = f"{cause}; the others wait {100 * lost:.0f} % of their time for it"
+
+        # A remark about a worker's current state replaces one about its speed.
         newest = max(self.moved.values(), default=self.now)
         patience = self._patience
         for worker in self.workers:

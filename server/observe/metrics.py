@@ -1,4 +1,4 @@
-"""A job's numbers in Prometheus' text format. They are read when somebody asks, and cost nothing before."""
+"""Exports a job's metrics in Prometheus' text format. They are computed only when they are requested."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from kvstore.network.report import Report
 from kvstore.server.observe.history import BUCKETS, OUT, SILENT, History
 
 STALE = (0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512)
-"""Ages of asynchronous pushes, in updates, for their histogram."""
+"""The upper bounds of the buckets in the histogram of asynchronous pushes' staleness, in updates."""
 ACTIVITIES = ("computing", "encoding", "network", "waiting")
 """The labels of the fields of `Spent`."""
 
 
 def metrics_text(history: History) -> bytes:
-    """Return the answer to a request for `/metrics`."""
+    """Return all of the job's metrics in Prometheus' text format, as the body of the response to `/metrics`."""
     release = _gauge("gradkv_build_info", "Version of gradkv", "version", {__version__: 1})
     metrics = [release, *_of_rounds(history), *_of_workers(history), *_of_compression(history.reports)]
     metrics += _of_script(history)
@@ -33,11 +33,13 @@ def metrics_text(history: History) -> bytes:
 
 
 def _of_rounds(history: History) -> Iterator[Metric]:
+    """Yield the metrics about rounds: their count, durations and contributors, and the staleness of pushes."""
     yield CounterMetricFamily("gradkv_rounds", "Rounds started", history.round)
     text = "Time between consecutive rounds"
     yield _histogram("gradkv_round_seconds", text, BUCKETS, history.round_times, history.round_seconds)
     text = "Workers that pushed in a recent round"
     yield GaugeMetricFamily("gradkv_round_contributors", text, history.contributors)
+
     counts = [0] * (len(STALE) + 1)
     total = 0
     for process in history.status.processes:
@@ -48,6 +50,7 @@ def _of_rounds(history: History) -> Iterator[Metric]:
 
 
 def _of_workers(history: History) -> Iterator[Metric]:
+    """Yield the metrics about workers: counts by state, and each one's faulty rounds, waiting and time shares."""
     states = {"live": 0, "joining": 0, "late": 0, "dead": 0}
     for worker in history.workers:
         if worker.state == "lost":
@@ -57,6 +60,7 @@ def _of_workers(history: History) -> Iterator[Metric]:
         elif worker.state not in OUT:
             states["late" if worker.age > SILENT else "live"] += 1
     yield _gauge("gradkv_workers", "Workers by state", "state", states)
+
     faulty = {rank: report.left_out.times if report.left_out else 0 for rank, report in history.reports.items()}
     yield _counter("gradkv_left_out_rounds", "Rounds that left a worker out as faulty", "worker", faulty)
     waited = {rank: report.wait_seconds for rank, report in history.reports.items()}
@@ -65,6 +69,7 @@ def _of_workers(history: History) -> Iterator[Metric]:
     yield _gauge("gradkv_compute_ratio", "Fraction of time not blocked, since the worker joined", "worker", busy)
     began = {rank: time.time() - time.monotonic() + moved for rank, moved in sorted(history.moved.items())}
     yield _gauge("gradkv_last_contribution_timestamp_seconds", "Start of a worker's latest round", "worker", began)
+
     shares = GaugeMetricFamily("gradkv_time_ratio", "Recent time shares", labels=["worker", "activity"])
     for rank, spent in history.spent().items():
         for activity, share in zip(ACTIVITIES, spent, strict=True):
@@ -73,7 +78,10 @@ def _of_workers(history: History) -> Iterator[Metric]:
 
 
 def _of_script(history: History) -> Iterator[Metric]:
-    """Names from `kv.log` are label values, so any text is safe in them."""
+    """Yield the metrics about values passed to `kv.log`: the latest ones, and the counts of non-finite ones.
+
+    The logged names are label values, so any text is safe in them.
+    """
     labels = ["worker", "name"]
     logged = GaugeMetricFamily("gradkv_logged", "Values passed to kv.log, averaged over a heartbeat", labels=labels)
     non_finite = CounterMetricFamily("gradkv_logged_non_finite", "NaN or infinite values logged", labels=labels)
@@ -86,11 +94,13 @@ def _of_script(history: History) -> Iterator[Metric]:
 
 
 def _of_compression(reports: Mapping[int, Report]) -> Iterator[Metric]:
+    """Yield the metrics about traffic: bytes pushed and pulled, their uncompressed size, and residual ratios."""
     pushed = CounterMetricFamily("gradkv_push_bytes", "Gradient bytes sent", labels=["worker", "codec"])
     for rank, report in reports.items():
         for codec, count in report.sent.items():
             pushed.add_metric([str(rank), codec], count)
     yield pushed
+
     pulled = {rank: report.pulled_bytes for rank, report in reports.items()}
     yield _counter("gradkv_pull_bytes", "Value bytes received", "worker", pulled)
     raw = {
@@ -98,12 +108,16 @@ def _of_compression(reports: Mapping[int, Report]) -> Iterator[Metric]:
         "pull": sum(report.raw_pulled_bytes for report in reports.values()),
     }
     yield _counter("gradkv_raw_bytes", "Uncompressed size of the traffic", "direction", raw)
+
     unsent = {group.name: group.unsent for report in reports.values() for group in report.groups}
     yield _gauge("gradkv_residual_ratio", "Residual norm divided by gradient norm", "key_group", unsent)
 
 
 def _labelled(family: Any, name: str, text: str, label: str, values: Mapping[Any, float]) -> Any:
-    """Return a metric with one sample for each value of its label."""
+    """Return a metric of class `family` with one label, and a sample for each item of `values`.
+
+    The keys of `values` are the label's values, and `text` is the metric's help.
+    """
     metric = family(name, text, labels=[label])
     for label_value, value in values.items():
         metric.add_metric([str(label_value)], value)
@@ -115,6 +129,9 @@ _counter = partial(_labelled, CounterMetricFamily)
 
 
 def _histogram(name: str, text: str, bounds: Sequence[float], counts: Sequence[int], total: float) -> Metric:
-    """Return a histogram. `counts` has one item for each bound, and a last one for all larger values."""
+    """Return a Prometheus histogram with the upper `bounds` and the sum `total`.
+
+    `counts` is not cumulative. It has one item for each bound, and a last one for all larger values.
+    """
     names = [*(str(float(bound)) for bound in bounds), "+Inf"]
     return HistogramMetricFamily(name, text, list(zip(names, accumulate(counts), strict=True)), total)

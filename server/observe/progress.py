@@ -1,4 +1,4 @@
-"""A line every so often that says how a job goes, and which worker is in its way."""
+"""Produces a job's periodic progress lines, and its warnings about workers and traffic."""
 
 from __future__ import annotations
 
@@ -9,25 +9,32 @@ from kvstore.server.observe.traffic import TrafficNote
 from kvstore.server.observe.view import View, view_of
 from kvstore.server.tables import plain
 
-FIRST, MOST = 15.0, 300.0
-"""Seconds from the first round to the first line, and between two lines at most: the pauses double."""
+FIRST = 15.0
+"""Seconds from the first round to the first progress line. Each later pause is twice the previous one."""
+MOST = 300.0
+"""The maximum seconds between two progress lines."""
 WIDTH = 66
-"""Columns; `launch` puts the name of the writer before each line."""
+"""The maximum columns of a progress line, which leaves room for the prefix that `launch` adds."""
 
 
 def progress(view: View) -> str:
+    """Return a one-line summary of the job: its round, pace, communication and waiting shares, and logged values.
+
+    Parts that do not fit into `WIDTH` columns are omitted.
+    """
     parts = [f"{view.pace:.{0 if view.pace > 100 else 1}f}/min"] if view.pace else []
     parts += [] if view.lost is None else [f"{100 * view.lost:.0f} % communication"]
     parts += [f"{100 * view.waiting:.0f} % waiting"] if view.waiting and view.waiting >= NOTABLE_SHARE / 2 else []
     parts += [f"{plain(name)} {points[-1].mean:.4g}" for name, points in view.curves.items() if name != PACE]
+
     line = f"round {view.round}"
-    for part in parts:  # as many as fit
+    for part in parts:
         line += f", {part}" if len(line) + 2 + len(part) <= WIDTH else ""
     return line
 
 
 class Progress:
-    """Decides when there is something to say."""
+    """Decides which progress lines and warnings to print, and remembers which it has printed already."""
 
     def __init__(self) -> None:
         self._due = 0.0
@@ -41,18 +48,22 @@ class Progress:
         self._pulls = PullNote()
 
     def lines(self, history: History) -> list[str]:
-        """Return what to say now. The first NaN under each logged name is announced immediately.
+        """Return the lines to print now: new joiners, new warnings, and the progress line if it is due.
 
-        So is a faulty worker, again whenever the number of its faulty rounds has doubled.
+        The first NaN under each logged name is announced immediately. So is a faulty worker, and again whenever the
+        number of its faulty rounds has doubled. The notes on the shared link, the traffic and large pulls are included
+        when due.
         """
         names = {name for report in history.reports.values() for name in report.non_finite}
         alerts = [] if names <= self._alerted else [f"warning: {plain(text)}" for text in history.non_finite_values()]
         self._alerted |= names
+
         faulty = history.left_out
         counts = {rank: left_out.times.bit_length() for rank, left_out in faulty.items()}
         news = [rank for rank, count in counts.items() if count != self._left_out.get(rank)]
         alerts += [f"warning: {faulty[rank].describe(rank)}" for rank in news]
         self._left_out = counts
+
         if not self._has_named_link and (text := history.shared_link_warning()):
             self._has_named_link = True
             alerts.append(f"warning: {text}")
@@ -60,10 +71,14 @@ class Progress:
             alerts.append(text)
         if text := self._pulls.take(history.live_reports):
             alerts.append(f"warning: {text}")
+
         return self._joiners(history) + alerts + self._periodic(history)
 
     def _joiners(self, history: History) -> list[str]:
-        """A joiner says so itself too, but on its own machine."""
+        """Return a line for each joiner that has begun to train since the last call.
+
+        A joiner prints that too, but only on its own machine.
+        """
         before = self._first_steps
         self._first_steps = {rank: report.first_step for rank, report in history.live_reports.items()}
         return [
@@ -73,12 +88,16 @@ class Progress:
         ]
 
     def _periodic(self, history: History) -> list[str]:
-        """A worker is named once, until it is in nobody's way any more."""
+        """Return the progress line and up to three new remarks about workers if they are due, or else [].
+
+        The pause between lines doubles each time. A worker is named only once, until it has no remark any more.
+        """
         if not history.round:
             return []
         self._due = self._due or history.now + self._pause
         if history.now < self._due:
             return []
+
         self._pause = min(2 * self._pause, MOST)
         self._due = history.now + self._pause
         view = view_of(history)

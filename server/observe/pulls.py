@@ -1,4 +1,4 @@
-"""Suggests `"pull": "auto"` once, if a job waits for pulls that are much larger than its compressed pushes. Pure."""
+"""Suggests `"pull": "auto"` once, if a job waits for pulls that are much larger than its compressed pushes."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ from collections.abc import Mapping
 from kvstore.network.report import Report
 
 LEAST_ROUNDS = 2
+"""The minimum number of rounds in a period over which reports are compared."""
 LEAST_SECONDS = 1.0
-"""A period has at least so many rounds and seconds."""
+"""The minimum length of such a period in seconds."""
 PERIODS = 3
-"""So many periods in a row must show it, because the first lossless pulls are uncompressed."""
+"""The number of consecutive periods that must show large pulls, since the first lossless pulls are uncompressed."""
 LEAST_SHARE = 0.4
-"""Of its time, every worker waits at least this share after its pushes have arrived. A straggler would not."""
+"""The minimum fraction of its time that every worker waits after its pushes have arrived. A straggler would not."""
 LEAST_BYTES = 256 << 10
-"""Of a round's pulls. Smaller ones wait for round trips, which compression does not shorten."""
+"""The minimum bytes of a round's pulls. Smaller ones wait for round trips, which compression does not shorten."""
 
 LOSSY_PULL_SIZE = 2.2 / 32
 """The size of a pull with `"pull": "auto"`, as a fraction of float32 values."""
@@ -27,14 +28,18 @@ MIN_GAIN = 2.0
 
 
 class PullNote:
-    """Compares the workers' reports period by period, and gives the suggestion at most once."""
+    """Watches the workers' reports period by period, and suggests compressed pulls at most once."""
 
     def __init__(self) -> None:
         self._since: Mapping[int, Report] = {}
         self._periods = 0
 
     def take(self, reports: Mapping[int, Report]) -> str | None:
-        """Return the note if it is due, given the live workers' latest reports."""
+        """Process the live workers' latest reports, and return the suggestion if it has just become due, or else None.
+
+        It is due after `PERIODS` consecutive periods in which all workers waited long, and some would gain from lossy
+        pulls. A change of the workers restarts the count.
+        """
         if self._periods >= PERIODS:
             return None
         if reports.keys() != self._since.keys():
@@ -52,6 +57,7 @@ class PullNote:
 
 
 def _spans_period(first: Report, last: Report) -> bool:
+    """Return whether two reports of a worker are at least `LEAST_ROUNDS` rounds and `LEAST_SECONDS` apart."""
     return last.round - first.round >= LEAST_ROUNDS and last.seconds - first.seconds >= LEAST_SECONDS
 
 
@@ -79,12 +85,16 @@ def _gains_from_lossy_pulls(first: Report, last: Report) -> bool:
 
 
 def _waiting_share(first: Report, last: Report) -> float:
+    """Return the fraction of the time between two reports that a worker waited beyond its own pushes."""
     waited = (last.wait_seconds - first.wait_seconds) - (last.push_seconds - first.push_seconds)
     return min(waited / (last.seconds - first.seconds), 1.0)
 
 
 def _describe(first: Report, last: Report, waiting_share: float) -> str:
-    """Return the note's text. Its accuracies are from `scripts/reproduce qsgd`."""
+    """Return the suggestion's text, with one worker's push and pull sizes between two reports.
+
+    The accuracies that it quotes are from `scripts/reproduce qsgd`.
+    """
     pulled, raw_pulled = _remote_pulls(first, last)
     push_size = (last.sent_bytes - first.sent_bytes) / (last.raw_bytes - first.raw_bytes)
     return (

@@ -1,4 +1,4 @@
-"""Answers one HTTP request; imported when the first one comes."""
+"""Answers the dashboard's HTTP requests. This module is imported when the first request arrives."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PAGE = Path(__file__).with_name("page.html")
 
 
 class Answer(NamedTuple):
-    """What a browser gets."""
+    """An HTTP response: its body, content type and status."""
 
     body: bytes
     kind: str = "text/plain; charset=utf-8"
@@ -28,20 +28,27 @@ class Answer(NamedTuple):
 
 
 def respond(history: History, path: str, token: str) -> Answer:
-    """Answer a request for `path`, with its query; all but the metrics needs the token there."""
+    """Return the response to a request for `path`, which includes the query.
+
+    `/` is the dashboard's page, `/data` the job's view as JSON, and `/metrics` is for Prometheus. Every path but
+    `/metrics` needs `token` in the query, and gets status 403 without it.
+    """
     try:
         asked = urlsplit(path)
     except ValueError as error:
         return Answer(f"Invalid URL: {error}".encode(), status=HTTPStatus.BAD_REQUEST)
+
     if asked.path == "/metrics":
         from kvstore.server.observe.metrics import metrics_text
 
         return Answer(metrics_text(history), "text/plain; version=0.0.4; charset=utf-8")
+
     shown_token = parse_qs(asked.query).get("token", [""])[0]
     if not secrets.compare_digest(shown_token.encode(), token.encode()):
         return Answer(
             b"Missing or wrong token. Open the full URL that the launcher printed.", status=HTTPStatus.FORBIDDEN
         )
+
     match asked.path:
         case "/":
             return Answer(PAGE.read_bytes(), "text/html; charset=utf-8")
@@ -51,13 +58,17 @@ def respond(history: History, path: str, token: str) -> Answer:
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Reads and answers one request in its constructor. `respond` returns the answer for a path."""
+    """Reads one HTTP request from `connection`, and answers it within its constructor.
+
+    `respond` returns the response for a path.
+    """
 
     def __init__(self, connection: socket.socket, respond: Callable[[str], Answer]) -> None:
         self._respond = respond
         super().__init__(connection, connection.getpeername(), cast(Any, None))
 
     def do_GET(self) -> None:
+        """Send the response for the requested path, with headers that forbid caching, referrers and sniffing."""
         answer = self._respond(self.path)
         self.send_response(answer.status)
         self.send_header("Content-Type", answer.kind)
@@ -69,4 +80,4 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(answer.body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing: the lines would stand between those of the job."""
+        """Log nothing, because the lines would be mixed into the job's output."""

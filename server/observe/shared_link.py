@@ -1,8 +1,8 @@
-"""Notices when the link of the first machine limits a job. Pure.
+"""Detects when the first machine's link limits a job.
 
 Under `gradkv launch` that machine has all servers, so each remote worker gets only a share of its link. The sign is
-that workers transfer far more slowly than their own links have been seen to. One slow link lengthens all
-exchanges too, but that worker then reaches its own bandwidth, and so do the others' pushes.
+that workers transfer far more slowly than their own links have been seen to. One slow link lengthens all exchanges too,
+but that worker then reaches its own bandwidth, and so do the others' pushes.
 """
 
 from __future__ import annotations
@@ -13,28 +13,39 @@ from statistics import median
 from kvstore.network.report import Report
 
 PUSH_SLOWDOWN = 1.8
+"""The factor by which the median worker's pushes must be slower than its peak bandwidth to suggest the limit."""
 EXCHANGE_SLOWDOWN = 2.5
-"""A push and its pull may follow each other, so a worker alone can take twice the time of one direction."""
+"""The same factor for every worker's exchanges.
+
+A push and its pull may follow each other, so even a worker alone can take twice the time of one direction.
+"""
 LEAST_SECONDS = 3.0
-"""Shorter exchanges are slowed as much by round trips and TCP's slow start."""
+"""The minimum mean seconds of an exchange. Shorter ones are slowed as much by round trips and TCP's slow start."""
 LEAST_SHARE = 0.15
-"""Of the time. With less, a faster link would change little."""
+"""The minimum fraction of the time spent in exchanges. With less, a faster link would change little."""
 LEAST_EXCHANGES = 2
+"""The minimum number of exchanges that each worker must have made between the reports."""
 
 
 def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report]) -> str | None:
-    """Return the warning if it holds between these reports of the live workers."""
+    """Return a warning if the first machine's link limited the job between two sets of reports, or else None.
+
+    That takes at least two remote workers, all with long exchanges, whose exchanges or pushes are much slower than
+    their own peak bandwidths. `before` and `now` have the live workers' reports by rank.
+    """
     throughputs = []
     durations = []
     exchange_slowdowns = []
     push_slowdowns = []
+
     for rank, last in now.items():
-        if not last.peak_bandwidth:  # it is on the first machine
+        if not last.peak_bandwidth:  # It is on the first machine.
             continue
-        if last.takes_fewer_steps:  # it pushes early, so its exchanges mostly wait for the others
+        if last.takes_fewer_steps:  # It pushes early, so its exchanges mostly wait for the others.
             continue
         if last.server_link_suffices:
             return None
+
         first = before.get(rank, Report())
         exchanges = last.exchanges.count - first.exchanges.count
         if exchanges < LEAST_EXCHANGES:
@@ -43,11 +54,13 @@ def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report])
         size = last.exchanges.bytes - first.exchanges.bytes
         if seconds < max(LEAST_SECONDS * exchanges, LEAST_SHARE * (last.seconds - first.seconds)):
             return None
+
         throughputs.append(size / seconds)
         durations.append(seconds / exchanges)
         exchange_slowdowns.append(last.peak_bandwidth * seconds / size)
         pushed = max(last.sent_bytes - first.sent_bytes, 1)
         push_slowdowns.append(last.peak_bandwidth * (last.push_seconds - first.push_seconds) / pushed)
+
     if len(durations) < 2:
         return None
     if min(exchange_slowdowns) < EXCHANGE_SLOWDOWN and median(push_slowdowns) < PUSH_SLOWDOWN:

@@ -1,4 +1,4 @@
-"""On what workers spend their time, for whom the others wait, and how they have shared the samples. Pure.
+"""Works out how workers spend their time, which worker the others wait for, and how they have shared the samples.
 
 A worker reports how long it was blocked, and how long its pushes were in flight. In a synchronous round the difference
 has two causes: waiting for the slowest worker's push, and then for the servers and the network. The slowest worker
@@ -18,11 +18,14 @@ from kvstore.network.messages import ProcessStatus
 from kvstore.network.report import Report
 
 NOTABLE_SHARE = 0.1
-"""The share of their time that the others have to lose by a worker before it is named."""
+"""The fraction of their time that the other workers must lose to a worker before it is named."""
 
 
 class Spent(NamedTuple):
-    """Shares of a worker's time, 1 in all: computing, encoding, on the wire, waiting for other workers."""
+    """The fractions of a worker's time spent computing, encoding, on the network and waiting for other workers.
+
+    They add up to 1.
+    """
 
     computing: float
     encoding: float
@@ -31,9 +34,10 @@ class Spent(NamedTuple):
 
 
 def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: bool = True) -> dict[int, Spent]:
-    """Return the shares of each worker between two reports of it; a worker without two is left out.
+    """Return how each worker divided its time between its reports in `before` and `now`, by rank.
 
-    `together`: training is synchronous; otherwise workers do not wait for each other.
+    A worker without two different reports is omitted. `together` means that training is synchronous. Otherwise workers
+    do not wait for each other, and all blocked time counts as network time.
     """
     waits: dict[int, tuple[float, float, float]] = {}
     network = 1.0
@@ -51,6 +55,7 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
         # Under `balance`, workers take turns at being the last. Local steps measure that in each round.
         for_others = max(last.straggler_seconds - first.straggler_seconds, 0.0) / seconds
         network = min(network, max(waited - pushed - for_others, 0.0))
+
     shares = {}
     for rank, (encoded, waited, pushed) in waits.items():
         waiting = waited - pushed - network if together else 0.0
@@ -59,24 +64,29 @@ def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: 
 
 
 def holding_back(shares: Mapping[int, Spent]) -> dict[int, float]:
-    """Return the workers for which most others wait, each with the share of their time that these lose."""
+    """Return the stragglers' ranks, each with the mean fraction of their time that the other workers wait.
+
+    A straggler hardly waits itself, while the others wait for at least `NOTABLE_SHARE` of their time.
+    """
     if len(shares) < 2:
         return {}
+
     total = sum(share.waiting for share in shares.values())
     slow = {}
     for rank, share in shares.items():
         lost = (total - share.waiting) / (len(shares) - 1)
         if lost >= NOTABLE_SHARE and share.waiting < lost / 4:
             slow[rank] = lost
-    # A straggler hardly waits while the others do. If over a quarter of the workers look like that, none stands out.
+
+    # If over a quarter of the workers look like stragglers, none stands out.
     return slow if len(slow) <= max(len(shares) // 4, 1) else {}
 
 
 def has_slow_link(rank: int, shares: Mapping[int, Spent], lost: float, first: Report, last: Report) -> bool:
-    """Whether a worker's link explains most of the share of their time that the others have `lost` by it.
+    """Return whether worker `rank`'s link explains most of `lost`, the time share that the others wait for it.
 
-    A busy CPU makes transfers slow too. So between the worker's two reports, its pushes must also have needed most of
-    their time at the link's best rate.
+    A busy CPU makes transfers slow too. So between the worker's reports `first` and `last`, its pushes must also have
+    needed most of their time at the link's best rate.
     """
     is_link_bound = last.link_seconds - first.link_seconds >= (last.push_seconds - first.push_seconds) / 2
     return is_link_bound and shares[rank].wire - min(share.wire for share in shares.values()) > lost / 2
@@ -94,6 +104,7 @@ def shares_text(processes: Sequence[ProcessStatus]) -> str:
 
 
 def _percent(share: float) -> str:
+    """Format a fraction as a whole percentage, or as 'under 1 %' or 'over 99 %' near the ends."""
     if share < 0.01:
         return "under 1 %"
     return "over 99 %" if 0.99 < share < 1 else f"{100 * share:.0f} %"

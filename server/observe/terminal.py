@@ -1,4 +1,4 @@
-"""`kvstore-server status --watch`: a job on the terminal, within 80 columns."""
+"""`gradkv status --watch`: shows a running job on the terminal, within 80 columns."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from kvstore.server.status.ask import ask_status
 from kvstore.server.tables import console, plain, ratio, size, table
 
 EVERY = 2.0
-"""Seconds between two looks at a job that is watched."""
+"""Seconds between two requests for the job's status."""
 MOST = 16
-"""The most workers that are listed. Those with a remark are chosen first, then the lowest ranks."""
+"""The maximum number of workers that are listed. Workers with a remark are chosen first, then the lowest ranks."""
 LEVELS = "▁▂▃▄▅▆▇█"
 SPARK_WIDTH = 40
 
 
 def screen(view: View) -> Group:
+    """Return one screen of `status --watch`: a summary, sparklines, warnings, and a table of the workers."""
     sent = view.pushed.bytes + view.pulled.bytes
     raw = view.pushed.raw + view.pulled.raw
     head = f"Job {plain(view.job)}, {counted(len(view.workers), 'worker')}"
@@ -38,9 +39,11 @@ def screen(view: View) -> Group:
         f"{'rounds/min' if name == PACE else plain(name)[:20]:20} {spark(points)} {points[-1].mean:.4g}"
         for name, points in view.curves.items()
     ]
+
     named = dict(view.remarks)
     remarks = [f"Warning: {plain(text)}" for text in view.alerts[:3]]
     remarks += [f"Worker {rank}: {text}" for rank, text in view.remarks[:5]]
+
     first = sorted(view.workers, key=lambda worker: (worker.rank not in named, worker.rank))[:MOST]
     shown = table("", ("worker", "state"), ("round", "computing", "encoding", "network", "waiting", "sent/s"))
     for worker in sorted(first, key=lambda worker: worker.rank):
@@ -48,12 +51,13 @@ def screen(view: View) -> Group:
         shown.add_row(str(worker.rank), worker.state, str(worker.round), *shares, size(round(worker.sent)))
     left = len(view.workers) - len(first)
     more = [f"and {left} more workers"] if left else []
+
     lines = [Text(line, overflow="ellipsis", no_wrap=True) for line in (head, progress(view), traffic, *curves[:6])]
     return Group(*lines, *(Text(remark, "bold") for remark in remarks), shown, *map(Text, more))
 
 
 def spark(points: Sequence[Point]) -> str:
-    """Return a curve as a line of `SPARK_WIDTH` characters at most."""
+    """Return a sparkline of the points' finite means, of at most `SPARK_WIDTH` block characters."""
     step = max(-(-len(points) // SPARK_WIDTH), 1)
     values = [point.mean for point in points[::step] if math.isfinite(point.mean)]
     least = min(values, default=0.0)
@@ -62,9 +66,10 @@ def spark(points: Sequence[Point]) -> str:
 
 
 def watch(config: Config, timeout: float) -> int:
-    """Show the job at `config.root_uri` until it ends, or Ctrl-C comes; without a terminal, a line at each look.
+    """Poll the job's scheduler and display the job, until it ends or the user presses Ctrl-C. Return 0.
 
-    Raises KVStoreError as `ask_status`, for the first look.
+    On a terminal the screen is redrawn every `EVERY` seconds; otherwise a progress line is printed each time. If the
+    first request fails within `timeout` seconds, its `KVStoreError` is raised.
     """
     to = console()
     history = History()
@@ -77,6 +82,7 @@ def watch(config: Config, timeout: float) -> int:
                     raise
                 to.print("The job has ended, or its scheduler no longer responds.")
                 break
+
             history.add(status, time.monotonic())
             if to.is_terminal:
                 live.update(screen(view_of(history)), refresh=True)

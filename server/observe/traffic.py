@@ -1,4 +1,4 @@
-"""Says how much the machines of a launched job send, since clouds charge for that. Pure."""
+"""Reports how much data the machines of a launched job send, since clouds charge for that."""
 
 from __future__ import annotations
 
@@ -8,25 +8,30 @@ from kvstore.network.report import Report
 from kvstore.wording import setting, settings
 
 FIRST_EXCHANGES = 4
-"""They are not counted, since the rounds have not found their length yet."""
+"""The number of initial exchanges that are not measured, since the rounds have not found their length yet."""
 LEAST_EXCHANGES = 2
+"""The minimum number of exchanges in a measurement."""
 LEAST_SECONDS = 30.0
+"""The minimum length of a measurement in seconds."""
 NOTABLE_RISE = 1.4
-"""Rounds may become shorter later. The note is repeated when the traffic has grown by this factor."""
+"""The factor by which the traffic must grow for the note to be repeated. Rounds may become shorter later."""
 NOTABLE_RATE = 1e9 / 3600
-"""In bytes per second. Less traffic costs too little for advice."""
+"""The traffic in bytes per second (1 GB per hour) below which it costs too little for advice."""
 HEADERS = 1.065
 """Bytes on a link for each byte of payload: Ethernet, IP and TCP add their headers, and acknowledgements come back."""
 
 
 def gigabytes_per_hour(payload: float, seconds: float) -> str:
-    """Return the traffic with its headers, to two digits."""
+    """Format `payload` bytes in `seconds` as 'N GB per hour', including headers and rounded to two digits."""
     rounded = float(f"{HEADERS * payload / seconds * 3600 / 1e9:.2g}")
     return f"{rounded:g} GB per hour"
 
 
 class TrafficNote:
-    """Measures one remote worker from the end of an exchange to the end of another, so over whole rounds."""
+    """Measures a job's traffic, and produces a note about it at first and whenever it has grown notably.
+
+    It measures one remote worker from the end of one exchange to the end of another, and so over whole rounds.
+    """
 
     def __init__(self) -> None:
         self._since: dict[int, Report] = {}
@@ -34,13 +39,14 @@ class TrafficNote:
         self._reported_rate: float | None = None
 
     def take(self, reports: Mapping[int, Report]) -> str | None:
-        """Return the note if it is due, given the live workers' latest reports."""
+        """Process the live workers' latest reports, and return the note if it is due, or else None."""
         remote = {rank: report for rank, report in reports.items() if report.peak_bandwidth}
         counts_before = self._counts
         self._counts = {rank: report.exchanges.count for rank, report in remote.items()}
+
         for rank, last in remote.items():
             if last.exchanges.count < FIRST_EXCHANGES:
-                self._since.pop(rank, None)  # that of an earlier worker with this rank
+                self._since.pop(rank, None)  # The entry may be from an earlier worker with this rank.
             elif last.exchanges.count != counts_before.get(rank):
                 first = self._since.setdefault(rank, last)
                 exchanges = last.exchanges.count - first.exchanges.count
@@ -50,7 +56,11 @@ class TrafficNote:
         return None
 
     def _if_news(self, first: Report, last: Report, remote_workers: int) -> str | None:
-        # Not the pulls, which include the whole model after a catch-up.
+        """Return the note for the traffic between two reports if it is the first, or if the rate has risen notably.
+
+        Otherwise return None. The rate of a returned note is remembered.
+        """
+        # Compare only the pushes, because the pulls include the whole model after a catch-up.
         rate = remote_workers * (last.sent_bytes - first.sent_bytes) / (last.seconds - first.seconds)
         if self._reported_rate is not None and rate < max(NOTABLE_RISE * self._reported_rate, NOTABLE_RATE):
             return None
@@ -59,6 +69,7 @@ class TrafficNote:
 
 
 def _describe(first: Report, last: Report, remote_workers: int) -> str:
+    """Return the note on the traffic between two reports of a worker, with advice if it reaches `NOTABLE_RATE`."""
     seconds = last.seconds - first.seconds
     sent = last.sent_bytes - first.sent_bytes
     pulled = last.pulled_bytes - first.pulled_bytes
@@ -67,6 +78,7 @@ def _describe(first: Report, last: Report, remote_workers: int) -> str:
         f"traffic, which clouds charge for: each joined machine sends about {gigabytes_per_hour(sent, seconds)}, and "
         f"this one {gigabytes_per_hour(pulled, seconds)} to each{total}"
     )
+
     if remote_workers * (sent + pulled) / seconds < NOTABLE_RATE:
         return text
     longer = settings(sync_every=100, delay="auto", auto_scale="diversity")

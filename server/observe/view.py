@@ -1,4 +1,4 @@
-"""What people are shown of a job, on the page and on the terminal. Pure."""
+"""The summary of a job that the dashboard and the terminal display."""
 
 from __future__ import annotations
 
@@ -15,8 +15,14 @@ from kvstore.shared_types import Role
 
 
 class WorkerView(msgspec.Struct, array_like=True, frozen=True):
-    """One worker. `age`: seconds since its last heartbeat. `spent`: None while that is not known.
-    `sent`, `received`: bytes per second."""
+    """One worker's row in a `View`.
+
+    Attributes:
+        age: The seconds since its last heartbeat.
+        spent: How it has recently divided its time, or None while that is unknown.
+        sent: The bytes per second that it has recently sent.
+        received: The bytes per second that it has recently received.
+    """
 
     rank: int
     state: str
@@ -29,21 +35,24 @@ class WorkerView(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Traffic(msgspec.Struct, frozen=True):
-    """Bytes of all workers in one direction since the start, and what they would have been uncompressed."""
+    """The bytes that all workers have transferred in one direction since the start, and their uncompressed size."""
 
     bytes: int
     raw: int
 
 
 class View(msgspec.Struct, frozen=True):
-    """A job as it is now.
+    """A snapshot of a job for display, which the dashboard receives as JSON.
 
-    `pace` is in rounds a minute. `lost` is the share of their time that workers spend on communication, including
-    encoding, and `waiting` the share in which they wait for stragglers; both are None while unknown. `alerts` describes
-    logged values that are not finite, and faulty workers.
-
-    `expected` is the number of workers that the job should have. `codecs` begins with the one that sent the most bytes.
-    `groups` has figures for groups of keys, which one worker reports for all.
+    Attributes:
+        seconds: The time since the job was first observed.
+        pace: The recent rounds per minute.
+        lost: The fraction of their time that workers spend on communication, including encoding, or None while unknown.
+        expected: The number of workers that the job should have.
+        codecs: The codecs in use, beginning with the one that has sent the most bytes.
+        groups: Figures for groups of keys, which one worker reports for all.
+        waiting: The fraction of their time that workers wait for stragglers, or None while unknown.
+        alerts: Messages about logged values that are not finite, and about faulty workers.
     """
 
     job: str
@@ -66,6 +75,7 @@ class View(msgspec.Struct, frozen=True):
 
 
 def view_of(history: History) -> View:
+    """Return the `View` of the job's current state in `history`. Vacant slots are omitted."""
     status = history.status
     shares = history.spent()
     workers = [
@@ -81,10 +91,12 @@ def view_of(history: History) -> View:
         for worker in sorted(history.workers, key=lambda worker: worker.rank)
         if worker.state != "vacant"
     ]
+
     reports = history.reports.values()
     codecs: Counter[str] = Counter()
     for report in reports:
         codecs.update(report.sent)
+
     return View(
         job=status.job,
         seconds=history.now - history.began,

@@ -1,7 +1,7 @@
-"""Shows a job over HTTP on this machine's loopback address, from threads of the scheduler's process.
+"""Serves a job's dashboard over HTTP on this machine's loopback address, from threads of the scheduler's process.
 
-These share one thing with the scheduler: its latest `Status`, which nobody changes. The modules for HTTP are imported
-when the first request comes.
+These threads share one object with the scheduler: its latest `Status`, which nobody modifies. The HTTP modules are
+imported when the first request arrives.
 """
 
 from __future__ import annotations
@@ -23,21 +23,22 @@ from kvstore.server.observe.progress import Progress
 
 LOOPBACK = "127.0.0.1"
 HANDED_OVER = "KVSTORE_PAGE"
-"""Variable by which a launcher hands an `Address` over to the scheduler that it starts."""
+"""The environment variable in which a launcher passes an `Address` to the scheduler that it starts."""
 EVERY = 1.0
-"""Seconds between two looks at the job."""
+"""Seconds between two samples of the job's status."""
 SLOWEST = 10.0
-"""Seconds for which a request may stand still."""
+"""Seconds for which a request's connection may stall before it is closed."""
 MOST = 32
-"""Requests that are answered at a time. More are turned away: the scheduler needs file descriptors for the job."""
+"""The maximum number of concurrent requests. More are refused, since the scheduler needs descriptors for the job."""
 
 
 @dataclass(frozen=True)
 class Address:
-    """The address of the job's web page. The launcher opens the socket and passes it to the scheduler, so a bad port is
-    reported before anything runs, and the address survives a restart.
+    """The dashboard's listening socket and access token.
 
-    `token` is a part of the address, as other users of the machine reach the port too. `/metrics` needs none.
+    The launcher opens the socket and passes it to the scheduler, so a bad port is reported before anything runs, and
+    the address survives a restart. `token` is part of the URL, because other users of the machine can reach the port
+    too. `/metrics` needs no token.
     """
 
     listener: socket.socket
@@ -45,10 +46,10 @@ class Address:
 
     @classmethod
     def at(cls, port: int) -> Self:
-        """Listen on loopback; port 0 takes a free one.
+        """Listen on the loopback `port`, or on a free one if it is 0, and return the address with a new random token.
 
         Raises:
-            AddressError: the port is taken, or may not be used.
+            AddressError: The port is taken, or may not be used.
         """
         try:
             return cls(socket.create_server((LOOPBACK, port), backlog=16), secrets.token_urlsafe(12))
@@ -59,13 +60,13 @@ class Address:
 
     @classmethod
     def inherited(cls, text: str) -> Self:
-        """Return the address that a launcher handed over as `text`."""
+        """Return the address whose socket this process has inherited, given the value `text` of `HANDED_OVER`."""
         descriptor, _, token = text.partition(" ")
         return cls(socket.socket(fileno=int(descriptor)), token)
 
     @property
     def text(self) -> str:
-        """What the scheduler finds in `HANDED_OVER`."""
+        """The value of `HANDED_OVER` for this address: the socket's descriptor and the token."""
         return f"{self.listener.fileno()} {self.token}"
 
     @property
@@ -80,7 +81,12 @@ class Address:
 
 
 class Observer:
-    """Keeps the history of a job, answers requests at `address`, and lets `say` print a line every so often."""
+    """Records a job's history in background threads, serves the dashboard, and prints progress lines.
+
+    Args:
+        address: Where to serve the dashboard, or None for no dashboard.
+        say: Prints one progress line or warning, or None to print nothing.
+    """
 
     def __init__(self, address: Address | None = None, say: Callable[[str], None] | None = None) -> None:
         self._address = address
@@ -95,21 +101,27 @@ class Observer:
         self._closed = threading.Event()
 
     def start(self) -> None:
+        """Start the thread that records the history, and the dashboard's server thread if there is an address."""
         threading.Thread(target=self._keep_history, name="kvstore-history", daemon=True).start()
         if self._address is not None:
             threading.Thread(target=self._serve, args=(self._address,), name="kvstore-page", daemon=True).start()
 
     def look(self, status: Callable[[int, float], Status]) -> None:
-        """Take a new `Status`, if it is time. Called by the scheduler's own thread; see `Membership.status`."""
+        """Store a new `Status` from the callable `status`, unless the last one is less than `EVERY` seconds old.
+
+        This runs on the scheduler's thread. See `Membership.status` for the callable's arguments.
+        """
         now = time.monotonic()
         if now >= self._next_status:
             self._next_status = now + EVERY
             self._status = status(0, now)
 
     def close(self) -> None:
+        """Tell the background threads to stop, without waiting for them."""
         self._closed.set()
 
     def _keep_history(self) -> None:
+        """Add the latest status to the history every `EVERY` seconds, and print the due lines, until `close`."""
         while not self._closed.wait(EVERY):
             if self._status is None:
                 continue
@@ -121,9 +133,10 @@ class Observer:
                     self._say(line)
 
     def _serve(self, address: Address) -> None:
+        """Accept connections until `close`, and answer each on its own thread. Beyond `MOST` at once, close them."""
         address.listener.settimeout(EVERY)
         while not self._closed.is_set():
-            with contextlib.suppress(OSError):  # nobody came, or whoever connected has gone
+            with contextlib.suppress(OSError):  # The wait has timed out, or the client has gone.
                 connection, _ = address.listener.accept()
                 if self._room.acquire(blocking=False):
                     threading.Thread(target=self._answer, args=(connection, address.token), daemon=True).start()
@@ -131,14 +144,16 @@ class Observer:
                     connection.close()
 
     def _answer(self, connection: socket.socket, token: str) -> None:
+        """Answer one HTTP request on `connection`, and then close it and free its place among the `MOST` requests."""
         from kvstore.server.observe.requests import Answer, Handler, respond
 
         def answer(path: str) -> Answer:
+            """Return the response for `path`, computed under the history's lock."""
             with self._guard:
                 return respond(self._history, path, token)
 
         try:
-            with connection, contextlib.suppress(OSError):  # the browser has gone
+            with connection, contextlib.suppress(OSError):  # The browser has gone.
                 connection.settimeout(SLOWEST)
                 Handler(connection, answer)
         finally:

@@ -1,1 +1,1 @@
-"""What a job is doing: `kvstore-server status` and `check`."""
+"""`gradkv status` and `gradkv check`, which inspect a running job."""

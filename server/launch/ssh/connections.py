@@ -42,6 +42,8 @@ class Connections:
         self._sessions: dict[str, Session] = {}
         self._shown: defaultdict[str, set[bytes]] = defaultdict(set)
         """For each host, the start-up lines that have been shown, and that a retry does not repeat."""
+
+        # The terminal's settings from before a login that may still be prompting.
         self._terminal_modes: list[Any] | None = None
         self._news: list[str] = []
 

@@ -199,7 +199,7 @@ class SshWorkers:
         return worker.has_joined and worker.slot.rank not in self._roster.workers(SlotState.LOST)
 
     def _reserve_ranks(self, remote: RemoteWorkers) -> None:
-        """Reserve the ranks of the workers that have never had a rank and are not done, so no other `join` gets them."""
+        """Reserve the ranks of the workers that have never had one and are not done, against any other `join`."""
         remote.reserved = {rank for rank, worker in self._workers.items() if not (worker.had_rank or worker.is_done)}
 
     def _follow_join(self, worker: _Worker, channel: Channel, remote: RemoteWorkers) -> None:
