@@ -40,11 +40,11 @@ CHUNK_ELEMENTS = 262_144
 SHARES = 4
 """A smaller key is divided into up to this many chunks, so that several servers share its transfer."""
 BLOCK = 4096
-"""The most elements that a codec rotates or scales together by default. Chunks begin at multiples of it."""
+"""The maximum number of elements that a codec rotates or scales together by default. Chunks begin at its multiples."""
 LEAST_CHUNK = 12 * BLOCK
-"""Fewer elements are not worth a chunk of their own, which takes 0.1 to 0.2 ms of computing whatever it holds."""
+"""The minimum number of elements that is worth a chunk, since each chunk costs 0.1 to 0.2 ms whatever its size."""
 FIXED_META_BYTES = 40
-"""The most bytes that a payload's meta takes as msgpack, if its codec sets `fixed_payload_size`."""
+"""The maximum size of a payload's meta as msgpack, if its codec sets `fixed_payload_size`."""
 
 
 def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
@@ -58,9 +58,16 @@ def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
 
 
 class CompressionType(StrEnum):
-    """The built-in codecs. Parsed parameters carry a member as their `type`, and a setting may give one.
+    """The names of the built-in codecs. Parsed parameters carry a member as their `type`, and a setting may give one.
 
     A member is the string of its name: it compares, hashes and prints as that string.
+
+    Example:
+        import kvstore
+
+        kv = kvstore.create("device")
+        kv.set_gradient_compression({"type": kvstore.CompressionType.TOP_K, "ratio": 0.01})
+        print(kvstore.CompressionType.TOP_K == "topk")  # True
     """
 
     NONE = "none"
@@ -85,24 +92,40 @@ class CompressionType(StrEnum):
     SPARSELOCO = "sparseloco"
 
     def __repr__(self) -> str:
-        return repr(self.value)  # messages quote built-in and third-party names in the same way
+        return repr(self.value)  # Messages then quote built-in and third-party names in the same way.
 
 
 _BUILT_IN: Mapping[str, CompressionType] = {member.value: member for member in CompressionType}
 
 
 class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="type"):
-    """The parameters common to all codecs. A subclass adds its own, and sets the codec's name as `tag`.
+    """The parameters common to all codecs. A subclass adds its own, with defaults, and sets the codec's name as `tag`.
 
-    min_elements: keys with fewer elements are sent uncompressed (1,000 to 10,000 is typical in training).
-    on_nonfinite: how to handle a gradient with NaN or infinity: reject the whole call, or send the chunk uncompressed.
-    error_feedback: keep the compression error and add it to the next push; `auto` uses the codec's default.
-    momentum: momentum correction on the worker: u = momentum * u + gradient is sent instead of the gradient. The
-        optimizer on the servers must then have no momentum of its own. 0 disables it.
-    warmup_rounds: the first `warmup_rounds` rounds of each key are sent uncompressed.
-    seed: the random seed of stochastic codecs.
-    pull: the codec for pulled values: `none` (full precision), `auto` (balanced, 2 bits), a codec's name, or a
-        mapping with that codec's parameters (also as a JSON string). See `registry.parse_pull`.
+    Args:
+        min_elements: Keys with fewer elements are sent uncompressed (1,000 to 10,000 is typical in training). Default:
+            0.
+        on_nonfinite: How to handle a gradient with NaN or infinity. 'refuse' rejects the whole call, and 'propagate'
+            sends the chunk uncompressed. Default: 'refuse'.
+        error_feedback: Whether to keep the compression error and add it to the next push, 'on' or 'off'. Default:
+            'auto', which lets the codec decide.
+        momentum: Momentum correction on the worker: u = momentum * u + gradient is sent instead of the gradient. The
+            optimizer on the servers must then have no momentum of its own. Default: 0, which disables it.
+        warmup_rounds: The number of initial rounds of each key that are sent uncompressed. Default: 0.
+        seed: The random seed of stochastic codecs. Default: 0.
+        pull: The codec for pulled values. In a setting, it is 'none' (full precision), 'auto' (balanced, 2 bits), a
+            codec's name, or a mapping with that codec's parameters (also as a JSON string). Default: 'none'.
+
+    Raises:
+        ParameterError: A value has the wrong type or is out of range.
+
+    Example:
+        from kvstore.compression.codec import Params
+
+        class Scale8Params(Params, frozen=True, tag="scale8"):
+            levels: int = 127
+
+        params = Scale8Params(levels=15, min_elements=1000)
+        print(params.type, params.levels)  # scale8 15
     """
 
     min_elements: Annotated[int, msgspec.Meta(ge=0), ELEMENTS.meta] = 0
@@ -119,6 +142,7 @@ class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return _type_of(type(self))
 
     def __post_init__(self) -> None:
+        """Convert each field to its annotated type in place. Raises ParameterError if a value is invalid."""
         for info in fields_of(type(self)):
             value = getattr(self, info.name)
             if not isinstance(value, Params):
@@ -128,21 +152,48 @@ class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 @cache
 def _type_of(params: type[Params]) -> CompressionType | str:
+    """Return the tag of a parameter class, as a `CompressionType` if it names a built-in codec."""
     name = str(params.__struct_config__.tag)
     return _BUILT_IN.get(name, name)
 
 
 def parameter_error(name: str, given: object, allowed: str) -> ParameterError:
-    """Return the error for an invalid compression parameter."""
+    """Build the error for an invalid compression parameter, for a codec to raise.
+
+    Args:
+        name: The name of the parameter.
+        given: The invalid value.
+        allowed: A description of the valid values, such as "an even number".
+
+    Returns:
+        A `ParameterError` with these details.
+    """
     return wrong_parameter("compression", name, given, allowed)
 
 
 class Context(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """Says which chunk is being encoded or decoded.
+    """The description of the chunk that is being encoded or decoded.
 
-    The chunk holds the elements `offset .. offset + n` of the flattened key, whose type is `dtype`. `round` numbers
-    this worker's pushes of the key from 1. `earlier + round` is the push's number in the whole training, including the
-    rounds before a checkpoint was loaded. Only encoders may rely on `rank`, `round`, `shape` and `earlier`.
+    Only encoders may rely on `rank`, `round`, `shape` and `earlier`.
+
+    Args:
+        key: The key that the chunk belongs to.
+        n: The number of elements in the chunk.
+        chunk: The index of the chunk within the key. Default: 0.
+        offset: The index of the chunk's first element in the flattened key. Default: 0.
+        rank: The rank of the worker that pushes. Default: 0.
+        round: The number of this worker's push of the key, from 1. Default: 1.
+        seed: The random seed of the compression setting. Default: 0.
+        dtype: The key's dtype. Default: float32.
+        shape: The shape of the key's whole array. Default: ().
+        earlier: The number of rounds before a checkpoint was loaded. `earlier + round` is the push's number in the
+            whole training. Default: 0.
+
+    Example:
+        from kvstore.compression.codec import Context
+
+        ctx = Context("w", n=4096, chunk=1, offset=4096)  # stores create it; a codec's test can too
+        print(ctx)  # key 'w', chunk 1, rank 0
     """
 
     key: Key
@@ -158,7 +209,7 @@ class Context(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def limits(self) -> Any:
-        """For codecs of the first interface; see `kvstore.compat.codecs`."""
+        """The default wire limits, for codecs of the first interface; see `kvstore.compat.codecs`."""
         return moved_member(__name__, "Limits")()
 
     def __str__(self) -> str:
@@ -168,9 +219,18 @@ class Context(msgspec.Struct, frozen=True, eq=False, gc=False):
 class Payload(msgspec.Struct, frozen=True, eq=False, gc=False):
     """One encoded chunk: the codec's bytes, and the few numbers that a decoder needs in addition.
 
-    data: a 1-d uint8 array (on the host, or on a device before it is sent); any bytes-like object once received.
-        A third-party codec may make any array of numbers, and opens one of the same dtype and shape (`plugins`).
-    meta: sent in the message header. The bytes contain no magic number, version or checksum.
+    Args:
+        data: A 1-d uint8 array, on the host or, before it is sent, on a device. Once received, it is any bytes-like
+            object. A third-party codec may produce any array of numbers, and opens one of the same dtype and shape
+            (`plugins`). The bytes contain no magic number, version or checksum.
+        meta: Numbers and strings by name, which are sent in the message header. Default: empty.
+
+    Example:
+        import numpy as np
+        from kvstore.compression.codec import Payload
+
+        payload = Payload(np.zeros(16, np.uint8), {"scale": 0.5})
+        print(payload.nbytes)  # 16
     """
 
     data: Array
@@ -187,57 +247,104 @@ class Codec(ABC):
 
     A subclass declares its parameters twice, for Python and for mypy: `params_type = MyParams` and `params: MyParams`.
     Attributes that depend on the parameters are set in its `__init__`.
+
+    Args:
+        params: An instance of the class attribute `params_type`. Default: None, for that class's defaults.
+
+    Example:
+        import numpy as np
+        import kvstore
+        from kvstore.compression.codec import Codec, Params, Payload
+        from kvstore.compression.payloads import payload_bytes, payload_number
+        from kvstore.compression.registry import register
+
+        class SignParams(Params, frozen=True, tag="sign8"):
+            pass
+
+        class Sign(Codec):
+            params_type = SignParams
+
+            def max_bytes(self, n, dtype):
+                return n
+
+            def encode(self, x, state, ctx):
+                signs = np.sign(x).astype(np.int8)
+                return Payload(signs.view(np.uint8), {"scale": float(np.abs(x).mean())}), state
+
+            def open(self, payload, ctx):
+                return payload_bytes(payload, ctx.n, ctx).view(np.int8), payload_number(payload, "scale", ctx)
+
+            def add(self, opened, out):
+                signs, scale = opened
+                out += signs * np.float32(scale)
+
+        register("sign8", Sign)  # servers need `gradkv launch --import MODULE`
+        kv = kvstore.create("device")
+        kv.set_gradient_compression("sign8")
+        kv.init("w", np.zeros(2, np.float32))
+        print(kv.pushpull("w", [1.0, -3.0]))  # [ 2. -2.]
     """
 
     params_type: ClassVar[type[Params]]
     unit: ClassVar[Literal["chunk", "key"]] = "chunk"
     """The unit of encoding. `key` means the whole key, which is sent to the server of chunk 0."""
     linear: ClassVar[bool] = False
-    """`add_all` sums payloads before it decodes them; servers keep them encoded until the round is complete."""
+    """Whether `add_all` sums payloads before it decodes them.
+
+    Servers then keep them encoded until the round is complete.
+    """
     accumulates: ClassVar[bool] = False
-    """Decoded pushes are increments of a sum that the server keeps."""
+    """Whether decoded pushes are increments of a sum that the server keeps."""
     one_worker: ClassVar[bool] = False
-    """Its bias does not average out, so stores with several workers reject it."""
+    """Whether the codec's bias does not average out, so that stores with several workers reject it."""
 
     masks_momentum: ClassVar[bool] = False
-    """The momentum of the elements that it sent is set to zero (Lin et al. 2018, arXiv:1712.01887, section 3.2)."""
+    """Whether the momentum of the sent elements is set to zero (Lin et al. 2018, arXiv:1712.01887, section 3.2)."""
 
     bucket_elements: int = 1
-    """So many consecutive elements of a key share a scale or a rotation; `buckets` keeps chunks from cutting them."""
+    """The number of consecutive elements that share a scale or a rotation. No chunk ends inside such a bucket."""
     largest_norm: float = math.inf
     """The l2 norm to which a gradient is clipped before it enters the momentum."""
     unbiased: bool = False
-    """The expected decoded value is the input."""
+    """Whether the expected decoded value is the input."""
     contraction: bool = True
-    """The error never exceeds the input."""
+    """Whether the compression error never exceeds the input."""
     feedback: bool = False
-    """What `error_feedback=auto` means for this codec."""
+    """Whether `error_feedback="auto"` turns on error feedback for this codec."""
     residual_decay: float = 1.0
-    """What the residual is multiplied by before each push."""
+    """The factor by which the residual is multiplied before each push."""
     takes_feedback: bool = True
-    """Error feedback does not diverge: the error is smaller than the input, at least on average."""
+    """Whether error feedback is stable, because the error is smaller than the input, at least on average."""
     largest: float = 1e35
-    """The largest magnitude that it is guaranteed to represent; larger elements may be clipped."""
+    """The largest magnitude that the codec is guaranteed to represent. Larger elements may be clipped."""
     suits_pulls: bool = False
-    """The error of one message is well below what it encodes, so that servers may send values with it."""
+    """Whether servers may send values with this codec, because the error of one message is well below its input."""
     pull_feedback: bool = True
-    """Servers apply error feedback to the sums that they send with it."""
+    """Whether servers apply error feedback to the sums that they send with this codec."""
     pull_condition: ClassVar[str] = ""
     """If only some parameters suit pulls, the words that name them in messages, such as 'from 2 bits'."""
 
     decodes_on_workers: ClassVar[bool] = True
-    """A worker may be sent other workers' payloads in place of their sum, and then decodes them in a background thread.
-    Set it to False if decoding has side effects, or may give other bits in another process."""
+    """Whether a worker may get other workers' payloads instead of their sum, and decode them in a background thread.
+
+    Set it to False if decoding has side effects, or may give other bits in another process.
+    """
 
     suits_two_stages: bool | Literal["with_feedback"] = False
-    """The DDP hook may encode the mean of decoded gradients again, so that its traffic does not grow with the ranks.
+    """Whether the DDP hook may encode the mean of decoded gradients again, so that traffic does not grow with the
+    ranks.
+
     That suits a dense codec whose error is small, unbiased or fed back. `suits_pulls` implies it, and `with_feedback`
-    allows it only while error feedback is on. Subclasses do not inherit the class attribute."""
+    allows it only while error feedback is on. Subclasses do not inherit the class attribute.
+    """
     fixed_payload_size: bool = False
-    """Every payload has exactly `max_bytes`, and a meta of at most `FIXED_META_BYTES` as msgpack. The DDP hook then
-    does not exchange sizes first. Subclasses do not inherit the class attribute."""
+    """Whether every payload has exactly `max_bytes`, and a meta of at most `FIXED_META_BYTES` as msgpack.
+
+    The DDP hook then does not exchange sizes first. Subclasses do not inherit the class attribute.
+    """
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Reset `suits_two_stages` and `fixed_payload_size` to False in a subclass that does not set them itself."""
         # A subclass may add to its parent's payloads or make them sparse, so it has to make these promises itself.
         super().__init_subclass__(**kwargs)
         for name in ("suits_two_stages", "fixed_payload_size"):
@@ -249,51 +356,101 @@ class Codec(ABC):
 
     @abstractmethod
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
-        """An upper bound on the payload size, in bytes, for `n` elements of a key of `dtype`."""
+        """Return an upper bound on the size in bytes of a chunk's payload.
+
+        Args:
+            n: The number of elements in the chunk.
+            dtype: The key's dtype.
+        """
 
     def key_bytes(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
-        """An upper bound on the payload size, in bytes, for a whole key of this shape."""
+        """Return an upper bound on the size in bytes of a whole key's payload.
+
+        By default, it is `max_bytes` of its size.
+
+        Args:
+            shape: The key's shape.
+            dtype: The key's dtype.
+        """
         return self.max_bytes(math.prod(shape), dtype)
 
     def compresses(self, shape: tuple[int, ...]) -> bool:
-        """Return False if a key of this shape is to be sent uncompressed."""
+        """Return False if a key is to be sent uncompressed because of its shape. By default, all shapes are compressed.
+
+        Args:
+            shape: The key's shape.
+        """
         return True
 
     @abstractmethod
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        """Encode `x` without modifying it: `ctx.n` finite elements, 1-d, contiguous, float32 (`none`: the key's dtype).
+        """Encode one chunk.
 
-        Returns the payload and the next state, which may reuse the memory of `state`. A state that was loaded from a
-        checkpoint is on the host, wherever `x` is: see `conversions.moved_to`.
+        Args:
+            x: The chunk, which must not be modified. It has `ctx.n` finite elements, and is 1-d, contiguous and
+                float32. Only the codec `none` gets the key's dtype.
+            state: The state that the previous call for this chunk returned, or None. A state that was loaded from a
+                checkpoint is on the host, wherever `x` is: see `conversions.moved_to`.
+            ctx: The description of the chunk.
+
+        Returns:
+            The payload and the next state, which may reuse the memory of `state`.
         """
 
     @abstractmethod
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Parse received bytes and validate them completely, so that `add` cannot fail.
+        """Parse a received payload and validate it completely, so that `add` cannot fail.
 
         A third-party codec decodes with the parameters that the payload was encoded with, even after a change of
         settings. A built-in codec may have its default parameters here, so it uses only `payload` and `ctx`.
 
+        Args:
+            payload: The received payload, which may be corrupt.
+            ctx: The description of the chunk.
+
+        Returns:
+            The parsed payload, in any form that this codec's `add` takes.
+
         Raises:
-            PayloadError: the bytes or the meta violate the format.
+            PayloadError: The bytes or the meta violate the format.
         """
 
     @abstractmethod
     def add(self, opened: Opened, out: Array) -> None:
-        """Add the decoded chunk to `out`, 1-d of `ctx.n` elements of a floating dtype."""
+        """Decode a chunk and add it to `out`.
+
+        Args:
+            opened: A result of `open`.
+            out: The running sum, 1-d with `ctx.n` elements of a floating dtype.
+        """
 
     def write(self, opened: Opened, out: Array) -> None:
-        """out = the decoded chunk; `out` need not be initialized."""
+        """Decode a chunk and overwrite `out` with it. By default, this zeroes `out` and calls `add`.
+
+        Args:
+            opened: A result of `open`.
+            out: A 1-d floating-point array of the chunk's size, which need not be initialized.
+        """
         out.fill(0)
         self.add(opened, out)
 
     def add_all(self, opened: Sequence[Opened], out: Array) -> None:
-        """Add the sum of several payloads of the same chunk, in this order."""
+        """Decode several payloads of the same chunk, and add them to `out` in order.
+
+        Args:
+            opened: Results of `open`.
+            out: The running sum, a 1-d floating-point array of the chunk's size.
+        """
         for payload in opened:
             self.add(payload, out)
 
     def write_all(self, opened: Sequence[Opened], out: Array) -> None:
-        """out = the sum of several payloads of the same chunk; `out` need not be initialized."""
+        """Overwrite `out` with the sum of several decoded payloads of the same chunk.
+
+        Args:
+            opened: Results of `open`, in the order of summation.
+            out: A 1-d floating-point array of the chunk's size, which need not be initialized.
+        """
         if len(opened) == 1:
             self.write(opened[0], out)
         else:
@@ -301,42 +458,127 @@ class Codec(ABC):
             self.add_all(opened, out)
 
     def sent_indices(self, opened: Opened) -> Array | None:
-        """Return the distinct indices at which this push counts in an outer optimizer's mean; None for all elements."""
+        """Return the elements at which a push counts in an outer optimizer's mean.
+
+        Args:
+            opened: A result of `open`.
+
+        Returns:
+            Distinct indices into the chunk, or None for all elements, which is the default.
+        """
         return None
 
     def share_sent(self, payload: Payload, ctx: Context) -> float:
-        """The fraction of elements that this payload sends as nonzero, possibly estimated.
+        """Return the fraction of elements that a payload sends as nonzero, possibly estimated.
 
-        Sparse codecs put their number in the meta as `count`. It is clamped, because the payload may be unvalidated.
+        By default, this is the meta's `count`, which sparse codecs set, divided by `ctx.n`. Without a `count`, it is 1.
+
+        Args:
+            payload: The payload. It may be unvalidated, so its `count` is clamped.
+            ctx: The description of the chunk.
         """
         count = payload.meta.get("count")
         return min(max(count, 0), ctx.n) / ctx.n if isinstance(count, int) else 1.0
 
     def check(self, payload: Payload, ctx: Context) -> None:
-        """Raise PayloadError if the payload violates the format."""
+        """Validate a payload by opening it.
+
+        Args:
+            payload: The received payload.
+            ctx: The description of the chunk.
+
+        Raises:
+            PayloadError: The payload violates the format.
+        """
         self.open(payload, ctx)
 
     def sum_encoded(self, payloads: Sequence[Payload], ctx: Context) -> Payload | None:
-        """For callers of the first interface. None tells them to decode the payloads, as `add_all` does."""
+        """Return None, which makes callers of the first codec interface decode the payloads and sum the results.
+
+        Args:
+            payloads: Payloads of the same chunk.
+            ctx: The description of the chunk.
+        """
         return None
 
     def decode_add(self, payload: Payload, out: Array, ctx: Context) -> None:
-        """Add the decoded chunk to `out`. Raises PayloadError; `out` is then unchanged."""
+        """Open a payload, and add the decoded chunk to `out`.
+
+        Args:
+            payload: The received payload.
+            out: The running sum, 1-d with `ctx.n` elements of a floating dtype.
+            ctx: The description of the chunk.
+
+        Raises:
+            PayloadError: The payload violates the format. `out` is then unchanged.
+        """
         self.add(self.open(payload, ctx), out)
 
 
 class FusedFeedback(Codec):
-    """A codec that can encode x + residual and update the residual in one pass."""
+    """A codec that encodes x + residual and updates the residual in one pass, in `encode_feedback`.
+
+    Args:
+        params: An instance of the class attribute `params_type`. Default: None, for that class's defaults.
+
+    Example:
+        import numpy as np
+        from kvstore.compression.codec import Context, FusedFeedback, Params, Payload
+        from kvstore.compression.payloads import payload_bytes
+
+        class RoundParams(Params, frozen=True, tag="round8"):
+            pass
+
+        class Round(FusedFeedback):
+            params_type = RoundParams
+            feedback = True
+
+            def max_bytes(self, n, dtype):
+                return n
+
+            def encode_feedback(self, x, residual, state, ctx):
+                codes = np.rint(x + residual).clip(-127, 127).astype(np.int8)
+                residual += x - codes
+                return Payload(codes.view(np.uint8)), state
+
+            def open(self, payload, ctx):
+                return payload_bytes(payload, ctx.n, ctx).view(np.int8)
+
+            def add(self, opened, out):
+                out += opened
+
+        residual = np.zeros(2, np.float32)
+        payload, _ = Round().encode_feedback(np.float32([1.25, 2.0]), residual, None, Context("w", n=2))
+        print(payload.data, residual)  # [1 2] [0.25 0.  ]
+    """
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        """Encode without error feedback: as with a zero residual that is then discarded."""
+        """Encode one chunk without error feedback, by calling `encode_feedback` with a temporary zero residual.
+
+        Args:
+            x: The chunk, 1-d float32, which is not modified.
+            state: The state that the previous call for this chunk returned, or None.
+            ctx: The description of the chunk.
+
+        Returns:
+            The payload and the next state.
+        """
         return self.encode_feedback(x, np.zeros_like(x), state, ctx)
 
     @abstractmethod
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        """Encode, and do residual += x - decoded in place. Called only if `max_bytes` is less than uncompressed.
+        """Encode x + residual, and do residual += x - decoded in place.
 
-        If it raises, it must leave the residual as it was.
+        It is called only if `max_bytes` is less than the uncompressed size.
+
+        Args:
+            x: The chunk, 1-d float32, which must not be modified.
+            residual: The chunk's accumulated compression error. If this method raises, it must leave it as it was.
+            state: The state that the previous call for this chunk returned, or None.
+            ctx: The description of the chunk.
+
+        Returns:
+            The payload and the next state.
         """
 
 
@@ -344,14 +586,20 @@ class Scaled(Codec):
     """A codec with a threshold, clip or range that has to suit the gradient's scale; `sent_share` warns if not."""
 
     usual_shares: tuple[float, float] = (0.0, 1.0)
-    """The least and the largest share of the elements that is sent where the codec suits the gradient."""
+    """The minimum and maximum fraction of the elements that is sent if the codec's setting suits the gradient."""
 
     @abstractmethod
     def advice(self, threshold: float) -> str:
-        """Say what to set if the share sent is unusual. `threshold` is the one that would suit 2bit."""
+        """Return the advice for the warning about an unusual share of sent elements: which parameter to set, and how.
+
+        `threshold` is the value that would suit the `2bit` codec for this gradient.
+        """
 
     def is_set_to(self, threshold: float) -> bool:
-        """Whether `advice` would name about what is set already. An unusual share is then the gradient's own."""
+        """Return whether the codec already has about the setting that `advice` would recommend for `threshold`.
+
+        An unusual share of sent elements is then a property of the gradient, and gets no warning. The default is False.
+        """
         return False
 
 

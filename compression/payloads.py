@@ -14,21 +14,42 @@ from kvstore.compression.kernels.reference.dense import LARGEST, Format
 from kvstore.errors import PayloadError
 
 LEAST_SHARE, MOST_SHARE = 0.002, 0.8
-"""Between these lies the share of elements that two-bit codes send as +t or -t, where t suits the gradient."""
+"""The range of the fraction of elements that two-bit codes send as +t or -t, if the threshold t suits the gradient."""
 
 _LARGEST_NUMBER = float(np.finfo(np.float64).max)
 _SAMPLE = 1024
+"""The approximate number of bytes that `share_of_codes` samples from a long payload."""
 _SENT = np.array([sum(byte >> shift & 3 > 0 for shift in (0, 2, 4, 6)) for byte in range(256)], np.uint8)
-"""How many of a byte's four codes are not zero."""
+"""For each value of a byte, the number of its four two-bit codes that are not zero."""
 
 
 def payload_error(ctx: Context, text: str) -> PayloadError:
-    """Return the error for a payload that violates its codec's format."""
+    """Build the error for a payload that violates its codec's format, for `Codec.open` to raise.
+
+    Args:
+        ctx: The description of the chunk, which begins the message.
+        text: What is wrong with the payload.
+
+    Returns:
+        A `PayloadError` with the chunk's key and rank as details.
+    """
     return PayloadError(f"{ctx}: {text}", key=ctx.key, rank=ctx.rank)
 
 
 def payload_bytes(payload: Payload, expected: int, ctx: Context) -> Array:
-    """The payload as a 1-d uint8 array, without a copy; PayloadError unless it has exactly `expected` bytes."""
+    """Check the size of a payload's data, and return the data without a copy.
+
+    Args:
+        payload: The received payload.
+        expected: The required size in bytes.
+        ctx: The description of the chunk, for the error message.
+
+    Returns:
+        The data as a 1-d uint8 array. Data that is already an array is returned as it is.
+
+    Raises:
+        PayloadError: The data has another size.
+    """
     data = payload.data
     if not hasattr(data, "dtype"):
         data = np.frombuffer(data, np.uint8)
@@ -38,7 +59,16 @@ def payload_bytes(payload: Payload, expected: int, ctx: Context) -> Array:
 
 
 def payload_number(payload: Payload, name: str, ctx: Context) -> float:
-    """A finite number from the payload's meta; PayloadError if there is none."""
+    """Return a finite number from a payload's meta, as a float.
+
+    Args:
+        payload: The received payload.
+        name: The name of the entry in the meta.
+        ctx: The description of the chunk, for the error message.
+
+    Raises:
+        PayloadError: The entry is missing, or is not a finite int or float.
+    """
     value = payload.meta.get(name)
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) <= _LARGEST_NUMBER:
         raise payload_error(ctx, f"the payload's {name} is {value!r}, expected a finite number")
@@ -46,12 +76,24 @@ def payload_number(payload: Payload, name: str, ctx: Context) -> float:
 
 
 def payload_integer(payload: Payload, name: str, low: int, high: int, ctx: Context, multiple: int = 1) -> int:
-    """An integer low..high, a multiple of `multiple`, from the payload's meta; PayloadError if there is none."""
+    """Return an integer from a payload's meta, after checking its range.
+
+    Args:
+        payload: The received payload.
+        name: The name of the entry in the meta.
+        low: The smallest valid value.
+        high: The largest valid value. If it is 1, a bool is accepted too.
+        ctx: The description of the chunk, for the error message.
+        multiple: The value must be a multiple of this. Default: 1.
+
+    Raises:
+        PayloadError: The entry is missing, or is not such an integer.
+    """
     value = payload.meta.get(name)
     if type(value) is int and low <= value <= high and not value % multiple:
         return value
 
-    if isinstance(value, bool) and high == 1:  # a third-party codec's flag
+    if isinstance(value, bool) and high == 1:  # A third-party codec may send a flag as a bool.
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high or value % multiple:
         allowed = f"a multiple of {multiple} from {low} to {high}"
@@ -60,10 +102,10 @@ def payload_integer(payload: Payload, name: str, low: int, high: int, ctx: Conte
 
 
 def add_into(out: Array, kernel: Callable[..., None], *arguments: Any) -> None:
-    """Let `kernel(*arguments, target)` add to `out`, wherever that lies.
+    """Add a kernel's output to `out`, on any device, by calling `kernel(*arguments, target)`.
 
-    Arrays among the arguments are moved to where `out` lies. The target is `out` itself where a kernel can write to it,
-    else a float32 array that is then added.
+    NumPy arrays among the arguments are moved to the device of `out`. The target is `out` itself if a kernel can write
+    to it, and otherwise a temporary float32 array that is then added.
     """
     target = out if _is_direct(out) else np.zeros_like(out, np.float32, order="C")
     kernel(*_moved(arguments, out), target)
@@ -73,7 +115,11 @@ def add_into(out: Array, kernel: Callable[..., None], *arguments: Any) -> None:
 
 
 def write_into(out: Array, kernel: Callable[..., None], *arguments: Any) -> None:
-    """Let `kernel(*arguments, target)` overwrite `out`; otherwise as `add_into`."""
+    """Overwrite `out`, on any device, by calling `kernel(*arguments, target)`.
+
+    NumPy arrays among the arguments are moved to the device of `out`. The target is `out` itself if a kernel can write
+    to it, and otherwise a temporary float32 array that is then copied.
+    """
     target = out if _is_direct(out) else np.empty_like(out, np.float32, order="C")
     kernel(*_moved(arguments, out), target)
     if target is not out:
@@ -82,37 +128,40 @@ def write_into(out: Array, kernel: Callable[..., None], *arguments: Any) -> None
 
 
 def _moved(arguments: Sequence[Any], out: Array) -> Sequence[Any]:
+    """Return `arguments` with their NumPy arrays moved to the device of `out`."""
     if isinstance(out, np.ndarray):
         return arguments
     return [moved_to(out, value) if isinstance(value, np.ndarray) else value for value in arguments]
 
 
 def _is_direct(out: Array) -> bool:
+    """Return whether a kernel can write directly to `out`, which must be float32, contiguous and aligned."""
     flags = out.flags
     return out.dtype == np.float32 and bool(flags.c_contiguous) and getattr(flags, "aligned", True)
 
 
 def scales_and_codes(payload: Payload, scales: int, codes: int, largest: float, ctx: Context) -> tuple[Array, Array]:
-    """Split a payload into `scales` float32 and `codes` bytes. `largest` is the largest value that a code stands for.
+    """Split a payload into an array of `scales` float32 scales and an array of `codes` bytes, and return both.
 
-    PayloadError: another size, or a scale that is negative, NaN, or so large that a value would be infinite.
+    `largest` is the largest value that a code can have before scaling. Raises PayloadError if the payload has another
+    size, or if a scale is negative, NaN, or so large that a decoded value would be infinite.
     """
     data = payload_bytes(payload, 4 * scales + codes, ctx)
     floats = data[: 4 * scales].view("<f4")
     limit = LARGEST / np.float32(largest)
-    if scales and not (float(floats.min()) >= 0 and float(floats.max()) <= limit):  # false for NaN
+    if scales and not (float(floats.min()) >= 0 and float(floats.max()) <= limit):  # NaN fails both comparisons.
         raise payload_error(ctx, f"a scale of the payload is not within 0..{limit:.3g}")
     return floats, data[4 * scales :]
 
 
 def check_codes(codes: Array, kind: Format, ctx: Context) -> None:
-    """Raise PayloadError if a code stands for infinity or NaN."""
+    """Raise PayloadError if a code of the floating-point format `kind` encodes infinity or NaN."""
     if codes.size and int((codes & codes.dtype.type(kind.magnitude)).max()) > kind.top:
         raise payload_error(ctx, "the payload contains infinity or NaN")
 
 
 def payload_choice(payload: Payload, name: str, known: dict[str, Any], ctx: Context) -> str:
-    """Return the meta's entry `name`; PayloadError unless it is one of `known`."""
+    """Return the string `name` from the payload's meta. Raises PayloadError unless it is a key of `known`."""
     value = payload.meta.get(name)
     if not isinstance(value, str) or value not in known:
         raise payload_error(ctx, f"the payload's {name} is {value!r}, expected one of {', '.join(known)}")
@@ -120,7 +169,7 @@ def payload_choice(payload: Payload, name: str, known: dict[str, Any], ctx: Cont
 
 
 def share_of_codes(data: Array, n: int) -> float:
-    """The share of n elements whose two-bit code is not zero, estimated from some of the bytes."""
+    """Return the fraction of `n` elements whose two-bit code in `data` is not zero, sampling a long payload."""
     codes = np.frombuffer(data, np.uint8)
     if not codes.size:
         return 0.0
@@ -129,7 +178,10 @@ def share_of_codes(data: Array, n: int) -> float:
 
 
 def shares_of_codes(data: Array, sizes: Sequence[int], elements: Sequence[int]) -> list[float]:
-    """Return `share_of_codes` for each of several payloads that follow each other. They have `sizes` bytes, not 0."""
+    """Return `share_of_codes` for each of several payloads that are concatenated in `data`.
+
+    `sizes` has each payload's bytes, none of them 0, and `elements` its number of elements.
+    """
     if len(sizes) == 1:
         return [share_of_codes(data, elements[0])]
     starts = [0, *accumulate(sizes[:-1])]

@@ -52,17 +52,25 @@ _CODECS: dict[str, str | type[Codec]] = {
 }
 
 AUTO_MEANS: Mapping[str, object] = MappingProxyType({"type": "balanced", "bits": 2})
-"""What the type `auto` stands for, in pushes and in pulls: it costs no accuracy and needs no tuning."""
+"""The setting that the type `auto` selects, in pushes and in pulls. It costs no accuracy and needs no tuning."""
 
 _FOR_PUSHES_ALONE = ("error_feedback", "momentum", "on_nonfinite", "pull", "warmup_rounds")
+"""The common parameters that a codec for pulls must not have."""
 _FORMS = "a mapping such as {'type': '2bit', 'threshold': 0.5}, or text such as 'auto' or 'topk,ratio=0.01'"
 
 
 def register(name: str, codec: str | type[Codec]) -> None:
-    """Add a codec: its class, or 'module:Class' to be imported on first use.
+    """Register a codec, so that settings can select it by name.
+
+    Both the training script and the servers must import the module that registers it. Pass `--import MODULE` to
+    `gradkv launch`. `Codec` has an example.
+
+    Args:
+        name: The codec's name, which must equal the `tag` of its parameter class.
+        codec: A subclass of `Codec`, or 'module:Class' to be imported on first use.
 
     Raises:
-        ConfigError: the name is taken.
+        ConfigError: The name is taken.
     """
     if name in _CODECS:
         raise ConfigError(f"the codec {name!r} is already registered, as {_CODECS[name]!r}; choose another name")
@@ -70,12 +78,16 @@ def register(name: str, codec: str | type[Codec]) -> None:
 
 
 def known_names() -> list[str]:
-    """Every name that `codec_class` accepts, entry points included."""
+    """Return the sorted names that `codec_class` accepts, including entry points."""
     return sorted({*_CODECS, *_entry_points()})
 
 
 def codec_class(name: str) -> type[Codec]:
-    """The class registered under `name`; else an UnknownNameError that lists the known names, nearest first."""
+    """Return the codec class that is registered or has an entry point under `name`, importing it on first use.
+
+    A class of the first codec interface is wrapped in an adapter. An unknown name raises UnknownNameError, which lists
+    the known names, closest match first.
+    """
     target = _CODECS.get(name) or _entry_points().get(name)
     if target is None:
         near = nearest_first(name, ["auto", *known_names()])
@@ -86,6 +98,7 @@ def codec_class(name: str) -> type[Codec]:
             f"Codecs of other packages appear once the package is installed (entry point group {ENTRY_POINTS!r})"
         )
         raise UnknownNameError(text, name=name)
+
     if isinstance(target, str):
         module, _, member = target.partition(":")
         target = cast(type[Codec], getattr(importlib.import_module(module), member))
@@ -98,7 +111,7 @@ def codec_class(name: str) -> type[Codec]:
 
 @cache
 def make_codec(params: Params) -> Codec:
-    """The codec of these parameters; ParameterError if they contradict each other."""
+    """Return the cached codec for these parameters. Raises ParameterError if they contradict each other."""
     codec = wrap_decoder(codec_class(params.type)(params))
     feedback_enabled(codec)
     return codec
@@ -106,7 +119,10 @@ def make_codec(params: Params) -> Codec:
 
 @cache
 def codec_named(name: str) -> Codec:
-    """The codec that decodes payloads of this `wire_name`. For a codec's plain name, it has the default parameters."""
+    """Return the cached codec that decodes payloads with this `wire_name`.
+
+    `name` is JSON with parameters, or a codec's plain name, which gives its default parameters.
+    """
     if name.startswith("{"):
         return make_codec(parse_params(name))
     kind = codec_class(name)
@@ -133,7 +149,10 @@ def wire_name(params: Params) -> str:
 
 
 def feedback_enabled(codec: Codec) -> bool:
-    """Whether error feedback is wrapped around this codec; ParameterError if it is asked for although it diverges."""
+    """Return whether error feedback applies to this codec, resolving `error_feedback="auto"`.
+
+    Raises ParameterError if it is turned on for a codec with which it diverges.
+    """
     setting = codec.params.error_feedback
     if setting == "on" and not codec.takes_feedback:
         allowed = f"auto or off with {type_name(codec.params)}: its error can exceed its input, so feedback diverges"
@@ -151,6 +170,7 @@ def codec_fields(setting: Setting) -> dict[str, object]:
     """
     if not isinstance(setting, Mapping | str):
         raise parameter_error("compression", setting, _FORMS)
+
     fields: dict[str, object] = {}
     given_as: dict[str, str] = {}
     for given, value in _pairs(setting) if isinstance(setting, str) else setting.items():
@@ -160,17 +180,23 @@ def codec_fields(setting: Setting) -> dict[str, object]:
         # Callers save and send these fields, and PyTorch loads only plain strings.
         fields[name] = str(value) if isinstance(value, CompressionType) else value
         given_as[name] = given
+
     if isinstance(kind := fields.get("type"), str) and kind != "auto" and kind not in _CODECS:
         fields["type"] = canonical(kind, ["auto", *known_names()])
     return fields
 
 
 def _pairs(text: str) -> list[tuple[str, object]]:
+    """Parse a setting's text, either JSON or 'TYPE,NAME=VALUE,...', into (name, value) pairs.
+
+    A bare first word becomes the pair for `type`. Raises ParameterError if the text is malformed.
+    """
     if text.lstrip().startswith("{"):
         try:
             return list(json.loads(text).items())
         except (ValueError, RecursionError):
             raise parameter_error("compression", text, _FORMS) from None
+
     # A space separates too, as in the output of `label`.
     name, *parts = re.split(r"\s*,\s*|\s+(?=\w+\s*=)", text.strip().removesuffix(","))
     pairs = [part.partition("=") for part in (name if "=" in name else f"type={name}", *parts)]
@@ -186,11 +212,15 @@ def _pairs(text: str) -> list[tuple[str, object]]:
 
 
 def _expand_auto(fields: Mapping[str, object]) -> dict[str, object]:
+    """Return the fields of a setting of type `auto` as those of `balanced`, with a default for `pull`.
+
+    Pulls get the same codec and number of bits as pushes, except that one bit gives pulls of two bits.
+    """
     expanded = {**AUTO_MEANS, **fields, "type": AUTO_MEANS["type"]}
     struct = codec_class(str(expanded["type"])).params_type
     bits = convert_parameters(struct, {"bits": expanded["bits"]}, "the codec auto")
     both = {"type": expanded["type"], "bits": params_to_strings(bits)["bits"]}
-    return {"pull": "auto" if both["bits"] == "1" else both, **expanded}  # one bit does not suit pulls
+    return {"pull": "auto" if both["bits"] == "1" else both, **expanded}  # One bit does not suit pulls.
 
 
 def parse_params(mapping: Setting, *, top_level: bool = True) -> Params:
@@ -209,12 +239,14 @@ def parse_params(mapping: Setting, *, top_level: bool = True) -> Params:
     owner = f"the codec {fields.get('type')}"
     if fields.get("type") == "auto":
         fields = _expand_auto(fields)
+
     name = fields.pop("type", None)
     if not isinstance(name, str):
         raise parameter_error("type", name, "the name of a codec, one of auto, " + ", ".join(known_names()))
     if top_level and name == "none":
         allowed = "a codec; 'none' is only for single keys. To disable compression, pass compression_params=None"
         raise parameter_error("type", name, f"{allowed} or call clear_gradient_compression()")
+
     pull = parse_pull(fields.pop("pull", "none"))
     params = convert_parameters(codec_class(name).params_type, fields, owner)
     if params.type != name and codec_class(params.type) is not codec_class(name):
@@ -222,6 +254,7 @@ def parse_params(mapping: Setting, *, top_level: bool = True) -> Params:
             f"the codec {name!r} has the parameters of the codec {params.type!r}, which would be used in its place: "
             f"set its params_type to a subclass of Params with tag={name!r}"
         )
+
     params = msgspec.structs.replace(params, pull=pull)
     make_codec(params)
     return params
@@ -240,6 +273,7 @@ def parse_pull(pull: object) -> Params | Literal["none"]:
     switch = read_boolean(pull)
     if pull == "none" or switch is False:
         return "none"
+
     try:
         fields = codec_fields("auto" if switch else cast(Setting, pull))
     except ParameterError:
@@ -247,6 +281,7 @@ def parse_pull(pull: object) -> Params | Literal["none"]:
     for name in _FOR_PUSHES_ALONE:
         if name in fields:
             raise parameter_error("pull", pull, f"a codec without {name!r}, which applies only to pushes")
+
     params = parse_params({"pull": "none", **fields}, top_level=False)
     if params.type == "none":
         return "none"
@@ -262,29 +297,32 @@ def parse_pull(pull: object) -> Params | Literal["none"]:
 
 
 def allowed_for_pulls() -> str:
-    """Say what the parameter `pull` may be: the codecs that suit pulls with their default parameters."""
+    """Return the valid values of the parameter `pull` as text for an error message.
+
+    It lists the registered codecs that suit pulls with their default parameters.
+    """
     codecs = []
     for name in list(_CODECS):
-        with suppress(ImportError, ConfigError):  # a third party's codec that is not used need not work
+        with suppress(ImportError, ConfigError):  # An unused third-party codec need not work.
             codecs.append(codec_named(name))
     *names, last = (f"{codec.params.type} {codec.pull_condition}".strip() for codec in codecs if codec.suits_pulls)
     return f"none, auto, {', '.join(names)} or {last}"
 
 
 def params_to_strings(params: Params) -> dict[str, str]:
-    """The inverse of `parse_params`, for the wire: every parameter as text, without loss."""
+    """Return the type and every parameter as text, for the wire. `parse_params` restores them without loss."""
     texts = {"type": str(params.type)}
     for field in fields_of(type(params)):
         value = getattr(params, field.name)
         if value is not None:
             texts[field.name] = _text(value)
-        elif field.default is not None:  # leaving it out would select the default
+        elif field.default is not None:  # Omitting it would select the default.
             texts[field.name] = "none"
     return texts
 
 
 def type_name(params: Params) -> str:
-    """Return the codec's name for messages: `auto` if that is what these parameters amount to."""
+    """Return the codec's name for messages, which is `auto` if the parameters are equivalent to that type."""
     name = str(params.type)
     if name != AUTO_MEANS["type"]:
         return name
@@ -293,7 +331,7 @@ def type_name(params: Params) -> str:
 
 
 def label(params: Params) -> str:
-    """Return the type, and the parameters that differ from their defaults: 'qsgd bits=8'."""
+    """Return text with the codec's type and the parameters that differ from their defaults, such as 'qsgd bits=8'."""
     name = type_name(params)
     texts = params_to_strings(params)
     defaults = params_to_strings(codec_named(params.type).params)
@@ -304,6 +342,10 @@ def label(params: Params) -> str:
 
 
 def _text(value: object) -> str:
+    """Format a parameter's value as text that parses back to it.
+
+    The nested parameters of `pull` become the codec's name if they are its defaults, and JSON otherwise.
+    """
     if isinstance(value, Params):  # the parameter `pull`
         if value == codec_named(value.type).params:
             return str(value.type)
@@ -316,6 +358,7 @@ def _text(value: object) -> str:
 
 @cache
 def _entry_points() -> Mapping[str, str]:
-    from importlib.metadata import entry_points  # here, since it takes as long to import as all of ours
+    """Return the codecs of installed packages, as a mapping from name to 'module:Class'."""
+    from importlib.metadata import entry_points  # It takes as long to import as all of gradkv.
 
     return {point.name: point.value for point in entry_points(group=ENTRY_POINTS)}

@@ -105,12 +105,13 @@ _LAZY_NAMES = {
     "RowSparse": "values.rows",
     "SeededTable": "values.seeded",
 }
+"""The names that `__getattr__` imports on first use, each with its module within `kvstore`."""
 _STORE_MODULES = ("base", "factory", "group", "runtime", "store", "values")
-"""Programs may use these after a plain `import kvstore`."""
+"""Submodules that programs may use after a plain `import kvstore`."""
 
 
 def __dir__() -> list[str]:
-    """The public names; modules such as `kvstore.optimizer.spec` are imported by name."""
+    """Return the public names. Modules such as `kvstore.optimizer.spec` must be imported by name."""
     return __all__
 
 

@@ -1,4 +1,4 @@
-"""`BaseStore`: what all stores have in common, with or without servers."""
+"""`BaseStore`: the base class of all stores, with or without servers."""
 
 from __future__ import annotations
 
@@ -21,17 +21,24 @@ _MXNET_KEYWORDS: dict[str, tuple[str, str | None]] = {
     "set_gradient_compression": ("compression_params", "params"),
     "save_optimizer_states": ("fname", "path"),
     "load_optimizer_states": ("fname", "path"),
-    "pull": ("ignore_sparse", None),  # a sparse `out` is an error here, so there is nothing to ignore
+    # A sparse `out` is an error here, so there is nothing to ignore.
+    "pull": ("ignore_sparse", None),
 }
-"""By method, the argument that MXNet names differently, and our name for it."""
+"""For each method, the keyword that MXNet uses for an argument, and gradkv's name for that argument."""
 
 
 def keyword_alias(alias: str, name: str | None) -> Callable[[C], C]:
-    """Let a method accept the keyword `alias` for its first argument, `name`. With None, the keyword has no effect."""
+    """Return a decorator that lets a method accept the keyword `alias` for its first argument, `name`.
+
+    If `name` is None, the keyword is accepted and ignored. A call that passes both names raises ParameterError.
+    """
 
     def decorate(method: C) -> C:
+        """Wrap `method` so that it accepts the alias."""
+
         @functools.wraps(method)
         def call(self: object, *args: Any, **kwargs: Any) -> Any:
+            """Call the method with the keyword `alias` renamed to `name`, or dropped if `name` is None."""
             if alias in kwargs:
                 value = kwargs.pop(alias)
                 if name is not None:
@@ -46,7 +53,19 @@ def keyword_alias(alias: str, name: str | None) -> Callable[[C], C]:
 
 
 class BaseStore(ABC):
-    """The base class of all stores: one worker of a job. Used as a context manager, it closes the store on exit."""
+    """The base class of all stores. An instance is one worker of a job.
+
+    Create a store with `create`. Used as a context manager, it is closed on exit.
+
+    Example:
+        import numpy as np
+        import kvstore
+
+        with kvstore.create("local") as kv:
+            kv.init("w", np.zeros(3))
+            print(kv.type, kv.rank, kv.num_workers)  # local 0 1
+            print("w" in kv, kv.round)  # True 0
+    """
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Wrap every public method in `public`, so that tracebacks end at the user's line, and add MXNet's keywords."""
@@ -119,24 +138,34 @@ class BaseStore(ABC):
 
     @abstractmethod
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
-        """Return the number of dead processes in the job.
+        """Return the number of dead processes in the job, which is always 0 on a single-process store.
 
         Args:
-            role: 'scheduler', 'server' or 'worker'; None counts all. Any other value raises ParameterError.
-            timeout: the seconds without a heartbeat after which a process counts as dead. None uses the job's setting.
+            role: Count only the processes with this role: 'scheduler', 'server' or 'worker'. Default: None, which
+                counts all.
+            timeout: The seconds without a heartbeat after which a process counts as dead. Default: None, which uses the
+                job's setting.
+
+        Raises:
+            ParameterError: The role is unknown.
         """
 
     @abstractmethod
     def is_capable(self, capability: str) -> bool:
-        """Return whether this store has a capability: 'optimizer', 'updater', 'compression' or 'asynchronous'."""
+        """Return whether this store has a capability.
+
+        Args:
+            capability: 'optimizer', 'updater', 'compression' or 'asynchronous', in any case. Other names give False.
+        """
 
     @abstractmethod
     def barrier(self) -> None:
         """Block until every live worker has called it and all their earlier operations are complete.
 
         Raises:
-            PeerLostError: a worker died.
-            OperationTimeoutError: some ranks did not call it in time. The message names them.
+            PeerLostError: A worker died.
+            PeerLeftError: A worker closed its store without calling it.
+            OperationTimeoutError: Some ranks did not call it in time. The message names them.
         """
 
     @abstractmethod
@@ -147,7 +176,7 @@ class BaseStore(ABC):
     # libraries which look for those beside `keys` do not take it for a mapping.
 
     _key_table: Collection[Key] | None = None
-    """A live view of the keys, which each of our stores sets once it is usable. None in other subclasses."""
+    """A live view of the keys, which each built-in store sets once it is usable. None in other subclasses."""
 
     @public
     def keys(self) -> list[Key]:
@@ -163,6 +192,7 @@ class BaseStore(ABC):
         return isinstance(key, str | Integral) and not isinstance(key, bool) and key in existing
 
     def _existing_keys(self) -> Collection[Key]:
+        """Return the keys of an open store. For a subclass without a `_key_table`, they come from `stats`."""
         self._check_open()
         return self.stats().get("keys", ()) if self._key_table is None else self._key_table
 
@@ -183,25 +213,38 @@ class BaseStore(ABC):
 
     @functools.cached_property
     def _logged(self) -> Logged:
+        """The scalars that were passed to `log`."""
         return Logged()
 
     @public
     def log(self, **values: SupportsFloat) -> None:
         """Log scalars, such as this worker's loss, to the job's dashboard and to `metrics`.
 
-            kv.log(loss=loss, accuracy=0.9)
-
         The call does not communicate. Each heartbeat carries the mean of the values logged since the previous one.
 
+        Args:
+            **values: Numbers, or arrays of one element, under names of your choice.
+
         Raises:
-            ParameterError: a value is not a scalar, or there are more than 32 names.
+            ParameterError: A value is not a scalar, or this worker has logged more than 32 names.
+
+        Example:
+            import kvstore
+
+            kv = kvstore.create("local")
+            kv.log(loss=0.25, accuracy=0.9)
+            print(kv.metrics()["loss"])  # 0.25
         """
         self._logged.add(values)
 
     def metrics(self) -> dict[str, float]:
-        """Return the totals of `stats`, named `gradkv/NAME`, and the last logged values, as a flat dictionary.
+        """Return the store's counters and the logged scalars, for an experiment tracker.
 
-        Pass it directly to an experiment tracker. Doing so on rank 0 is usually enough.
+        Tracking them on rank 0 is usually enough.
+
+        Returns:
+            A flat dictionary with `round` and the totals of `stats`, named `gradkv/NAME`, and the last value of each
+            name passed to `log`.
         """
         counts = {"round": self.round, **self.stats()["total"]}
         return {f"gradkv/{name}": count for name, count in counts.items()} | self._logged.latest
@@ -212,9 +255,10 @@ class BaseStore(ABC):
 
     @public
     def close(self) -> None:
-        """Complete pending pushes and leave the job. Later calls, other than `close`, raise ClosedError.
+        """Complete pending pushes and leave the job. Later calls, other than `close`, raise `ClosedError`.
 
-        If an earlier push failed, its error is raised after the worker has left the job.
+        Raises:
+            KVStoreError: An earlier push failed. Its error is raised after the worker has left the job.
         """
         self._end(failed=False)
 
@@ -229,14 +273,16 @@ class BaseStore(ABC):
             self._end(failed=True)
 
     def _end(self, failed: bool) -> None:
+        """Close the store with `_leave`, unless it is already closed or this process is a forked child of its owner."""
         if not self._closed and self._process in (None, os.getpid()):
             self._leave(failed)
 
     @abstractmethod
     def _leave(self, failed: bool) -> None:
-        """Close the store. If it `failed`, tell the others at once that this worker ends by an error."""
+        """Close the store. If `failed`, notify the other processes immediately that this worker ends with an error."""
 
     def _check_open(self) -> None:
+        """Raise ClosedError if the store is closed, or if this process inherited it through fork."""
         if self._process not in (None, os.getpid()):
             raise ClosedError(
                 f"this {self.type!r} store belongs to process {self._process}, from which this one was forked. Use it "

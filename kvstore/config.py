@@ -27,22 +27,26 @@ from kvstore.validation import canonical, convert_parameters, did_you_mean, read
 
 log = logging.getLogger("kvstore")
 LONGEST = 1e9
+"""The upper bound of durations in seconds, and of other positive settings."""
 Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=LONGEST)]
 Duration: TypeAlias = Annotated[Positive, SECONDS.meta]
 Size: TypeAlias = Annotated[int, msgspec.Meta(ge=1024), BYTES.meta]
 SHORTEST_SECRET = 16
+"""The minimum number of characters in a job's secret."""
 DEFAULT_CREDIT = 12 << 20
+"""The default for `credit_bytes`, the bytes in flight between a worker and a server."""
 DEFAULT_PEER_TIMEOUT = 1800.0
+"""The `peer_timeout` in seconds if neither `timeout` nor a PyTorch process group gives one."""
 LONG_MESSAGE = 1 << 30
 """Messages of up to this many bytes are always accepted, since processes may differ in their `message_bytes`."""
 LEVELS = ("debug", "info", "warning", "error", "critical")
 _OWN_LEVELS = {logging.NOTSET}
-"""The logger's levels that the application has not chosen."""
+"""The levels of the `kvstore` logger that gradkv may replace: the unset level, and those that it set itself."""
 LAUNCH_HINT = "gradkv launch -n 2 -s 1 -- python train.py"
 
 
 class TransportName(StrEnum):
-    """`auto`: ipc between processes of one host, else tcp."""
+    """The transport between processes. `auto` is ipc between processes of one host, and otherwise tcp."""
 
     AUTO = "auto"
     TCP = "tcp"
@@ -50,7 +54,7 @@ class TransportName(StrEnum):
 
 
 class ProgressMode(StrEnum):
-    """`auto`: a bar on a terminal, else log lines."""
+    """How a worker shows a long transfer. `auto` is a bar on a terminal, and otherwise log lines."""
 
     AUTO = "auto"
     BAR = "bar"
@@ -59,71 +63,84 @@ class ProgressMode(StrEnum):
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of one process of a job. `ENVIRONMENT` names the variable of each field.
+    """The settings of one process of a job, which `create` takes as keywords.
 
-    role: the role of this process: `worker`, `server` or `scheduler`.
-    root_uri, root_port: the scheduler's host and port.
-    num_workers, num_servers: the number of workers and of servers in the job.
-    min_workers: training continues without failed workers while at least this many remain, and replacements may
-        join. 0: a failed worker ends the job. Only the scheduler's setting matters.
-    max_workers: for `gradkv launch`: workers may join and leave the running job, up to this many at a time. Its
-        processes get this number as `num_workers`. 0: the job is not elastic.
-    initial_workers: how many workers an elastic job starts with; `gradkv launch` sets it from -n.
-    interface, node_host: the network interface, or the address, at which other processes reach this one.
-    bind_host, port: the address that a server listens on, and its port or port range, such as 9100-9110.
-    gateway_port: the port or port range at which a server, or a rank's DDP hook, accepts parallel connections from
-        distant machines.
-    gateway: `root_uri` and `root_port` are those of a launcher's gateway, which leads to all processes of the job.
-        `gradkv join` sets it.
-    proxy: a proxy through which this process reaches that gateway: socks5://[USER:PASSWORD@]HOST:PORT.
-    worker_id, server_id: the rank that this process requests.
-    local_rank: a worker's rank on its machine; launchers set it.
-    job: the job's name; random by default.
-    transport: the transport between processes of one host: `tcp`, `ipc`, or `auto` for ipc.
-    insecure: accept connections from other machines without a secret, so that anyone can connect.
-    secret: the shared secret that authenticates and encrypts connections between machines.
-    heartbeat: seconds between heartbeats.
-    dead_after: seconds without a heartbeat after which a disconnected process is considered dead.
-    timeout: seconds that an operation waits while no transfer makes progress.
-    peer_timeout: seconds that an operation waits for workers that are alive and busy, if that is more than `timeout`.
-        Default: `timeout` if that is set, else the timeout of PyTorch's default process group, or else 30 minutes.
-    join_timeout: seconds to wait for processes to join, once the scheduler has answered. It does not run while a
-        command of `gradkv launch` or `gradkv join` is still starting. Default: `timeout`, or 15 minutes in a job of
-        `gradkv launch` with remote workers. `gradkv join HOST:PORT` waits as long for the first machine.
-    grace: seconds that workers get to save and exit after SIGTERM, while the scheduler and servers keep serving.
-        Default: twice `timeout`. If set, it also limits their time after a failure, which is otherwise `timeout`.
-    retry: seconds after which a gossip worker repeats an unanswered request, and the shortest time for which its
-        exchange may stall. Pushes and pulls are resent only after a lost connection, and then immediately.
-    chunk_elements: the maximum number of elements in a chunk, the unit of encoding and of placement on servers.
-    message_bytes: the maximum bytes in one message.
-    credit_bytes: the maximum bytes in flight between a worker and a server. The default grows with the link's
-        bandwidth-delay product; any other value is fixed.
-    queue_bytes: `push` blocks while this many of the worker's bytes are unacknowledged.
-    checksum: send a checksum with each array to detect corruption in transit.
-    lossless_pulls: servers on other hosts send the result of compressed pushes in a short form, without loss.
-        With an optimizer on the servers, the worker then keeps a copy of the weights and of the optimizer's state.
-    staleness: for asynchronous stores, how many rounds a worker may be ahead (`on_stale` block), or how many server
-        updates old a gradient may be (drop and scale). Default: unbounded.
-    on_stale: beyond that bound, the worker waits (`block`), or its push is dropped (`drop`) or scaled down (`scale`).
-    smoothness: the Lipschitz constant L of the loss's gradient, used to check the learning rate.
-    rate_limit: a bandwidth limit per worker, in MB/s in each direction.
-    snapshot_dir, snapshot_every: the checkpoint directory, '' for none, and the rounds between checkpoints; 0 for one
-        every 2 s to 15 min, depending on the size of the model. A job resumes from this directory if it holds a
-        checkpoint.
-    checkpoint_upload_rate: the MB/s at which the checkpoint directory uploads files in the background, or 0 if it has
-        stored a file once that is closed. Default: 5 on a FUSE mount that may have a write cache, else 0.
-    resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it chose.
-    local_checkpoints: with local steps, a worker of `gradkv join` keeps a copy of the job's checkpoints on its own
-        disk, from which its machine can take over the job.
-    max_restarts: how many failures the supervisor recovers from. Default: 0, but 10 under Ray.
-    dashboard: the port of the dashboard and of `/metrics`, on localhost, or `off`. Default: any free port.
-    imports: modules that servers import, separated by commas, to register optimizers and codecs.
-    remote_workers: how many workers of `gradkv launch` join from other machines.
-    local_steps: the settings of the callback that `gradkv launch --local-steps` attaches; launchers set it.
-    timings: for tests and benchmarks, a model that replaces the measured times of steps and links, as JSON.
-    trace: a file that records what servers and workers do in each round, for viewing in Perfetto.
-    progress: how a worker shows a long transfer: `bar`, `log`, `off`, or `auto` for a bar on terminals only.
-    log: the log level: debug, info, warning, error or critical.
+    Each setting also has an environment variable, which `kvstore.config.ENVIRONMENT` names. Defaults that are not
+    given below are those of the signature.
+
+    Args:
+        role: the role of this process: `worker`, `server` or `scheduler`.
+        root_uri, root_port: the scheduler's host and port.
+        num_workers, num_servers: the number of workers and of servers in the job.
+        min_workers: training continues without failed workers while at least this many remain, and replacements may
+            join. 0: a failed worker ends the job. Only the scheduler's setting matters.
+        max_workers: for `gradkv launch`: workers may join and leave the running job, up to this many at a time. Its
+            processes get this number as `num_workers`. 0: the job is not elastic.
+        initial_workers: how many workers an elastic job starts with; `gradkv launch` sets it from -n.
+        interface, node_host: the network interface, or the address, at which other processes reach this one.
+        bind_host, port: the address that a server listens on, and its port or port range, such as 9100-9110.
+        gateway_port: the port or port range at which a server, or a rank's DDP hook, accepts parallel connections from
+            distant machines.
+        gateway: `root_uri` and `root_port` are those of a launcher's gateway, which leads to all processes of the job.
+            `gradkv join` sets it.
+        proxy: a proxy through which this process reaches that gateway: socks5://[USER:PASSWORD@]HOST:PORT.
+        worker_id, server_id: the rank that this process requests.
+        local_rank: a worker's rank on its machine; launchers set it.
+        job: the job's name; random by default.
+        transport: the transport between processes of one host: `tcp`, `ipc`, or `auto` for ipc.
+        insecure: accept connections from other machines without a secret, so that anyone can connect.
+        secret: the shared secret that authenticates and encrypts connections between machines.
+        heartbeat: seconds between heartbeats.
+        dead_after: seconds without a heartbeat after which a disconnected process is considered dead.
+        timeout: seconds that an operation waits while no transfer makes progress.
+        peer_timeout: seconds that an operation waits for workers that are alive and busy, if that is more than
+            `timeout`. Default: `timeout` if that is set, else the timeout of PyTorch's default process group, or else
+            30 minutes.
+        join_timeout: seconds to wait for processes to join, once the scheduler has answered. It does not run while a
+            command of `gradkv launch` or `gradkv join` is still starting. Default: `timeout`, or 15 minutes in a job of
+            `gradkv launch` with remote workers. `gradkv join HOST:PORT` waits as long for the first machine.
+        grace: seconds that workers get to save and exit after SIGTERM, while the scheduler and servers keep serving.
+            Default: twice `timeout`. If set, it also limits their time after a failure, which is otherwise `timeout`.
+        retry: seconds after which a gossip worker repeats an unanswered request, and the shortest time for which its
+            exchange may stall. Pushes and pulls are resent only after a lost connection, and then immediately.
+        chunk_elements: the maximum number of elements in a chunk, the unit of encoding and of placement on servers.
+        message_bytes: the maximum bytes in one message.
+        credit_bytes: the maximum bytes in flight between a worker and a server. The default grows with the link's
+            bandwidth-delay product; any other value is fixed.
+        queue_bytes: `push` blocks while this many of the worker's bytes are unacknowledged.
+        checksum: send a checksum with each array to detect corruption in transit.
+        lossless_pulls: servers on other hosts send the result of compressed pushes in a short form, without loss.
+            With an optimizer on the servers, the worker then keeps a copy of the weights and of the optimizer's state.
+        staleness: for asynchronous stores, how many rounds a worker may be ahead (`on_stale` block), or how many server
+            updates old a gradient may be (drop and scale). Default: unbounded.
+        on_stale: beyond that bound, the worker waits (`block`), or its push is dropped (`drop`) or scaled down
+            (`scale`).
+        smoothness: the Lipschitz constant L of the loss's gradient, used to check the learning rate.
+        rate_limit: a bandwidth limit per worker, in MB/s in each direction.
+        snapshot_dir, snapshot_every: the checkpoint directory, '' for none, and the rounds between checkpoints; 0 for
+            one every 2 s to 15 min, depending on the size of the model. A job resumes from this directory if it holds a
+            checkpoint.
+        checkpoint_upload_rate: the MB/s at which the checkpoint directory uploads files in the background, or 0 if it
+            has stored a file once that is closed. Default: 5 on a FUSE mount that may have a write cache, else 0.
+        resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it
+            chose.
+        local_checkpoints: with local steps, a worker of `gradkv join` keeps a copy of the job's checkpoints on its own
+            disk, from which its machine can take over the job.
+        max_restarts: how many failures the supervisor recovers from. Default: 0, but 10 under Ray.
+        dashboard: the port of the dashboard and of `/metrics`, on localhost, or `off`. Default: any free port.
+        imports: modules that servers import, separated by commas, to register optimizers and codecs.
+        remote_workers: how many workers of `gradkv launch` join from other machines.
+        local_steps: the settings of the callback that `gradkv launch --local-steps` attaches; launchers set it.
+        timings: for tests and benchmarks, a model that replaces the measured times of steps and links, as JSON.
+        trace: a file that records what servers and workers do in each round, for viewing in Perfetto.
+        progress: how a worker shows a long transfer: `bar`, `log`, `off`, or `auto` for a bar on terminals only.
+        log: the log level: debug, info, warning, error or critical.
+
+    Example:
+        import kvstore
+
+        config = kvstore.Config(timeout=120.0)
+        print(config.timeout, config.heartbeat)  # 120.0 1.0
     """
 
     role: Role = Role.WORKER
@@ -181,24 +198,27 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     log: str = "warning"
 
     def __repr__(self) -> str:
-        """All settings but the secret and the proxy with its password, which must not get into logs."""
+        """Return all settings except the secret and the proxy with its password, which must not get into logs."""
         hidden = ("secret", "proxy")
         shown = (f"{name}={getattr(self, name)!r}" for name in self.__struct_fields__ if name not in hidden)
         return f"Config({', '.join(shown)})"
 
     @property
     def modules(self) -> tuple[str, ...]:
-        """The names in `imports`."""
+        """The module names in `imports`, split at commas and spaces."""
         return tuple(self.imports.replace(",", " ").split())
 
     @property
     def dashboard_port(self) -> int | None:
-        """0 for any free port, None for no dashboard."""
+        """The dashboard's port: 0 for any free port, or None if the dashboard is off."""
         return None if self.dashboard == "off" else int(self.dashboard or 0)
 
     @property
     def signal_grace(self) -> float:
-        """The grace period after a signal. The default leaves time to save after a call that waits for `timeout`."""
+        """The grace period after a signal, in seconds.
+
+        The default, twice `timeout`, leaves time to save after a call that waits for `timeout`.
+        """
         return 2 * self.timeout if self.grace is None else self.grace
 
     @property
@@ -208,15 +228,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def longest_message(self) -> float:
-        """The size limit of a message in bytes. The longest hold a chunk's state: a few arrays, and one per worker.
+        """The size limit of a message, in bytes.
 
-        In jobs without servers there is no limit: a part of a model of any size is one message.
+        The longest messages hold a chunk's state: a few arrays, and one more per worker. A job without servers has no
+        limit, because it sends a part of a model of any size as one message.
         """
         return max(LONG_MESSAGE, (8 + self.num_workers) * self.limits.frame) if self.num_servers else math.inf
 
 
 _FLAGS = {"root_uri": "--root-uri", "root_port": "--root-port", "num_workers": "--workers", "num_servers": "--servers"}
-"""Those of `gradkv scheduler` and `gradkv server` for the required settings."""
+"""The flags of `gradkv scheduler` and `gradkv server` for the required settings."""
 _OF_MXNET = {
     "role": "DMLC_ROLE",
     "root_uri": "DMLC_PS_ROOT_URI",
@@ -228,45 +249,54 @@ _OF_MXNET = {
     "worker_id": "DMLC_WORKER_ID",
     "server_id": "DMLC_SERVER_ID",
 }
+"""The settings whose environment variables have MXNet's names."""
 KEYWORDS = {"checkpoint_dir": "snapshot_dir", "checkpoint_every": "snapshot_every"}
 """Documented keywords of settings whose fields have an older name, which is accepted too."""
 _NAMED = {**_OF_MXNET, **{field: f"KVSTORE_{name.upper()}" for name, field in KEYWORDS.items()}}
-_NAMED["imports"] = "KVSTORE_IMPORT"  # as the flag
+"""The settings whose variable is not `KVSTORE_` followed by the field's name."""
+_NAMED["imports"] = "KVSTORE_IMPORT"  # It is named after the flag `--import`.
 ENVIRONMENT = {name: _NAMED.get(name, f"KVSTORE_{name.upper()}") for name in Config.__struct_fields__}
-"""The variable of each setting."""
+"""The environment variable of each field of `Config`."""
 OLD_VARIABLES = {"snapshot_dir": "KVSTORE_SNAPSHOT_DIR", "snapshot_every": "KVSTORE_SNAPSHOT_EVERY"}
-"""Aliases, which count where the variable in `ENVIRONMENT` is not set."""
+"""Aliases of variables, which apply only if the variable in `ENVIRONMENT` is not set."""
 STATE_DIR = "KVSTORE_STATE_DIR"
-"""Names a directory of one machine, so no launcher passes it on to another."""
+"""The variable that names a machine's state directory. No launcher passes it on to another machine."""
 ALLOW_MISMATCH = "KVSTORE_ALLOW_MISMATCH"
-"""Turns the refusal of another model or other data into a warning."""
+"""The variable that turns the error about a worker's different model or data into a warning."""
 OTHER_VARIABLES = ("KVSTORE_KERNELS", "KVSTORE_THREADS", "KVSTORE_TOKEN", STATE_DIR, ALLOW_MISMATCH)
-"""Variables that are no settings of a job."""
+"""The valid `KVSTORE_` variables that are not fields of `Config`."""
 GOSSIP_PREFIX = "KVSTORE_GOSSIP_"
 REQUIRED = ("root_uri", "root_port", "num_workers", "num_servers")
+"""The settings without which a process cannot join a job with servers."""
 REQUIRED_FOR_GOSSIP = REQUIRED[:3]
-"""A gossip job has no servers: `num_servers` may be 0 there."""
+"""The required settings of a gossip job, which has no servers and so needs no `num_servers`."""
 
 
 def environment_of(**settings: object) -> dict[str, str]:
-    """Return the variables that give these settings to another process; None means not given."""
+    """Return the environment variables that pass these settings to another process. None values are omitted."""
     chosen = {_field_of(name): value for name, value in settings.items() if value is not None}
     return {ENVIRONMENT[name]: _as_text(_tidied(name, value)) for name, value in chosen.items()}
 
 
 def _as_text(value: object) -> str:
+    """Format a setting for an environment variable: a timedelta as seconds, and a bool as 0 or 1."""
     if isinstance(value, timedelta):
         return str(value.total_seconds())
     return str(int(value) if isinstance(value, bool) else value)
 
 
 def _field_of(keyword: str) -> str:
+    """Return the name of the `Config` field for a keyword, resolving its spelling and the aliases in `KEYWORDS`."""
     name = canonical(keyword, (*ENVIRONMENT, *KEYWORDS))
     return KEYWORDS.get(name, name)
 
 
 def _tidied(name: str, value: object) -> object:
-    """Normalize the settings that are free text. Paths and the secret are taken as they are."""
+    """Return the normalized value of a free-text setting, and any other value unchanged.
+
+    Addresses, ports and the log level are stripped of whitespace. A boolean `dashboard` becomes 0 or "off", and a
+    `timings` mapping becomes JSON. Paths and the secret are left as they are.
+    """
     if name == "dashboard" and not (str(value).strip().isdecimal() or read_boolean(value) is None):
         return 0 if read_boolean(value) else "off"
     if name in ("root_uri", "interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "dashboard", "log"):
@@ -279,14 +309,21 @@ def _tidied(name: str, value: object) -> object:
 def read_config(
     environment: Mapping[str, str] | None = None, required: tuple[str, ...] = REQUIRED, **settings: object
 ) -> Config:
-    """Build a Config from variables and keyword arguments (which win; None means not given).
+    """Build and validate a `Config` from environment variables and keyword arguments.
+
+    Args:
+        environment: The variables to read. None means `os.environ`.
+        required: The fields that must be given.
+        **settings: Values that override the variables. None means not given.
 
     Raises:
-        ConfigError: required settings are missing; the text lists each with its variable and the launch command.
-        ParameterError: a value is malformed or out of range.
+        ConfigError: Required settings are missing. The message lists each with its variable, and the launch command.
+        ParameterError: A value is malformed or out of range.
     """
     environment = os.environ if environment is None else environment
     _warn_of_unknown(environment)
+
+    # A blank variable counts as unset, except that a secret may consist of whitespace.
     values: dict[str, object] = {
         name: environment[variable]
         for name, variable in (*OLD_VARIABLES.items(), *ENVIRONMENT.items())
@@ -295,6 +332,7 @@ def read_config(
     values.update((_field_of(name), value) for name, value in settings.items() if value is not None)
     if "timeout" not in values:
         values.setdefault("peer_timeout", _process_group_timeout() or DEFAULT_PEER_TIMEOUT)
+
     missing = [name for name in required if name not in values]
     if missing and (role := str(values.get("role", "")).strip().lower()) in (Role.SCHEDULER, Role.SERVER):
         listed = "".join(f"\n  {_FLAGS[name]}  (or {ENVIRONMENT[name]})" for name in missing)
@@ -310,6 +348,7 @@ def read_config(
             "torchrun and Slurm's srun also work. "
             f"To start each process manually, provide these missing settings:\n{listed}"
         )
+
     values = {name: _tidied(name, value) for name, value in values.items()}
     renamed = {field: keyword for keyword, field in KEYWORDS.items()}
     config = convert_parameters(Config, values, "a distributed store", ENVIRONMENT, renamed)
@@ -334,9 +373,10 @@ def role_in(environment: Mapping[str, str]) -> str:
 
 
 def _warn_of_unknown(environment: Mapping[str, str]) -> None:
-    """Warn of misspelt KVSTORE_* variables. Only workers do so, since theirs is the output that users read."""
+    """Warn of misspelled KVSTORE_* variables. Only workers do so, because users read the workers' output."""
     if role_in(environment) not in ("", Role.WORKER):
         return
+
     known = (*ENVIRONMENT.values(), *OTHER_VARIABLES)
     for name in environment:
         if (
@@ -348,7 +388,13 @@ def _warn_of_unknown(environment: Mapping[str, str]) -> None:
 
 
 def _check(config: Config, gossip: bool) -> None:
+    """Raise ParameterError if settings contradict each other, or are invalid in ways that their types allow.
+
+    With `gossip`, the job needs no servers.
+    """
+
     def refused(name: str, allowed: str) -> ParameterError:
+        """Return the error for the setting `name`, which names its variable and says what is `allowed`."""
         return wrong_parameter(ENVIRONMENT[name], name, getattr(config, name), allowed)
 
     if config.root_uri and not config.num_workers:
@@ -358,22 +404,28 @@ def _check(config: Config, gossip: bool) -> None:
     for name, limit in (("worker_id", config.num_workers), ("server_id", config.num_servers)):
         if limit and (getattr(config, name) or 0) >= limit:
             raise refused(name, f"0 to {limit - 1}, since the job has {limit}")
-    if 0 < config.num_workers < config.min_workers:  # torchrun, Slurm and Ray supply the number later
+
+    # The number of workers may still be 0, since torchrun, Slurm and Ray supply it later.
+    if 0 < config.num_workers < config.min_workers:
         raise refused("min_workers", f"0 to {config.num_workers}, the number of workers (-n of `gradkv launch`)")
     if config.root_uri and config.max_workers and (config.max_workers != config.num_workers or not config.min_workers):
         raise refused("max_workers", "0 in this job: only `gradkv launch --max-workers` starts an elastic one")
+
     if config.secret and len(config.secret) < SHORTEST_SECRET:
         raise refused("secret", f"at least {SHORTEST_SECRET} characters; generate one with: openssl rand -hex 32")
     if config.staleness == 0 and config.on_stale is OnStale.SCALE:
         allowed = "1 or more with KVSTORE_ON_STALE=scale: with 0 every late push would be multiplied by 0"
         raise refused("staleness", allowed)
+
     port = str(config.dashboard)
     if port not in ("", "off") and not (port.isdecimal() and int(port) < 1 << 16):
         raise refused("dashboard", "a port from 0 to 65535, or off")
     if config.proxy and not _is_proxy(config.proxy):
-        shown = re.sub(r"^(\w+://)?.*@", r"\1***@", config.proxy, flags=re.DOTALL)  # without the password
+        # The message must not show the password.
+        shown = re.sub(r"^(\w+://)?.*@", r"\1***@", config.proxy, flags=re.DOTALL)
         allowed = "socks5://[USER:PASSWORD@]HOST:PORT, with special characters percent-encoded, such as %40 for @"
         raise wrong_parameter("--proxy or KVSTORE_PROXY", "proxy", shown, allowed)
+
     parse_timings(config.timings)
     refuse_url("--checkpoint-dir or KVSTORE_CHECKPOINT_DIR", "checkpoint_dir", config.snapshot_dir)
     refuse_url("--resume or KVSTORE_RESUME", "resume", config.resume)
@@ -382,6 +434,7 @@ def _check(config: Config, gossip: bool) -> None:
 
 
 def _is_proxy(text: str) -> bool:
+    """Return whether `text` is a socks5 or socks5h URL with a host and a port."""
     try:
         url = urlsplit(text)
         return url.scheme in ("socks5", "socks5h") and bool(url.hostname and url.port)
@@ -390,7 +443,10 @@ def _is_proxy(text: str) -> bool:
 
 
 class Throttle:
-    """Logs at most one line in so many seconds, and says in the next one how many were left out."""
+    """A rate limiter for log messages, which logs at most one line per `seconds`.
+
+    The next line that it logs says how many were suppressed.
+    """
 
     def __init__(self, seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._seconds = seconds
@@ -399,10 +455,15 @@ class Throttle:
         self._left_out = 0
 
     def log(self, text: str, *arguments: object, level: int = logging.WARNING, traceback: bool = False) -> None:
+        """Log the message, or only count it if the last one was logged too recently.
+
+        With `traceback`, the exception that is being handled is logged too.
+        """
         now = self._clock()
         if now < self._next:
             self._left_out += 1
             return
+
         more = f" ({self._left_out} similar messages suppressed)" if self._left_out else ""
         self._next = now + self._seconds
         self._left_out = 0
@@ -410,7 +471,7 @@ class Throttle:
 
 
 def checked_level(name: str) -> str:
-    """Return the level as `logging` calls it. Raises ParameterError: it is none of `LEVELS`, whatever their case."""
+    """Return the upper-case name by which `logging` knows a level. Raises ParameterError if it is not in `LEVELS`."""
     level = canonical(name, LEVELS)
     if level not in LEVELS:
         raise wrong_parameter(ENVIRONMENT["log"], "log", name, ", ".join(LEVELS))
@@ -418,9 +479,9 @@ def checked_level(name: str) -> str:
 
 
 def set_log_level(name: str) -> None:
-    """Let the `kvstore` logger write from this level on; a level that the application gave it stays.
+    """Set the level of the `kvstore` logger, unless the application has set one, and make its messages visible.
 
-    Raises ParameterError: as `checked_level`.
+    Raises ParameterError if `name` is not in `LEVELS`.
     """
     level = checked_level(name)
     if log.level in _OWN_LEVELS:

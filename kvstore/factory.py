@@ -1,4 +1,4 @@
-"""`create`: makes a store from its name and settings."""
+"""`create`, which builds a store from its name and settings, and the record of the jobs that this process joined."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ ALIASES = MappingProxyType(
         "nccl": "device",
     }
 )
-"""Other names that MXNet's guide and examples use, and the store that each stands for."""
+"""Other names that MXNet's guide and examples use, each with the name of the store that it selects."""
 
 StoreName: TypeAlias = Literal[
     "local",
@@ -72,7 +72,9 @@ StoreName: TypeAlias = Literal[
 """The names that editors suggest for `create`. Other strings are validated at run time."""
 _Store = TypeVar("_Store", bound=BaseStore)
 _JOINED: WeakValueDictionary[str, KVStore] = WeakValueDictionary()
+"""This process's latest store with servers under each name, for `joined`."""
 _MEMBERSHIPS: list[_Membership] = []
+"""The jobs that this process has joined, including those whose stores are closed."""
 
 
 @overload
@@ -83,26 +85,65 @@ def create(name: StoreName = "local", *, average: bool = False, **settings: Any)
 def create(name: str, *, average: bool = False, **settings: Any) -> KVStore: ...
 @public
 def create(name: str = "local", *, average: bool = False, **settings: Any) -> BaseStore:
-    """Create a store. A `dist_*` store joins the job and returns once all of its processes have joined::
-
-        kv = kvstore.create("dist_sync")        # started by: gradkv launch -n 2 -- python train.py
+    """Create a store. A `dist_*` store joins the job, and is returned once all of the job's processes have joined.
 
     Args:
         name: 'local' or 'device' for one process; 'dist_sync', 'dist_async', 'dist_device_sync' or 'dist_device_async'
-            for a job with servers; 'dist_gossip' for a job without servers. MXNet's aliases are accepted too.
-        average: whether to divide sums by the number of contributing workers. Must be the same on every rank.
-        settings: for a `dist_*` store, the fields of `kvstore.Config`, and for 'dist_gossip' also those of
-            `GossipSettings`. They override environment variables.
+            for a job with servers; 'dist_gossip' for a job without servers. MXNet's aliases are accepted too. Default:
+            'local'.
+        average: Whether to divide sums by the number of contributing workers. It must be the same on every rank.
+            Default: False.
+        **settings: The settings of a `dist_*` store, which override environment variables. Every field of `Config` is
+            accepted, and launchers set the required ones. The most common fields follow, and then the further settings
+            of 'dist_gossip', which must be the same on all workers.
+
+    Keyword Args:
+        timeout: The seconds that an operation waits while no transfer makes progress. Default: 60.
+        staleness: For an asynchronous store, how many rounds a worker may be ahead, or how many updates old its
+            gradient may be. Default: None, for no bound.
+        on_stale: Beyond that bound, the worker waits ('block'), or its push is dropped ('drop') or scaled down
+            ('scale'). Default: 'block'.
+        rate_limit: A bandwidth limit per worker, in MB/s in each direction. Default: None.
+        log: The log level, from 'debug' to 'critical'. Default: 'warning'.
+        c: Gossip's compression ratio: on average, one element in `c` is exchanged per round. Default: 100.
+        b_thres: The bandwidth in MB/s that a link must exceed to be preferred when gossip pairs the workers. Default:
+            'auto', the highest threshold that keeps all workers connected, each with a quarter of its links.
+        t_thres: The number of gossip rounds after which an exchange between two workers no longer counts as recent.
+            Default: 20.
+        rounds: The number of rounds in a gossip job. Default: 0, for no limit.
+        local_steps: The number of `pushpull` calls per gossip round. Default: 1.
+        variant: How gossip reconnects workers that have not been paired recently, 'bridge' or 'paper'. Default:
+            'bridge'.
+        final: Gossip's final model: the mean of all models ('average'), any worker's ('any'), or the one with the
+            lowest loss ('best'). Default: 'average'.
+        dense_below: Gossip exchanges arrays with fewer elements in full. Default: 256.
+        value_dtype: The dtype in which gossip sends values: 'float32', 'float16' or 'bfloat16'. Default: 'float32'.
+        seed: The seed for gossip's pairs and positions. Default: 0.
+
+    Returns:
+        A `GossipStore` for 'dist_gossip', and otherwise a `KVStore`.
 
     Raises:
-        UnknownNameError: the name is unknown.
-        ConfigError: settings are missing or contradict each other. The message lists them with their variables.
-        JoinError: not all processes joined in time, the job rejected this process, or this process has joined the
-            job already: a worker has one store per job.
+        UnknownNameError: The name is unknown.
+        ParameterError: A setting is unknown or out of range, a single-process store got settings, or 'dist_gossip' got
+            `average=True`.
+        ConfigError: Settings are missing or contradict each other. The message lists them with their variables.
+        NotSupportedError: DMLC_ROLE says that this process is not a worker.
+        JoinError: Not all processes joined in time, the job rejected this process, or this process has joined the job
+            already: a worker has one store per job.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import kvstore
+
+        kv = kvstore.create("dist_sync", average=True, timeout=120)
+        print(f"worker {kv.rank} of {kv.num_workers}")
+        kv.close()
     """
     show_messages()
     if level := settings.get("log") or os.environ.get(ENVIRONMENT["log"]):
         set_log_level(str(level))
+
     name = store_name(name)
     if not name.startswith("dist_"):
         if settings:
@@ -110,6 +151,7 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
         from kvstore.local.store import LocalStore
 
         return LocalStore(name, average=average)
+
     if name == "dist_gossip":
         from kvstore.gossip.settings import read_gossip_settings
         from kvstore.gossip.store import GossipStore
@@ -123,6 +165,7 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
             gossip = _placed(GossipStore(config, chosen), config)
         _MEMBERSHIPS.append(_Membership.of(gossip, config))
         return gossip
+
     from kvstore.distributed.store import DistStore
 
     with _job(settings, REQUIRED) as config:
@@ -133,7 +176,10 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
 
 @dataclass(frozen=True)
 class _Membership:
-    """A job that this process has joined. The scheduler would take a second store for a worker too many."""
+    """The record of a job that this process has joined, by which `create` refuses a second store in that job.
+
+    The scheduler would count a second store as one worker too many.
+    """
 
     store: ref[DistStore | GossipStore]
     rank: int
@@ -143,15 +189,21 @@ class _Membership:
 
     @classmethod
     def of(cls, store: DistStore | GossipStore, config: Config) -> _Membership:
+        """Return the record for a store that has just joined its job. It refers to the store weakly."""
         is_fixed = isinstance(store, KVStore) and not store.checkpoints.workers_replaceable
         return cls(ref(store), store.rank, config, is_fixed)
 
     def refuse_second_join(self, config: Config) -> None:
-        """Raise JoinError if these settings ask for a place in the same job that cannot become free."""
+        """Raise JoinError if `config` would join this same job again, and the job can have no free slot for it.
+
+        That is so if this store is open and holds the requested slot or belongs to a job with fixed workers. It is also
+        so if the store is closed, and a launcher started the job with fixed workers.
+        """
         own = self.config
         store = self.store()
         if (config.root_uri, config.root_port, config.job) != (own.root_uri, own.root_port, own.job):
             return
+
         if store is None or store._closed:
             # By hand, another job may be started with the same address and name. A launcher never does that.
             if self.is_fixed and config.job and config.local_rank is not None:
@@ -162,6 +214,7 @@ class _Membership:
                     rank=self.rank,
                 )
             return
+
         is_member = store._process == os.getpid() and store._thread.state_machine.member.error is None
         # Threads of one process may be different workers, of which one joins while the job runs.
         is_same_worker = config.worker_id is not None and config.worker_id == own.worker_id
@@ -174,7 +227,11 @@ class _Membership:
 
 
 def _placed(store: _Store, config: Config) -> _Store:
-    """Give the store its local rank: from our launchers, else from another launcher, else by deduction."""
+    """Set the store's local rank, and return the store.
+
+    The rank comes from gradkv's launchers, or else from another launcher. Without either, it is the store's rank in a
+    job on one machine, and otherwise None.
+    """
     from kvstore.launchers.place import foreign_local_rank
     from kvstore.network.addresses import is_loopback
 
@@ -185,7 +242,7 @@ def _placed(store: _Store, config: Config) -> _Store:
 
 
 def store_name(name: str) -> str:
-    """Return the name in `STORES` that `name` means, whatever its case. Raises UnknownNameError."""
+    """Return the name in `STORES` for `name`, resolving aliases and ignoring case. Raises UnknownNameError."""
     found = name.strip().lower() if isinstance(name, str) else ""
     found = ALIASES.get(found, found)
     if found not in STORES:
@@ -196,12 +253,17 @@ def store_name(name: str) -> str:
 
 @contextlib.contextmanager
 def _job(settings: dict[str, Any], required: tuple[str, ...]) -> Iterator[Config]:
-    """Yield the settings for joining the job. If they name no scheduler, set the job up under torchrun or Slurm."""
+    """Yield the `Config` with which this worker joins its job.
+
+    If no scheduler is configured, the job is first set up under torchrun or Slurm. Raises NotSupportedError if this
+    process is not a worker, and JoinError if it has already joined this job.
+    """
     with contextlib.ExitStack() as stack:
         if not (settings.get("root_uri") or os.environ.get(ENVIRONMENT["root_uri"])):
             from kvstore.launchers.startup import launched_job
 
             stack.enter_context(launched_job(settings, gossip=required == REQUIRED_FOR_GOSSIP))
+
         config = read_config(None, required, **settings)
         if config.role is not Role.WORKER:
             raise NotSupportedError(
@@ -209,16 +271,20 @@ def _job(settings: dict[str, Any], required: tuple[str, ...]) -> Iterator[Config
                 f"{config.role.value}` instead of this program",
                 role=config.role.value,
             )
+
         for earlier in _MEMBERSHIPS:
             earlier.refuse_second_join(config)
         yield config
 
 
 def joined(name: str) -> KVStore | None:
-    """Return the store with servers of this name that this process has open, if any: it can join its job only once."""
+    """Return this process's open store of this name, or None. Only stores with servers are found.
+
+    A process can join its job only once, so callers share the store.
+    """
     store = _JOINED.get(store_name(name))
     if store is not None:
         with contextlib.suppress(ClosedError):
-            store.num_dead_node()  # raises if the store is closed, or was inherited through fork
+            store.num_dead_node()  # This raises if the store is closed, or was inherited through fork.
             return store
     return None

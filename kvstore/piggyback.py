@@ -24,8 +24,10 @@ _PREFIX = f"{BROADCAST}flags/"
 
 
 class Piggyback:
-    """The owner of the rounds calls `define` once. In each round it pushes `before_round()` to `key`, pulls into
-    `table`, and then calls `after_round`. `LocalSteps.attach` arranges all of that::
+    """A small table of integers or booleans that each worker pushes with every round, and that the servers sum.
+
+    The owner of the rounds calls `define` once. In each round it pushes `before_round()` to `key`, pulls into `table`,
+    and then calls `after_round`. `LocalSteps.attach` arranges all of that::
 
         counts = Piggyback("counts", (kv.num_workers, 2))
         local.attach(counts)
@@ -36,18 +38,23 @@ class Piggyback:
     A subclass overrides the methods that are named after events, to act on them.
 
     Attributes:
-        name: identifies its `state` in checkpoints.
-        own: this worker's contribution.
-        table: the target of the pulls. A round that is in flight may write it at any time.
-        result: the sum of the last completed round. It can be read at any time.
+        name: Identifies its `state` in checkpoints.
+        own: This worker's contribution.
+        table: The target of the pulls. A round that is in flight may write it at any time.
+        result: The sum of the last completed round. It can be read at any time.
     """
 
     def __init__(self, name: str, shape: tuple[int, ...], dtype: type = np.int64, key: str | None = None) -> None:
-        """`key` replaces the default, for a table that checkpoints keep."""
+        """Create zero tables of this shape and dtype.
+
+        The store key is derived from `name`, with a prefix that checkpoints do not need. Pass `key` instead for a table
+        that checkpoints must keep.
+        """
         if key is None:
             key = _PREFIX + name
             if len(shape) > 1:
-                key += f" {shape}"  # a job that resumes with another number of workers gets another key
+                key += f" {shape}"  # A job that resumes with another number of workers gets another key.
+
         self.name = name
         self.key = key
         self.own: NDArray = np.zeros(shape, dtype)
@@ -59,6 +66,7 @@ class Piggyback:
         define_all(kv, [self])
 
     def initial_table(self, kv: KVStore) -> NDArray:
+        """Return the table that `define` broadcasts as the key's first value. By default, it is all zeros."""
         return np.zeros_like(self.table)
 
     def before_round(self) -> NDArray:
@@ -66,29 +74,44 @@ class Piggyback:
         return self.own
 
     def after_round(self) -> None:
-        """`table` is that of a completed round, with or without this worker. It may be the same as in the last call."""
+        """Copy `table` to `result`. It is called when a round has completed, with or without this worker.
+
+        The table may be the same as in the previous call.
+        """
         self.result = self.table.copy()
 
     def after_abort(self) -> None:
-        """The round was aborted on all ranks. The next one sends its progress."""
+        """React to a round that was aborted on all ranks, whose progress the next round sends.
+
+        A hook for subclasses.
+        """
 
     def after_reset(self) -> None:
-        """The worker has discarded its steps since its last counted round, and continues from the global weights."""
+        """React to the worker's return to the global weights. A hook for subclasses.
+
+        The worker has discarded its steps since its last counted round.
+        """
 
     def user_state(self) -> dict[str, str]:
         """Return entries for the store's checkpoints, after `after_round`. They must be equal on all ranks."""
         return {}
 
     def state(self, round_arrived: bool) -> Any:
-        """Return what `LocalSteps.state_dict` keeps, or None. `round_arrived`: `after_round` is about to be called."""
+        """Return the data that `LocalSteps.state_dict` saves for this piggyback. By default, there is none.
+
+        `round_arrived` says that `table` holds a round's result, for which `after_round` is about to be called.
+        """
         return None
 
     def load_state(self, state: Any) -> None:
-        """Continue from a result of `state`. None means that the checkpoint has none."""
+        """Restore a result of `state`, or None if the checkpoint has none. By default, this does nothing."""
 
 
 def define_all(kv: KVStore, piggybacks: Sequence[Piggyback]) -> None:
-    """`define` several in one broadcast, since each takes three round trips."""
+    """Create or reset the keys of several piggybacks in one broadcast, which also fills their `table`.
+
+    Each broadcast takes three round trips, so this is faster than calling `define` on each.
+    """
     if piggybacks:
         keys = [one.key for one in piggybacks]
         tables = [one.initial_table(kv) for one in piggybacks]
@@ -96,5 +119,5 @@ def define_all(kv: KVStore, piggybacks: Sequence[Piggyback]) -> None:
 
 
 def is_piggyback_key(key: Key) -> bool:
-    """Whether this is a table's default key. Even a store with `average=True` must not divide its sum."""
+    """Return whether `key` is a piggyback's default key, whose sum even `average=True` must not divide."""
     return isinstance(key, str) and key.startswith(_PREFIX)

@@ -18,11 +18,11 @@ Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=-1e9)]
 Frame: TypeAlias = bytes | bytearray | memoryview
 Rank: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**20)]
 Bound: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=2**31)]
-"""A count that may be -1 for none, such as a bound of staleness."""
+"""A count that may be -1 for none, such as a bound on staleness."""
 Shape: TypeAlias = Annotated[tuple[Count, ...], msgspec.Meta(max_length=32)]
 
 MAX_ENTRIES = 1024
-"""Chunks or keys in one message, well within what a receiver accepts (`Limits`)."""
+"""The maximum number of chunks or keys in one message, well within the receiver's `Limits`."""
 
 
 MUST_RESTART = 3
@@ -38,16 +38,19 @@ class Role(StrEnum):
 
 
 class OnStale(StrEnum):
-    """What happens to an asynchronous worker or push beyond the bound of staleness."""
+    """The policy for an asynchronous worker or push that exceeds the bound on staleness."""
 
-    BLOCK = "block"  # a worker's pull waits until the slowest one has caught up
-    DROP = "drop"  # the push is not applied
-    SCALE = "scale"  # the push is multiplied by bound / staleness
+    BLOCK = "block"  # A worker's pull waits until the slowest worker has caught up.
+    DROP = "drop"  # The push is not applied.
+    SCALE = "scale"  # The push is multiplied by bound / staleness.
 
 
 @dataclass(frozen=True)
 class Limits:
-    """The largest sizes that this process accepts. `items` and `frames` are counts, and the others are bytes."""
+    """The maximum sizes of the parts of a message that this process accepts.
+
+    `items` and `frames` are counts, and the others are bytes.
+    """
 
     header: int = 4 << 20
     text: int = 1 << 20
@@ -57,15 +60,18 @@ class Limits:
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base of what occurs many times in a message: an array on the wire. The garbage collector need not track it."""
+    """The base class of structs that occur many times in a message.
+
+    They are encoded as compact arrays, and the garbage collector does not track them.
+    """
 
 
 class Tagged(msgspec.Struct, frozen=True, tag_field="type", kw_only=True, forbid_unknown_fields=True):
-    """Base of all messages: a map that says its type."""
+    """The base class of all messages, which are encoded as maps whose field `type` names their class."""
 
 
 class WorkerRequest(Tagged, frozen=True, kw_only=True):
-    """What a worker of this `rank` asks; the answer has the same `sequence`."""
+    """The base class of requests from a worker, with its `rank` and a `sequence` number that the answer repeats."""
 
     sequence: Count
     rank: Rank
@@ -78,7 +84,7 @@ class PatientRequest(WorkerRequest, frozen=True, kw_only=True):
 
 
 class Failure(Entry, frozen=True):
-    """An error on its way to another process: class name in `errors`, text, facts."""
+    """An error in serializable form, for another process: its class name in `errors`, its message and its details."""
 
     error: str
     text: str
@@ -86,9 +92,11 @@ class Failure(Entry, frozen=True):
 
     @classmethod
     def of(cls, error: BaseException) -> Failure:
+        """Return the serializable form of an exception. One that is not a KVStoreError becomes a ServerError."""
         return cls(*to_wire(error))
 
     def to_error(self) -> KVStoreError:
+        """Rebuild the exception, without raising it. An unknown class name gives a ServerError."""
         return from_wire(self.error, self.text, self.facts)
 
 

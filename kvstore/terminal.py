@@ -15,11 +15,12 @@ _BRIEF = logging.Formatter("gradkv: %(message)s")
 
 
 def write_line(text: str) -> None:
+    """Write a line to standard error and flush it, without garbling a progress bar that is being shown."""
     stream = sys.stderr
-    if stream.isatty():  # the bar may be another process's
+    if stream.isatty():  # Erase the current line, since the bar may be another process's.
         text = ERASE_LINE + text
     if tqdm := getattr(sys.modules.get("tqdm"), "tqdm", None):
-        # It redraws the bars below the line. A signal handler that waits for this thread may be holding its lock.
+        # tqdm redraws its bars below the line. A signal handler that waits for this thread may be holding its lock.
         tqdm.write(f"{text}\n", file=stream, end="", nolock=True)
     else:
         stream.write(f"{text}\n")
@@ -27,12 +28,17 @@ def write_line(text: str) -> None:
 
 
 class StderrUntilConfigured(logging.Handler):
-    """Writes the messages that no handler of the application gets. A verbose log has times and levels."""
+    """A logging handler that writes gradkv's messages to standard error unless the application has its own handlers.
+
+    Messages begin with `gradkv:`, or at the levels INFO and DEBUG with the time and the level.
+    """
 
     def filter(self, record: logging.LogRecord) -> bool:
+        """Accept the record only if no other handler, on gradkv's logger or on the root logger, receives it."""
         return log.handlers == [self] and not (log.propagate and logging.getLogger().handlers)
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Write the record to standard error, with the time and level if the logger is enabled for INFO."""
         try:
             write_line((_DETAILED if log.isEnabledFor(logging.INFO) else _BRIEF).format(record))
         except Exception:
@@ -43,7 +49,7 @@ _HANDLER = StderrUntilConfigured()
 
 
 def show_messages() -> None:
-    """Write this process's messages for as long as the application has not configured logging itself."""
+    """Install the handler that writes gradkv's messages to standard error until the application configures logging."""
     log.addHandler(_HANDLER)
 
 
@@ -51,17 +57,25 @@ def inform(text: str, *arguments: object) -> None:
     """Log a routine event. Its level is INFO, but it is shown whenever warnings are, since users wait for it."""
     if not log.isEnabledFor(logging.WARNING):
         return
-    if not log.hasHandlers():  # logging's last resort takes only warnings
+
+    # Without a handler, `logging` would print only warnings.
+    if not log.hasHandlers():
         show_messages()
+
     record = log.makeRecord(log.name, logging.INFO, __file__, 0, text, arguments, None)
     tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
-    # An application's handlers know nothing of its progress bars.
+
+    # Clear the progress bars while an application's handlers write, since those handlers know nothing of them.
     with tqdm.external_write_mode(nolock=True) if tqdm and not _HANDLER.filter(record) else nullcontext():
         log.handle(record)
 
 
 def always_show_messages(level: str) -> None:
-    """As `show_messages`, in a tool that knows nothing of gradkv: its configuration would hide or reformat them."""
+    """Write gradkv's messages from `level` on to standard error, whatever the application's logging configuration.
+
+    This is for a tool that knows nothing of gradkv, whose configuration would hide or reformat them. It enables the
+    logger and stops its propagation to the root logger.
+    """
     log.setLevel(level)
     log.propagate = log.disabled = False
     show_messages()

@@ -17,7 +17,10 @@ _AtLeastOne = msgspec.Meta(min_length=1)
 
 
 class Durations(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """In seconds. A list has a value for each rank, and its last one also holds for all further ranks."""
+    """The modeled durations, in seconds, of a training step and of the parts of a round. None means not given.
+
+    A list has a value for each rank, and its last value also applies to all further ranks.
+    """
 
     step: _Positive | Annotated[tuple[_Positive, ...], _AtLeastOne] | None = None
     exchange: _Seconds | Annotated[tuple[_Seconds, ...], _AtLeastOne] | None = None
@@ -26,7 +29,10 @@ class Durations(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
 
 class Timings(Durations, frozen=True):
-    """docs/project/rules.md describes the entries. With a `step`, nothing is measured."""
+    """The job's `timings` setting, a model of step and link times that replaces measurements in tests and benchmarks.
+
+    If `step` is set, nothing is measured. docs/project/rules.md describes the entries.
+    """
 
     jitter: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     changes: dict[int, Durations] = msgspec.field(default_factory=dict)
@@ -35,13 +41,17 @@ class Timings(Durations, frozen=True):
     scale: _Positive = 1.0
 
     def __post_init__(self) -> None:
+        """Raise ValueError if modeled durations lack a `step`, or if `scale` is combined with one."""
         if self.step is None and (self.exchange or self.latency or self.overhead or self.jitter or self.changes):
             raise ValueError("`exchange`, `latency`, `overhead`, `jitter` and `changes` need a `step`")
         if self.step is not None and self.scale != 1:
             raise ValueError("`scale` applies to measured times, so it excludes a `step`")
 
     def seconds(self, name: str, rank: int, step: int) -> float:
-        """Return one of the `Durations` of this worker, at this step count."""
+        """Return the duration `name`, a field of `Durations`, for this rank at this step count. It is 0 if unset.
+
+        The latest entry of `changes` that sets it at or before `step` overrides the initial value.
+        """
         value = getattr(self, name)
         for start, change in sorted(self.changes.items()):
             if start <= step and getattr(change, name) is not None:
@@ -49,7 +59,11 @@ class Timings(Durations, frozen=True):
         return float(value[min(rank, len(value) - 1)] if isinstance(value, tuple) else value or 0)
 
     def round_trip_of(self, measured: float) -> float:
-        """Return the round-trip time that decides whether a link is far. A busy machine can measure a near one so."""
+        """Return the round-trip time, in seconds, by which to decide whether a link is distant.
+
+        That is `round_trip` if it is set, 0 if steps are modeled, and otherwise `measured`. On a busy machine, a near
+        link can be measured as distant.
+        """
         if self.round_trip is not None:
             return self.round_trip
         return measured if self.step is None else 0.0
@@ -57,7 +71,7 @@ class Timings(Durations, frozen=True):
 
 @lru_cache(maxsize=8)
 def parse_timings(text: str) -> Timings:
-    """Raises ParameterError."""
+    """Parse the JSON of the `timings` setting, with defaults for blank text. Raises ParameterError if it is invalid."""
     try:
         return msgspec.json.decode(text.strip() or "{}", type=Timings)
     except msgspec.DecodeError as error:
@@ -66,5 +80,5 @@ def parse_timings(text: str) -> Timings:
 
 
 def timings_in_environment() -> Timings:
-    """For a process that has no `Config`."""
+    """Return the `Timings` in KVSTORE_TIMINGS, for a process that has no `Config`."""
     return parse_timings(os.environ.get(VARIABLE, ""))

@@ -31,7 +31,7 @@ LOADER_SIGNALS = "torch.utils.data._utils.signal_handling"
 
 @cache
 def warn_of_missing(package: str, member: str, consequence: str) -> None:
-    """Say once that an optimization is off, because this version of an imported package lacks a member."""
+    """Log one warning that an optimization is off, because this version of an imported package lacks `member`."""
     version = sys.modules[package].__version__
     log.warning("%s is missing in %s %s, so %s: upgrade gradkv", member, package, version, consequence)
 
@@ -39,7 +39,10 @@ def warn_of_missing(package: str, member: str, consequence: str) -> None:
 def for_each(
     method: Literal["add", "add_", "sub", "sub_", "copy_", "norm"], *operands: Sequence[Any], **options: Any
 ) -> Any:
-    """Call a method of each tensor of the first list, with its counterparts in the others, in few kernel launches."""
+    """Call a method of each tensor in the first list, with its counterparts in the other lists as arguments.
+
+    It uses `torch._foreach_METHOD`, which needs few kernel launches. If that is missing, it warns and loops.
+    """
     fused = getattr(sys.modules["torch"], f"_foreach_{method}", None)
     if fused is not None:
         return fused(*operands, **options)
@@ -53,18 +56,22 @@ def indices_and_values(tensor: Any) -> tuple[Any, Any]:
 
 
 def store_of(group: Any) -> Any:
-    """Return the key-value store through which the ranks of a process group have met."""
+    """Return the `torch.distributed` key-value store that a process group used for its rendezvous."""
     return sys.modules["torch.distributed"].distributed_c10d._get_process_group_store(group)
 
 
 @contextmanager
 def new_groups_meet_in(store: Any) -> Iterator[None]:
-    """Have the process groups that are created meanwhile use this store, instead of the default group's."""
+    """Make process groups that are created within the block use `store` for their rendezvous.
+
+    The default group's store is swapped out until the block ends.
+    """
     dist = sys.modules["torch.distributed"]
     groups = dist.distributed_c10d._world.pg_map
     world = dist.group.WORLD
     backend, own_store = groups[world]
     groups[world] = backend, store
+
     try:
         yield
     finally:
@@ -72,20 +79,27 @@ def new_groups_meet_in(store: Any) -> Iterator[None]:
 
 
 def timeout_of(group: Any) -> timedelta | None:
-    """Return how long the collectives of a process group wait. Some backends of third parties do not say."""
+    """Return the longest timeout among a process group's backends, or None if none of them exposes one.
+
+    Some third-party backends do not.
+    """
     options = [getattr(group._get_backend(device), "options", None) for device in group._device_types]
     timeouts: list[timedelta] = [each._timeout for each in options if each is not None and hasattr(each, "_timeout")]
     return max(timeouts, default=None)
 
 
 def after_loader_sets_handlers(callback: Callable[[], None]) -> None:
-    """Call `callback` if this process becomes a worker of a `DataLoader`, once PyTorch has set its signal handlers."""
+    """Patch PyTorch to call `callback` in a `DataLoader` worker, just after it has set its signal handlers.
+
+    It does nothing if PyTorch's module for that is not imported, or lacks the function.
+    """
     module: Any = sys.modules.get(LOADER_SIGNALS)
     set_handlers = getattr(module, "_set_worker_signal_handlers", None)
     if set_handlers is None:
         return
 
     def set_handlers_and_call() -> None:
+        """Install PyTorch's signal handlers for a loader's worker, and then call `callback`."""
         set_handlers()
         callback()
 
@@ -93,7 +107,7 @@ def after_loader_sets_handlers(callback: Callable[[], None]) -> None:
 
 
 def preload_in_fork_server(module: str) -> None:
-    """Have the fork server that starts a loader's workers import one more module."""
+    """Add `module` to the modules that the fork server of `multiprocessing` imports before it starts workers."""
     from multiprocessing import forkserver
 
     server = getattr(forkserver, "_forkserver", None)
@@ -101,7 +115,7 @@ def preload_in_fork_server(module: str) -> None:
 
 
 def multiprocessing_folder() -> str | None:
-    """Return the temporary folder that this process has in common with its workers, if there is one."""
+    """Return the temporary folder that `multiprocessing` shares with child processes, or None if it has made none."""
     from multiprocessing import current_process
 
     folder: str | None = getattr(current_process(), "_config", {}).get("tempdir")

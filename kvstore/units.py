@@ -23,6 +23,7 @@ _PREFIXES: dict[str, int] = {
 
 
 def _spellings(factors: Mapping[str, str]) -> dict[str, Decimal]:
+    """Expand a mapping from space-separated spellings to factors into one with a Decimal for each spelling."""
     return {name: Decimal(factor) for names, factor in factors.items() for name in names.split()}
 
 
@@ -40,7 +41,7 @@ _SECONDS = _spellings(
 
 
 class AmbiguousError(ValueError):
-    """The input has several common meanings. `choices` are unambiguous spellings of them."""
+    """An error for input that has several common meanings. `choices` are unambiguous spellings of them."""
 
     def __init__(self, *choices: str) -> None:
         super().__init__(f"{' or '.join(choices)}; the value as written could mean either")
@@ -48,14 +49,19 @@ class AmbiguousError(ValueError):
 
 
 def read_number(text: str) -> Decimal:
-    """Read '.5', '7e9', '1_000', '124,000,000' or '0,5'. A single comma before three digits is ambiguous."""
+    """Parse a number such as '.5', '7e9', '1_000', '124,000,000' or '0,5' (with a decimal comma).
+
+    Raises AmbiguousError for a single comma before three digits, as in '1,500', and ValueError for other text.
+    """
     text = text.strip()
     if not re.fullmatch(_NUMBER, text):
         raise ValueError("a number")
+
     if re.fullmatch(_THOUSANDS, text):
         if text.count(",") == 1 and "." not in text:
             raise AmbiguousError(text.replace(",", ""), text.replace(",", "."))
         text = text.replace(",", "")
+
     try:
         return Decimal(text.replace(",", "."))
     except ArithmeticError:
@@ -63,7 +69,10 @@ def read_number(text: str) -> Decimal:
 
 
 def _split(text: str, allowed: str) -> tuple[Decimal, str]:
-    """Return the number and the unit, which may be empty."""
+    """Split text such as '12 MB' into its number and its unit, which may be empty and has its spaces removed.
+
+    Raises `ValueError(allowed)` if the text has another form. An AmbiguousError from the number passes through.
+    """
     found = re.fullmatch(rf"({_NUMBER})\s*(\D*)", text.strip())
     try:
         return read_number(found[1] if found else ""), "".join(found[2].split()) if found else ""
@@ -74,7 +83,7 @@ def _split(text: str, allowed: str) -> tuple[Decimal, str]:
 
 
 def read_count(text: str) -> Decimal:
-    """Read a number of elements or parameters: '300k', '125M', '7B', '1.5 billion', '7e9'."""
+    """Parse a number of elements or parameters, such as '300k', '125M', '7B', '1.5 billion' or '7e9'."""
     allowed = "a count such as 300k, 125M, 7B or 7e9"
     number, unit = _split(text, allowed)
     if unit and unit.lower() not in _COUNTS:
@@ -83,7 +92,10 @@ def read_count(text: str) -> Decimal:
 
 
 def read_size(text: str) -> Decimal:
-    """Return the bytes of '4096', '12 MB' (powers of 1000) or '4MiB' (powers of 1024)."""
+    """Parse a size such as '4096', '12 MB' (powers of 1000) or '4MiB' (powers of 1024), and return the bytes.
+
+    A bare prefix, as in '12M', raises AmbiguousError.
+    """
     allowed = "a size such as 4096, 12MB or 4MiB"
     number, unit = _split(text, allowed)
     found = re.fullmatch(r"([kmgt]i?|)(b|bytes?|)", unit.lower())
@@ -95,27 +107,34 @@ def read_size(text: str) -> Decimal:
 
 
 def read_rate(text: str) -> Decimal:
-    """Return the bytes per second of '1gbit', '100 Mbps', '12.5MB/s' or '10MiB/s'. A lone b is a bit, B a byte."""
+    """Parse a rate such as '1gbit', '100 Mbps', '12.5MB/s' or '10MiB/s', and return the bytes per second.
+
+    A lone b is a bit, and B a byte. A unit that could mean either raises AmbiguousError.
+    """
     allowed = "a rate such as 100Mbit/s, 1gbit, 12.5MB/s or 10MiB/s"
     number, unit = _split(text, allowed)
     found = re.fullmatch(r"([kmgt]i?|)(bits?|bytes?|b|)(/s|/sec|/second|ps|)", unit, re.IGNORECASE)
     if found is None:
         raise ValueError(allowed)
+
     prefix, base, per = found.groups()
     # Where the whole unit is in one case, as in MBPS and mib/s, the case of the b says nothing.
     if not base or (base, per) == ("B", "PS") or (base == "b" and len(prefix) == 2):
         shown = prefix.capitalize() or "M"
         raise AmbiguousError(f"{number:f}{shown}bit/s", f"{number:f}{shown}B/s")
+
     in_bits = base == "b" or base.lower().startswith("bit")
     return number * _PREFIXES[prefix.lower()] / (8 if in_bits else 1)
 
 
 def read_duration(text: str) -> Decimal:
-    """Return the seconds of '60', '500ms', '2 min', '1h30m' or '01:30:00'."""
+    """Parse a duration such as '60', '500ms', '2 min', '1h30m' or '01:30:00', and return the seconds."""
     allowed = "a duration such as 500ms, 60s, 5min or 1h"
     text = text.strip().casefold()
     if clock := re.fullmatch(r"(\d+):([0-5]\d):([0-5]\d(?:\.\d+)?)", text):
         text = "{}h{}m{}s".format(*clock.groups())
+
+    # Split where a digit follows a letter, except for the e of an exponent.
     parts = [_split(part, allowed) for part in re.split(r"(?<=[a-df-z])\s*(?=\d)", text)]
     if len(parts) == 1 and not parts[0][1]:
         return parts[0][0]
@@ -126,14 +145,20 @@ def read_duration(text: str) -> Decimal:
 
 @dataclass(frozen=True)
 class Unit:
-    """The unit of a setting, which is also that of a bare number. `factor` is its value in what `reader` returns."""
+    """The unit of a setting, which converts text such as '2 min' to a number. A bare number is taken in this unit.
+
+    Attributes:
+        name: The unit's name in messages.
+        reader: The function that parses text with units.
+        factor: The size of this unit in the base unit that `reader` returns.
+    """
 
     name: str
     reader: Callable[[str], Decimal]
     factor: Decimal = Decimal(1)
 
     def read(self, text: str) -> Decimal:
-        """Return the amount in this unit. Raises ValueError."""
+        """Parse a bare number or text with a unit, and return the amount in this unit. Raises ValueError."""
         return read_number(text) if re.fullmatch(_NUMBER, text.strip()) else self.reader(text) / self.factor
 
     @property

@@ -23,7 +23,7 @@ fields_of = functools.cache(msgspec.structs.fields)
 """Returns the fields of a struct class. Cached, since resolving their types takes milliseconds."""
 
 FLOAT32_MAX = 3.4028234663852886e38
-"""Larger parameters would be infinite in the arithmetic of float32 values."""
+"""The limit for float parameters. Larger ones would be infinite in float32 arithmetic."""
 
 _SYNONYMS = {
     "float16": "fp16",
@@ -47,18 +47,23 @@ def convert_parameters(
     variables: Mapping[str, str] | None = None,
     renamed: Mapping[str, str] | None = None,
 ) -> S:
-    """Build `struct` from `parameters`. Names may be in any case, and values may be text, as in '0.1'.
+    """Validate `parameters` and build `struct` from them. Names may be in any case, and values may be text.
 
     Args:
-        owner: what the parameters belong to, for messages.
-        variables: the environment variable of each parameter, for messages.
-        renamed: the documented name of each field that has another one, for messages.
+        struct: The msgspec struct class whose fields define the parameters.
+        parameters: The user's values, by name.
+        owner: The name of the object that takes the parameters, for messages.
+        variables: The environment variable of each parameter, for messages.
+        renamed: The documented name of each field that has another one, for messages.
 
-    Raises ParameterError: unknown or missing name, wrong type, out of range, nan or infinity.
+    Raises:
+        ParameterError: A name is unknown, missing or given twice, or a value has the wrong type, is out of range, or is
+            NaN or infinite.
     """
     variables = variables or {}
     renamed = renamed or {}
     fields = {field.name: field for field in fields_of(struct)}
+
     values: dict[str, Any] = {}
     given_as: dict[str, str] = {}
     for given, value in parameters.items():
@@ -70,6 +75,7 @@ def convert_parameters(
         if given_as.setdefault(name, given) != given:
             raise given_twice(owner, given_as[name], given)
         values[name] = convert_value(value, fields[name].type, renamed.get(name, name), variables.get(name, owner))
+
     for name, field in fields.items():
         if field.required and name not in values:
             raise ParameterError(f"{owner} needs the parameter {name!r}", parameter=name)
@@ -77,8 +83,12 @@ def convert_parameters(
 
 
 def convert_value(value: object, annotation: Any, name: str, owner: str) -> Any:
-    """Convert one value to the annotated type. Text may spell numbers, booleans, choices and `kvstore.units`."""
-    plain = value.item() if hasattr(value, "item") else value  # NumPy scalars
+    """Convert one value to the annotated type. Text may spell numbers, booleans, choices and `kvstore.units`.
+
+    Raises ParameterError, for the parameter `name` of `owner`, if the value does not fit the annotation or is a float
+    beyond the finite range of float32.
+    """
+    plain = value.item() if hasattr(value, "item") else value  # This unwraps NumPy scalars.
     try:
         converted = _converted(plain, annotation)
     except ValueError as error:
@@ -96,11 +106,15 @@ def convert_timeout(timeout: object, owner: str) -> float | None:
 
 
 def _converted(value: object, annotation: Any) -> Any:
-    """Raises ValueError, whose text says what is allowed."""
+    """Convert `value` to the annotated type, directly or else through the first of its `_readings` that fits.
+
+    Raises ValueError, whose text says what is allowed.
+    """
     try:
         return msgspec.convert(value, annotation, strict=False)
     except msgspec.ValidationError:
         pass
+
     for reading in _readings(value, inspect.type_info(annotation)):
         try:
             return msgspec.convert(reading, annotation, strict=False)
@@ -110,13 +124,19 @@ def _converted(value: object, annotation: Any) -> Any:
 
 
 def _readings(value: object, kind: inspect.Type, unit: Unit | None = None) -> Iterator[object]:
-    """Yield what a value that does not have this type may stand for. Raises ValueError for a wrong unit."""
+    """Yield alternative interpretations of a value that does not have the type `kind`.
+
+    For example, 'yes' may be True, '2 min' may be 120, and 'Auto' may be the choice 'auto'. Raises ValueError for a
+    wrong unit or an ambiguous number.
+    """
     match kind:
         case inspect.Metadata(type=inner):
             yield from _readings(value, inner, _unit_of(kind))
         case inspect.UnionType(types=kinds):
             words = [member for member in kinds if isinstance(member, inspect.LiteralType)]
-            try:  # members with a unit come last, because they raise
+
+            # Try members with a unit last, because they raise.
+            try:
                 for member in sorted(kinds, key=lambda member: isinstance(member, inspect.Metadata)):
                     yield from _readings(value, member, unit)
             except AmbiguousError:
@@ -144,10 +164,12 @@ def _readings(value: object, kind: inspect.Type, unit: Unit | None = None) -> It
 
 
 def _unit_of(kind: inspect.Metadata) -> Unit | None:
+    """Return the `Unit` that an annotation's metadata carries, or None."""
     return (kind.extra or {}).get("unit")
 
 
 def _choice(value: object, choices: Collection[object]) -> object:
+    """Return the member of `choices` that `value` spells, or else `value`. A boolean may select 'on' or 'off'."""
     switch = {True: "on", False: "off", None: None}[read_boolean(value)]
     if switch is not None and switch in choices:
         return switch
@@ -171,6 +193,7 @@ def canonical(name: T, known: Collection[str]) -> T | str:
 
 
 def _folded(name: str) -> str:
+    """Normalize a name for comparison: lower case, without spaces, hyphens and underscores, and synonyms resolved."""
     folded = re.sub(r"[\s_-]", "", name).lower()
     return _SYNONYMS.get(folded, folded)
 
@@ -182,6 +205,7 @@ def did_you_mean(name: str, known: Collection[str], prefix: str = "") -> str:
     """
 
     def similarity(candidate: str) -> float:
+        """Return how closely `candidate` resembles `name`, from 0 to 1: 0 if their digits differ, and 1 for an anagram."""
         one, other = (_folded(text.removeprefix(prefix)) for text in (name, candidate))
         if re.findall(r"\d", one) != re.findall(r"\d", other):
             return 0.0
@@ -198,11 +222,12 @@ def given_twice(owner: str, first: str, second: str) -> ParameterError:
 
 
 def allowed_values(annotation: Any) -> str:
-    """Say what a parameter may be, from its type alone: 'an integer >= 1', 'a finite number >= 0 or auto'."""
+    """Describe the valid values of a type annotation for a message, as in 'an integer >= 1'."""
     return _described(inspect.type_info(annotation))
 
 
 def _described(kind: inspect.Type) -> str:
+    """Describe a msgspec type with its bounds, choices and unit for a message, as in 'a finite number >= 0 or auto'."""
     match kind:
         case inspect.Metadata(type=inner):
             unit = _unit_of(kind)
@@ -230,7 +255,7 @@ def _described(kind: inspect.Type) -> str:
 
 
 def refuse_url(owner: str, name: str, path: object) -> None:
-    """Raise ParameterError if a path is a URL, of which the file system would make a local folder such as `s3:`."""
+    """Raise ParameterError if a path is a URL, which would otherwise create a local folder such as `s3:`."""
     if re.match(r"[A-Za-z][A-Za-z0-9+.-]+://", str(path)):
         allowed = (
             "a path, not a URL. Mount the bucket, as with `mount-s3 --allow-delete BUCKET /mnt/bucket`, goofys or "
@@ -240,7 +265,10 @@ def refuse_url(owner: str, name: str, path: object) -> None:
 
 
 def wrong_parameter(owner: str, name: str, value: object, allowed: str) -> ParameterError:
-    """Return the error for a parameter whose value is not allowed."""
+    """Return a ParameterError that says which values are `allowed` for the parameter `name` of `owner`.
+
+    The message and the details show the given value, unless the parameter is the `secret`.
+    """
     shown = "..." if name == "secret" else repr(value)
     text = f"{owner}: parameter {name!r} is {shown}, allowed: {allowed}"
     return ParameterError(text, parameter=name, given=shown, allowed=allowed)

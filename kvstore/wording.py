@@ -1,4 +1,4 @@
-"""Words a remedy for the user who reads it: the author of a script, or someone who runs `launch --local-steps`."""
+"""Phrases advice in messages for its reader: the author of a script, or a user of `launch --local-steps`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ import threading
 
 OPTION = "--local-steps-option"
 SCRIPT_HAS_CALLBACK = threading.Event()
-"""The script has created its own callback, to which the option does not apply."""
+"""Set once the script has created its own callback, to which `--local-steps-option` does not apply."""
 
 
 def is_unchanged_command() -> bool:
-    """Whether this process belongs to a job of `launch --local-steps`, whose user may have no script to edit."""
+    """Return whether `launch --local-steps` configures this process, so that its user may have no script to edit.
+
+    That is not so once the script has created its own callback.
+    """
     return bool(os.environ.get("KVSTORE_LOCAL_STEPS")) and not SCRIPT_HAS_CALLBACK.is_set()
 
 
@@ -26,15 +29,17 @@ def setting(name: str, value: object) -> str:
 
 
 def settings(**values: object) -> str:
+    """Return several settings of local steps as the user types them: keyword arguments, or command-line options."""
     return (" " if is_unchanged_command() else ", ").join(setting(name, value) for name, value in values.items())
 
 
 def remedy(*, script: str, command: str) -> str:
-    """Choose between two remedies, of which the first needs a script."""
+    """Return the advice `command` under `launch --local-steps`, where there may be no script, and else `script`."""
     return command if is_unchanged_command() else script
 
 
 def describe_size(size: float) -> str:
+    """Format a number of bytes for a message, in kB, MB or GB (powers of 1000)."""
     if size < 1e6:
         return f"{size / 1e3:.0f} kB"
     return f"{size / 1e6:.3g} MB" if size < 999e6 else f"{size / 1e9:,.1f} GB"

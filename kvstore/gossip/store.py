@@ -83,17 +83,31 @@ INSTEAD = {
     "save_optimizer_states": STATES,
     "load_optimizer_states": STATES,
 }
-"""What to do in place of each call of `KVStore` that needs servers."""
-NOWHERE: NDArray = np.empty(0, np.int64)  # no positions; np.concatenate needs at least one array
+"""For each method of `KVStore` that needs servers, the advice that its NotSupportedError gives."""
+NOWHERE: NDArray = np.empty(0, np.int64)
+"""An empty array of positions, since `np.concatenate` needs at least one array."""
 Outs: TypeAlias = Sequence[tuple[Key, list[Any]]]
-"""Per key the arrays to write into; none where a new one is to be made."""
+"""Each key with its output arrays. An empty list asks for a new array."""
 
 
 class GossipStore(BaseStore):
     """A store for decentralized training without servers, in which pairs of workers average parts of their models.
 
-    Create it with `kvstore.create('dist_gossip')`, which returns once all initial workers have joined the job. Keys,
-    arrays and results are as in `KVStore`. Each value is a single array, and all floating-point keys are averaged.
+    Create it with `kvstore.create('dist_gossip')`, which lists the settings and returns once all initial workers have
+    joined the job. It takes the same keys and arrays as `KVStore`. Each value is a single array, and all floating-point
+    keys are averaged. Methods that need servers, such as `push`, raise `NotSupportedError`.
+
+    Example:
+        # gradkv launch -n 2 --gossip -- python example.py
+        import numpy as np
+        import kvstore
+
+        with kvstore.create("dist_gossip", c=10) as kv:
+            params = kv.init({"w": np.zeros(1000, np.float32)})
+            while kv.round < 5:
+                params["w"] -= 0.1 * (params["w"] - kv.rank)  # a local training step
+                kv.pushpull(params, out=params)  # averages a tenth with one peer
+            print(kv.final_model()["w"].mean())  # the same on all workers
     """
 
     def __init__(self, config: Config, settings: GossipSettings) -> None:
@@ -104,23 +118,29 @@ class GossipStore(BaseStore):
         self._calls = 0
         self._lock = threading.RLock()
         self._process = os.getpid()
+
         self._thread = GossipThread(config, settings)
         self._thread.start()
         self._joined = time.monotonic()
         self._thread.state_machine.member.report = self._report
         self._first_pushes = FirstPushes(self._thread.state_machine.member.send_fingerprints)
         self._at_exit = AtExit(lambda failed: self._thread.close(leave=not failed))
+
         self._key_table = self._templates
 
     if not TYPE_CHECKING:  # type checkers report these calls before the program runs
 
         def __getattr__(self, name: str) -> Callable[..., NoReturn]:
-            """Let each call of `INSTEAD` raise NotSupportedError, with the advice given there."""
+            """Return a stub that raises NotSupportedError for a method in `INSTEAD`.
+
+            Other names raise AttributeError.
+            """
             if name not in INSTEAD:
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
             @public
             def refuse(*arguments: object, **parameters: object) -> NoReturn:
+                """Raise NotSupportedError with the advice from `INSTEAD`, whatever the arguments."""
                 raise NotSupportedError(
                     f"{name} is not supported by {self.type!r}, which has no servers; {INSTEAD[name]}"
                 )
@@ -154,7 +174,16 @@ class GossipStore(BaseStore):
         return self._thread.state_machine.model.round
 
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
-        """Return the number of dead processes in the job. `timeout` is ignored: the coordinator detects failures."""
+        """Return the number of dead processes in the job.
+
+        Args:
+            role: Count only the processes with this role: 'scheduler', 'server' or 'worker'. Default: None, which
+                counts all.
+            timeout: Ignored, because the coordinator detects failures. Default: None.
+
+        Raises:
+            ParameterError: The role is unknown.
+        """
         self._check_open()
         return self._thread.state_machine.member.roster.num_dead(role_to_count(role))
 
@@ -164,22 +193,42 @@ class GossipStore(BaseStore):
     # --- the model ------------------------------------------------------------------------------------------------
 
     def init(self, key: Keys, value: Array = None) -> Any:
-        """Create the model's keys.
+        """Create the model's keys. Create all of them before the first `pushpull`.
 
         The initial workers start from rank 0's values. A worker that joins later gets a peer's current values.
 
+        Args:
+            key: A new key, a list of them, or a mapping from new keys to arrays.
+            value: One array per key. Default: None, for a mapping as `key`.
+
         Returns:
-            The values to start from, in the form that `pull` returns on other stores.
+            The values to start from, as a new array, a list for a list of keys, or a dict for a mapping.
 
         Raises:
-            KeyExistsError: a key is already initialized.
-            ArrayError: a shape or dtype differs from rank 0's.
-            NonFiniteError: this worker joins late, and its peers' models contain NaN or infinity.
+            KeyExistsError: A key is already initialized, or training has begun.
+            ArrayError: A shape or dtype differs from rank 0's, or the model is too large to send.
+            NonFiniteError: This worker joins late, and its peers' models contain NaN or infinity.
         """
         return self._create("init", key, value, None)
 
     def broadcast(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
-        """Like `init`, but also write the values into `out`."""
+        """Create the model's keys like `init`, and write the values to start from into `out`.
+
+        Args:
+            key: A new key, a list of them, or a mapping from new keys to arrays.
+            value: One array per key. Default: None, for a mapping as `key`.
+            out: For each key, a writable array or a list of them. It may be `value` itself. Default: None, which
+                allocates new arrays.
+            priority: Ignored. Default: 0.
+
+        Returns:
+            `out` if it is given. Otherwise a new array, a list for a list of keys, or a dict for a mapping.
+
+        Raises:
+            KeyExistsError: A key is already initialized, or training has begun.
+            ArrayError: A shape or dtype differs from rank 0's, `out` does not match, or the model is too large to send.
+            NonFiniteError: This worker joins late, and its peers' models contain NaN or infinity.
+        """
         return self._create("broadcast", key, value, out)
 
     def pushpull(
@@ -187,37 +236,50 @@ class GossipStore(BaseStore):
     ) -> Any:
         """Run one round: average a part of this worker's model with the same part of a peer's model.
 
-        Blocks until the round starts and the peer is ready.
+        It blocks until the round starts and the peer is ready. With the setting `local_steps=N`, only every N-th call
+        runs a round, and the others return the values unchanged.
 
         Args:
-            key: all keys of the model, in every call.
-            value: the parameters after local training.
-            out: the arrays that receive the averaged parameters, usually those of `value`. None allocates new arrays.
-            loss: the loss of this model, required for `final='best'`.
+            key: All keys of the model, in every call, as a key, a list, or a mapping from keys to the parameters.
+            value: The parameters after local training, one array per key. Default: None, for a mapping as `key`.
+            out: The arrays that receive the averaged parameters, usually those of `value`. Default: None, which
+                allocates new arrays.
+            priority: Ignored. Default: 0.
+            loss: The loss of this model, which is also logged. It is required for `final='best'`. Default: None.
+
+        Returns:
+            `out` if it is given. Otherwise a new array, a list for a list of keys, or a dict for a mapping.
 
         Raises:
-            NonFiniteError: elements that this round exchanges are NaN or infinite. No other worker is affected, and
+            KeyNotInitializedError: A key is not part of the model.
+            ArrayError: A key of the model is missing, or a shape or dtype differs from the key's.
+            NonFiniteError: Elements that this round exchanges are NaN or infinite. No other worker is affected, and
                 this worker may continue with the next round.
-            OperationTimeoutError: no round started in time. The message names the workers that the coordinator is
+            OperationTimeoutError: No round started in time. The message names the workers that the coordinator is
                 waiting for.
-            ClosedError: all `rounds` of the job are complete.
+            ClosedError: All `rounds` of the job are complete.
         """
         pairs = single_values(key, value, "pushpull")
         outs = pair_outs(key, out, "pushpull")
+
         with self._opened():
             self._check_model(pairs)
             check_outs(outs, self._templates)
-            if 0 < self.settings.rounds <= self.round:  # 0 rounds means no limit
+            if 0 < self.settings.rounds <= self.round:  # 0 rounds means no limit.
                 text = f"all {self.settings.rounds} rounds of the job are complete: call final_model or close"
                 raise ClosedError(text)
             if loss is not None:
                 self.log(loss=loss)
+
             values = {
                 name: host_view(array, name, self._templates[name].dtype).reshape(-1).copy() for name, array in pairs
             }
             self._calls += 1
-            if self._calls > 1:  # the first call may come before any training
+
+            # Check for identical batches, but not in the first call, which may come before any training.
+            if self._calls > 1:
                 self._first_pushes.observe((name, self._calls, flat) for name, flat in values.items())
+
             changes: list[Change] = []
             if self._calls % self.settings.local_steps == 0:
                 what = f"round {self.round + 1}"
@@ -225,7 +287,17 @@ class GossipStore(BaseStore):
             return self._give(key, values, outs, out, dict(pairs), changes)
 
     def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
-        """Run `pushpull` and return a completed handle. It blocks, because the next local step needs the result."""
+        """Run `pushpull` and return a completed handle. It blocks, because the next local step needs the result.
+
+        Args:
+            key: All keys of the model, as a key, a list, or a mapping from keys to the parameters.
+            value: The parameters after local training, one array per key. Default: None, for a mapping as `key`.
+            out: The arrays that receive the averaged parameters. Default: None, which allocates new arrays.
+            priority: Ignored. Default: 0.
+
+        Returns:
+            A handle whose `wait` returns the averaged parameters, or raises the error of the round.
+        """
         return done_at_once("pushpull", lambda: self.pushpull(key, value, out, priority))
 
     def final_model(self, key: Keys | None = None, out: Array = None, *, loss: float | None = None) -> Any:
@@ -235,23 +307,30 @@ class GossipStore(BaseStore):
         last `pushpull`, without any later local steps. Training may continue afterwards.
 
         Args:
-            key: the keys to return, or a mapping from keys to output arrays. None returns all keys.
-            out: as in `pull` of other stores.
-            loss: the loss of this worker's model, required for `final='best'`.
+            key: The key or keys to return, or a mapping from keys to output arrays. Default: None, for all keys.
+            out: For each key, a writable array or a list of them that receive the value. Default: None, which allocates
+                new arrays.
+            loss: The loss of this worker's model, required for `final='best'`. Default: None.
+
+        Returns:
+            `out` if it is given. Otherwise an array for one key, a list for a list of keys, and else a dict.
 
         Raises:
-            PeerLostError: the other workers received the final model earlier, and none of them still holds it.
-            OperationTimeoutError: the final model did not arrive in time.
+            KeyNotInitializedError: `init` has not been called, or a key is not part of the model.
+            PeerLostError: The other workers received the final model earlier, and none of them still holds it.
+            OperationTimeoutError: The final model did not arrive in time.
         """
         with self._opened():
             if not self._templates:
                 raise KeyNotInitializedError(
                     "final_model was called before init: there is no model yet", rank=self.rank
                 )
+
             wanted: Any = dict.fromkeys(self._templates) if key is None else key
             outs = pair_outs(wanted, out if key is None else outs_in(key, out), "final_model")
             known(self._templates, (name for name, _ in outs), "final_model", self.rank)
             check_outs(outs, self._templates)
+
             values = self._thread.run("the final model", GossipWorker.final_model, loss=loss)
             return self._give(wanted, values, outs, out)
 
@@ -289,7 +368,10 @@ class GossipStore(BaseStore):
     # --- shared ---------------------------------------------------------------------------------------------------
 
     def _report(self) -> Report:
-        """Return the statistics for the heartbeat. Raw bytes are what exchanging whole models would have taken."""
+        """Return the statistics for the heartbeat.
+
+        Its raw bytes are the size of the whole model per completed round.
+        """
         counters = self._thread.state_machine.rounds.counters
         transfers = self._thread.state_machine.transfers
         raw = counters["done"] * sum(_size(template) for template in [*self._templates.values()])
@@ -306,9 +388,15 @@ class GossipStore(BaseStore):
         )
 
     def _create(self, what: str, key: Keys, value: Array, out: Array) -> Any:
+        """Add keys to the model, and return their starting values in `out` or in new arrays.
+
+        This implements `init` and `broadcast`, and `what` names the caller in error messages. It blocks until rank 0's
+        or a peer's values have arrived.
+        """
         pairs = single_values(key, value, what)
         outs = pair_outs(key, out, what)
         templates = {name: describe(array, name) for name, array in pairs}
+
         with self._opened():
             check_outs(outs, templates)
             for name in templates:
@@ -318,9 +406,11 @@ class GossipStore(BaseStore):
                 raise KeyExistsError(
                     "cannot add keys after the first pushpull: initialize all keys of the model before it"
                 )
+
             size = sum(map(_size, (*self._templates.values(), *templates.values())))
             if size > LARGEST:
                 raise ArrayError(f"the model has {size} bytes, but the limit for sending a model is {LARGEST}")
+
             entries = {name: ModelEntry(name, found.shape, found.dtype.name) for name, found in templates.items()}
             values = {name: host_view(array, name).reshape(-1).copy() for name, array in pairs}
             names = ", ".join([*map(repr, list(entries)[:3]), *(["..."] if len(entries) > 3 else [])])
@@ -349,14 +439,20 @@ class GossipStore(BaseStore):
                     write_at(target, np.concatenate(changed), values[name], name)
                 else:
                     write_into(target, values[name], name)
+
         if out is not None:
             return out
         arrays = [targets[0] if targets else like(self._templates[name], values[name]) for name, targets in outs]
         return mirrored(key, arrays)
 
     def _check_model(self, pairs: Sequence[tuple[Key, Any]]) -> None:
+        """Raise unless `pairs` has exactly the model's keys, with their shapes and dtypes.
+
+        An unknown key raises KeyNotInitializedError, and any other difference ArrayError.
+        """
         values = dict(pairs)
         known(self._templates, values, "pushpull", self.rank)
+
         missing = [name for name in self._templates if name not in values]
         if missing:
             raise ArrayError(
@@ -364,12 +460,16 @@ class GossipStore(BaseStore):
                 f"{missing[0]!r}",
                 key=missing[0],
             )
+
         for name, array in pairs:
             check_match(self._templates[name], array, name, "the value passed to pushpull")
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[None]:
-        """Allow one call at a time. The process is checked first, since a fork may have copied a lock that is held."""
+        """Hold the store's lock for one call, and raise ClosedError if the store is closed or inherited through fork.
+
+        The check also precedes the lock, since a fork may have copied the lock while it was held.
+        """
         self._check_open()
         with self._lock:
             self._check_open()
@@ -377,6 +477,7 @@ class GossipStore(BaseStore):
 
 
 def _size(template: Template) -> int:
+    """Return the size in bytes of an array with this template."""
     return math.prod(template.shape) * template.dtype.itemsize
 
 
@@ -388,12 +489,17 @@ class GossipThread(StateMachineThread[GossipWorker]):
         state_machine = GossipWorker(config, settings, scheduler=scheduler, pid=os.getpid(), host=socket.gethostname())
         super().__init__(config, state_machine)
         self.wait_seconds = 0.0
-        """For how long callers have waited."""
+        """The total time for which callers of `run` have been blocked."""
 
     def run(self, what: str, begin: Callable[[GossipWorker, Call, float], list[Action]], **details: Any) -> Any:
-        """Run a user's call in the state machine, which ends it by its deadline. Return its result.
+        """Start a call in the state machine's thread, block until it ends, and return its result or raise its error.
 
-        `what`: the call as it should read in messages. `details`: see `Call`.
+        The call's deadline is the job's `timeout` from now.
+
+        Args:
+            what: The name of the call in messages.
+            begin: The method of `GossipWorker` that starts the call.
+            **details: Further fields of the `Call`.
         """
         started = time.monotonic()
         call = Call(Handle(what), started + self._config.timeout, **details)
@@ -404,7 +510,7 @@ class GossipThread(StateMachineThread[GossipWorker]):
             self.wait_seconds += time.monotonic() - started
 
     def open(self) -> Transport:
-        """Listen for other workers too."""
+        """Open the transport, bind it for other workers' connections, and record the address to advertise."""
         transport = super().open()
         endpoints = [transport.bind(wanted) for wanted in bind_endpoints(self._config)]
         self.state_machine.member.endpoint = advertise(self._config, endpoints)

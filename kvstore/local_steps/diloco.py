@@ -58,16 +58,75 @@ def _of_engine(name: str) -> Any:
 
 
 class LocalSteps(FixedSettings):
-    """Local SGD with an outer optimizer (DiLoCo), for arrays of any library. It communicates every `sync_every` steps::
-
-        local = kvstore.LocalSteps(kv, weights, sync_every=100)
-        weights = local.start
-        for batch in data:                                  # this worker's shard
-            weights = update(weights, batch)                # any inner optimizer; never reset it
-            weights = local.step(weights)                   # every 100th call synchronizes
+    """Local SGD with an outer optimizer (DiLoCo), for arrays of any library. It communicates every `sync_every` steps.
 
     All ranks must create it at the same point with the same settings, and call `step` the same number of times. It sets
     the store's optimizer and compression, so a store supports only one instance at a time: the one created last.
+
+    Args:
+        kv: A synchronous store.
+        arrays: A mapping, possibly nested, from names to floating-point arrays. They are overwritten with rank 0's
+            values, and keep their dtypes. Jax arrays are immutable, so continue from `start` instead.
+        every: An alias of `sync_every`.
+        sync_every: The number of steps per round, H in the paper. 'auto' takes the shortest round that the link and the
+            CPU can hide, and adapts to them. Default: 100.
+        outer_lr: The learning rate of the outer optimizer, SGD with Nesterov momentum. Default: 1 with the scaled
+            merge. With another merge it is DiLoCo's 0.7 if `outer_momentum` is given; the guide to local steps has the
+            exceptions.
+        outer_momentum: The momentum of the outer optimizer. Default: 0 with the scaled merge. With another merge it is
+            DiLoCo's 0.9 if `outer_lr` is given; the guide to local steps has the exceptions.
+        outer_merge: How the servers merge the pseudo-gradients. 'scaled' flattens the singular values of their mean and
+            lengthens it, the more workers a round has. 'spectral' takes the square roots of the singular values and
+            keeps about the norm; 'mean' is the plain mean. Default: 'scaled', or 'mean' if `outer_lr` or
+            `outer_momentum` is given or the codec uses error feedback.
+        auto_scale: True scales the job to its machines. The servers add outer momentum, and the script has to apply the
+            factors of `scaling` to its Adam. 'diversity' makes the factors follow the gradient diversity also with a
+            fixed `sync_every`. Default: False.
+        compression_params: The codec of the pseudo-gradients and its parameters, as a mapping such as
+            `{'type': 'qsgd', 'bits': 4}` or as text. None sends full precision. Default: `{'type': 'auto'}`, two bits
+            per element in both directions.
+        delay: The number of steps between starting a round and applying its result; less than `sync_every`. 'auto'
+            follows the measured duration of the rounds, up to a third of `sync_every`. Default: 0, or 'auto' with
+            `sync_every='auto'`, which allows only these two.
+        fragments: The number of groups of arrays that synchronize in turn, `sync_every / fragments` steps apart.
+            Default: 1, which `delay='auto'` raises to 3 if the link is too slow to hide whole rounds.
+        balance: Whether stragglers take fewer steps per round, so that no worker waits. `steps` then counts the fastest
+            worker's steps. Ranks call `step` different numbers of times, so loop `while local.steps < total`. Default:
+            False.
+        round_deadline: Seconds, or a duration such as '2min'. That long after its first push, a round completes without
+            the late workers. They catch up and skip steps, so loop `while local.steps < total`. Default: None, which
+            waits for all workers.
+        outlier_factor: With three or more workers, a round leaves out a pseudo-gradient that is not finite, or whose
+            norm is this many times the median. That worker continues from the global weights, and its `times_left_out`
+            rises. With None, no worker is left out. Default: 30.
+        cpu_offload: True copies PyTorch weights from a GPU to the host in each round, and takes no device memory.
+            Otherwise rounds run on the GPU if twice the weights, with a `delay` three times, fit into half of its free
+            memory. Workers may differ in this. Default: False.
+        run_name: A name that distinguishes a script's training runs, such as the folds of a cross-validation. A script
+            that skips its finished runs can then resume a later one. Default: None.
+        learning_rate: An alias of `outer_lr`.
+        momentum: An alias of `outer_momentum`.
+
+    Raises:
+        ConfigError: The store is asynchronous or a gossip store.
+        ParameterError: A parameter is out of range, or a codec with error feedback is combined with momentum or a merge
+            other than the mean.
+        ArrayError: An array is read-only or not floating-point.
+        MismatchError: The workers' settings differ, or the job's checkpoint belongs to a later training run. Nothing
+            has changed.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import numpy as np
+        import kvstore
+
+        kv = kvstore.create("dist_sync")
+        local = kvstore.LocalSteps(kv, {"w": np.zeros(4, np.float32)}, sync_every=10)
+        weights = local.start
+        while local.steps < 25:
+            weights["w"] -= 0.1 * (weights["w"] - kv.rank)  # any inner optimizer; never reset it
+            weights = local.step(weights)  # every 10th call synchronizes
+        print(local.finish(weights))  # the same on both ranks
     """
 
     kvstore: KVStore
@@ -82,7 +141,7 @@ class LocalSteps(FixedSettings):
     """How often this worker was faulty and continued from the global weights. When it rises, reset the state of the
     inner optimizer."""
     recovery: str = _of_engine("recovery")
-    """The end of the warning about that. A script that repairs the state may say so here."""
+    """The text that ends the warning about being left out. A script that repairs the state may say so here."""
 
     def __init__(
         self,
@@ -106,71 +165,30 @@ class LocalSteps(FixedSettings):
         learning_rate: float | None = None,
         momentum: float | None = None,
     ) -> None:
-        """Args:
-            kv: a synchronous store.
-            arrays: a mapping, possibly nested, from names to floating-point arrays. They are overwritten with rank 0's
-                values, and keep their dtypes. Jax arrays are immutable, so continue from `start` instead.
-            sync_every: the number of steps per round, H in the paper. 'auto' takes the shortest round that the link and
-                the CPU can hide, and follows them. None means 100.
-            outer_lr, outer_momentum: settings of the outer optimizer, SGD with Nesterov momentum. With the scaled merge
-                they default to 1 and 0. With the others, if one is given, the other is DiLoCo's 0.7 or 0.9; the
-                reference has the exceptions.
-            outer_merge: 'scaled' flattens the singular values of the mean pseudo-gradient and lengthens it, the more
-                workers a round has. 'spectral' takes their square roots and keeps about the norm; 'mean' is the plain
-                mean. None means 'scaled', or 'mean' if `outer_lr` or `outer_momentum` is given or the codec uses error
-                feedback.
-            auto_scale: True scales the job to its machines. The servers add outer momentum, and the script has to
-                apply the factors of `scaling` to its Adam. 'diversity' makes them follow the gradient diversity
-                also with a fixed `sync_every`. None means False.
-            compression_params: as in `KVStore.set_gradient_compression`; None sends full precision.
-            delay: the number of steps between starting a round and applying its result; less than `sync_every`.
-                'auto' follows the measured duration of the rounds, up to a third of `sync_every`. None means 0, or
-                'auto' with `sync_every='auto'`, which allows only these two.
-            fragments: the number of groups of arrays that synchronize in turn, `sync_every / fragments` steps apart.
-                None is 1, which `delay='auto'` raises to 3 if the link is too slow to hide whole rounds.
-            balance: let stragglers take fewer steps per round, so that no worker waits. `steps` then counts the fastest
-                worker's steps. Ranks call `step` different numbers of times, so loop `while local.steps < total`.
-            round_deadline: seconds, or a duration such as '2min'. That long after its first push, a round completes
-                without the late workers. They catch up and skip steps, so loop `while local.steps < total`.
-            outlier_factor: with three or more workers, a round leaves out a pseudo-gradient that is not finite, or
-                whose norm is this many times the median. That worker continues from the global weights, and its
-                `times_left_out` rises. With None, no worker is left out.
-            cpu_offload: True copies PyTorch weights from a GPU to the host in each round, and takes no device memory.
-                By default rounds run on the GPU if twice the weights, with a `delay` three times, fit into half of
-                its free memory. Workers may differ in this.
-            run_name: tells a script's training runs apart, such as the folds of a cross-validation. A script that
-                skips its finished runs can then resume a later one.
-            every, learning_rate, momentum: aliases of `sync_every`, `outer_lr` and `outer_momentum`.
-
-        Raises:
-            ConfigError: the store is asynchronous or a gossip store.
-            ParameterError: a parameter is out of range, or a codec with error feedback is combined with momentum or
-                a merge other than the mean.
-            ArrayError: an array is read-only or not floating-point.
-            MismatchError: the workers' settings differ, or the job's checkpoint belongs to a later training run.
-                Nothing has changed.
-        """
         settings = Settings.parse(settings_among(locals()), Interface.ARRAYS)
-        vars(self)["kvstore"] = kv  # `FixedSettings` refuses the assignment
+        vars(self)["kvstore"] = kv  # `FixedSettings` would refuse a plain assignment.
         # Only a binding can apply `auto_scale` to the inner optimizer without the script's help.
         self._engine = Engine(kv, arrays, replace(settings, auto_scale=settings.auto_scale or False))
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        """Call it after each step of the inner optimizer. Every `sync_every` calls, it synchronizes the workers.
+        """Count one step of the inner optimizer, and synchronize the workers if a round is due.
+
+        Call it after each step.
 
         Args:
-            arrays: the current values, with the initial names, shapes and dtypes.
+            arrays: The current values, with the initial names, shapes and dtypes.
 
         Returns:
-            The values to continue from: `arrays` itself, updated in place after a round. Immutable arrays are replaced
-                by new ones.
+            The values to continue from. These are `arrays` itself, updated in place after a round. Immutable arrays are
+            replaced by new ones.
 
         Raises:
-            ParameterError, ArrayError: names, shapes or dtypes have changed. The call does not count as a step.
-            ConfigError: a newer LocalSteps uses this store.
-            NonFiniteError: a rank's weights contain NaN or infinity, and the round cannot do without it (see
+            ParameterError: The names have changed. The call does not count as a step.
+            ArrayError: A shape or dtype has changed. The call does not count as a step.
+            ConfigError: A newer `LocalSteps` uses this store.
+            NonFiniteError: A rank's weights contain NaN or infinity, and the round cannot do without it (see
                 `outlier_factor`). All ranks raise it in the same step.
-            KVStoreError: a worker was lost or timed out.
+            KVStoreError: A worker was lost or timed out.
 
         After the last two, no value has changed. Training may continue after them or after Ctrl-C, and the call counts
         as a step.
@@ -182,14 +200,37 @@ class LocalSteps(FixedSettings):
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
 
         It does nothing if they already have the same weights. Training may continue, with rounds at the usual steps.
-        With `balance`, `steps` first advances to the next round. Result and errors are as in `step`.
+        With `balance`, `steps` first advances to the next round.
+
+        Args:
+            arrays: The current values, with the initial names, shapes and dtypes.
+
+        Returns:
+            The global weights, in `arrays` itself. Immutable arrays are replaced by new ones.
+
+        Raises:
+            ParameterError: The names have changed.
+            ArrayError: A shape or dtype has changed.
+            ConfigError: A newer `LocalSteps` uses this store.
+            NonFiniteError: A rank's weights contain NaN or infinity, and the round cannot do without it.
+            KVStoreError: A worker was lost or timed out.
         """
         return self._engine.finish(arrays)
 
     def restart(self, arrays: Mapping[Any, Any], steps: int = 0) -> Mapping[Any, Any]:
-        """Begin a new run at this step count, from rank 0's arrays and a new outer optimizer. Every rank must call it.
+        """Begin a new run from rank 0's arrays, with a new outer optimizer. Every rank must call it.
 
-        The result is as in `step`, and the errors are as in the constructor.
+        Args:
+            arrays: A mapping, possibly nested, from names to the floating-point arrays to train.
+            steps: The step count at which the run begins. Default: 0.
+
+        Returns:
+            Rank 0's values, in `arrays` itself. Immutable arrays are replaced by new ones.
+
+        Raises:
+            ParameterError: `steps` is not an integer >= 0.
+            ArrayError: An array is read-only or not floating-point.
+            MismatchError: The workers' settings differ.
         """
         return self._engine.restart(arrays, convert_value(steps, Count, "steps", "LocalSteps.restart"))
 
@@ -204,19 +245,19 @@ class LocalSteps(FixedSettings):
 
     @property
     def sync_every(self) -> int:
-        """The steps of the current round. With 'auto' it changes, on all ranks in the same step."""
+        """The number of steps in the current round. With 'auto' it changes, on all ranks in the same step."""
         return self._engine.schedule.length
 
     every = sync_every
 
     @property
     def scaling(self) -> Scaling:
-        """The factors of `auto_scale` for the next step. Without it, they change nothing."""
+        """The factors of `auto_scale` for the next step. Without `auto_scale`, they change nothing."""
         return self._engine.schedule.scaling
 
     @property
     def max_delay(self) -> int:
-        """The most that `delay` can be in the current round."""
+        """The largest `delay` that the current round allows, in steps."""
         return self._engine.schedule.max_delay
 
     @property
@@ -248,7 +289,16 @@ class LocalSteps(FixedSettings):
         return self._engine.writes_next
 
     def attach(self, rider: Piggyback) -> None:
-        """Send a table with the rounds. Every rank must call it at the same point, before its first step."""
+        """Send a small table of integers or booleans with every round, which the servers sum.
+
+        Every rank must call it at the same point, before its first step.
+
+        Args:
+            rider: The `Piggyback` that holds this worker's table and receives the sum.
+
+        Raises:
+            ConfigError: A piggyback of this name is already attached, or training has begun.
+        """
         self._engine.attach(rider)
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
@@ -258,33 +308,67 @@ class LocalSteps(FixedSettings):
         reset. All workers get rank 0's values in the next round, whether or not they make the same call.
 
         Args:
-            arrays: all of the arrays, or only those that changed.
+            arrays: All of the arrays, or only those that changed, by name.
 
         Raises:
-            ParameterError, ArrayError: names, shapes or dtypes have changed.
+            ParameterError: A name is unknown.
+            ArrayError: A shape or dtype has changed.
         """
         self._engine.set_weights(arrays)
 
     def rebind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Train a different set of arrays from now on. Every rank must call it with the same names, at the same step.
 
-        New arrays, and those with a different shape or dtype, get rank 0's values. The others are not affected. The
-        result is as in `step`, and the errors are as in the constructor.
+        New arrays, and those with a different shape or dtype, get rank 0's values. The others are not affected.
+
+        Args:
+            arrays: A mapping, possibly nested, from names to all floating-point arrays to train.
+
+        Returns:
+            The values to continue from, in `arrays` itself. Immutable arrays are replaced by new ones.
+
+        Raises:
+            ArrayError: A new array is read-only or not floating-point, or differs from rank 0's in shape.
         """
         return self._engine.rebind(arrays)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this worker's state: its step count and, if a round is in flight, the values that it sent.
+        """Return this worker's state, for `load_state_dict`.
 
-        It waits for such a round, which may be aborted. `kv.save(path)` saves the model and the outer momentum on the
-        servers. With both, and the worker's own arrays and inner optimizer, training resumes at this step.
-        Training is not reproducible with `balance` or an "auto" `sync_every` or `delay`, which depend on timing.
+        It waits for a round in flight, which may be aborted. `kv.save(path)` saves the model and the outer momentum on
+        the servers. With both, and the worker's own arrays and inner optimizer, training resumes at this step. Training
+        is not reproducible with `balance` or an "auto" `sync_every` or `delay`, which depend on timing.
+
+        Returns:
+            A dictionary with the step count and, if a round is in flight, the values that this worker sent.
+
+        Example:
+            import numpy as np
+            import kvstore
+
+            kv = kvstore.create("device")
+            weights = {"w": np.zeros(4, np.float32)}
+            local = kvstore.LocalSteps(kv, weights, sync_every=10)
+            local.step(weights)
+            state, own = local.state_dict(), weights["w"].copy()
+            kv.save("global.ckpt")
+
+            kv.load("global.ckpt")  # to resume, keep this order
+            local.load_state_dict(state)
+            weights["w"][:] = own
+            print(local.steps)  # 1
         """
         return self._engine.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume from a `state_dict`. Call `kv.load(path)` before it, and restore the worker's own arrays after it.
+        """Resume from a saved state. Call `kv.load(path)` before it, and restore the worker's own arrays after it.
 
         Without `kv.load`, all workers continue from rank 0's arrays, and the outer momentum is reset.
+
+        Args:
+            state: This worker's result of `state_dict`.
+
+        Raises:
+            ParameterError: `state` is not a result of `state_dict`.
         """
         self._engine.load_state_dict(state)

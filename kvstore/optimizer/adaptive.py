@@ -17,7 +17,11 @@ from kvstore.shared_types import Key
 
 
 class AdamParams(OptimizerParams, frozen=True, kw_only=True):
-    """The decay rates of the two moments, and the term added to the denominator for numerical stability."""
+    """The parameters of Adam and AdamW.
+
+    `beta1` and `beta2` are the decay rates of the two moments, and `epsilon` is added to the denominator for numerical
+    stability. With `bias_corrected_epsilon`, it is added after the bias correction, as in PyTorch.
+    """
 
     learning_rate: Annotated[float, Meta(ge=0)] = 0.001
     beta1: Decay = 0.9
@@ -27,7 +31,7 @@ class AdamParams(OptimizerParams, frozen=True, kw_only=True):
 
 
 class Adam(ElementwiseRule[AdamParams]):
-    """Kingma and Ba 2015 (arXiv 1412.6980), with the bias correction in the rate.
+    """The Adam update rule (Kingma and Ba 2015, arXiv 1412.6980), with the bias correction in the learning rate.
 
     g <- clip(rescale_grad * grad + wd * w);  mean <- beta1 * mean + (1 - beta1) * g;
     var <- beta2 * var + (1 - beta2) * g^2;  w <- w - lr_t * mean / (sqrt(var) + epsilon)
@@ -41,26 +45,34 @@ class Adam(ElementwiseRule[AdamParams]):
     buffers = ("mean", "var")
 
     def rates(self, key: Key, step: int) -> Rates:
+        """Return the rates of one update, with beta1^step and beta2^step as their `powers`."""
         return super().rates(key, step)._replace(powers=self._powers(step))
 
     def _powers(self, step: int) -> tuple[float, float]:
+        """Return beta1^step and beta2^step, for the bias correction."""
         return self.params.beta1**step, self.params.beta2**step
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Return the values after one Adam step, with the weight decay added to the gradient."""
         return value - self.direction(self.rescale_with_decay(value, grad, rates.wd), state, rates)
 
     def direction(self, grad: Array, state: State, rates: Rates) -> Any:
-        """Take g into the moments, and write lr_t * mean / (sqrt(var) + epsilon) in its place."""
+        """Update both moments in `state` with `grad`, and return the step lr_t * mean / (sqrt(var) + epsilon).
+
+        The step is written into the memory of `grad`.
+        """
         number = grad.dtype.type
         params = self.params
         mean = state["mean"]
         var = state["var"]
         beta1 = number(params.beta1)
         beta2 = number(params.beta2)
+
         mean *= beta1
         mean += grad * (number(1) - beta1)
         var *= beta2
         var += grad * (number(1) - beta2) * grad
+
         power1, power2 = rates.powers or self._powers(rates.step)
         correction = float(np.sqrt(1 - power2))
         rate = rates.lr * correction / (1 - power1)
@@ -76,6 +88,7 @@ class AdamW(Adam):
     """
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Return the values after one Adam step, minus the decoupled weight decay lr * wd * value."""
         new = value - self.direction(self.rescale(grad), state, rates)
         if rates.wd:
             new -= value * value.dtype.type(rates.lr * rates.wd)
@@ -83,22 +96,27 @@ class AdamW(Adam):
 
 
 class AdaGradParams(OptimizerParams, frozen=True, kw_only=True):
-    """`eps` is added to the denominator for numerical stability."""
+    """The parameters of AdaGrad. `eps` is added under the square root for numerical stability."""
 
     eps: Epsilon = 1e-7
 
 
 class AdaGrad(ElementwiseRule[AdaGradParams]):
-    """Duchi 2011: history <- history + g^2;  w <- w - lr * (g / sqrt(history + eps) + wd * w)."""
+    """The AdaGrad update rule (Duchi 2011).
+
+    history <- history + g^2;  w <- w - lr * (g / sqrt(history + eps) + wd * w).
+    """
 
     Params = AdaGradParams
     buffers = ("history",)
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Add the squared gradient to the state's `history`, and return the values after one AdaGrad step."""
         number = value.dtype.type
         history = state["history"]
         grad = self.rescale(grad)
         history += grad * grad
+
         grad /= np.sqrt(history + number(self.params.eps))
         if rates.wd:
             grad += value * number(rates.wd)
@@ -107,7 +125,11 @@ class AdaGrad(ElementwiseRule[AdaGradParams]):
 
 
 class RmsPropParams(OptimizerParams, frozen=True, kw_only=True):
-    """`gamma1` decays the averages, `gamma2` the step (centered only); `clip_weights` bounds the new values."""
+    """The parameters of RMSProp.
+
+    `gamma1` is the decay rate of the running averages, and `gamma2` that of the step, which only `centered` keeps.
+    `clip_weights` limits the magnitude of the new values.
+    """
 
     learning_rate: Annotated[float, Meta(ge=0)] = 0.001
     gamma1: Decay = 0.9
@@ -118,7 +140,7 @@ class RmsPropParams(OptimizerParams, frozen=True, kw_only=True):
 
 
 class RmsProp(ElementwiseRule[RmsPropParams]):
-    """Tieleman and Hinton 2012, or with `centered` Graves 2013 (arXiv 1308.0850, 38 to 45).
+    """The RMSProp update rule (Tieleman and Hinton 2012), or with `centered` Graves 2013 (arXiv 1308.0850, 38 to 45).
 
     g <- clip(rescale_grad * grad + wd * w);  n <- (1 - gamma1) * g^2 + gamma1 * n;  w <- w - lr * g / sqrt(n + epsilon)
     centered: a <- (1 - gamma1) * g + gamma1 * a;  delta <- gamma2 * delta - lr * g / sqrt(n - a^2 + epsilon);
@@ -129,11 +151,12 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
     Params = RmsPropParams
 
     def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
-        """Return 'n', the mean square; with `centered` also 'g', the mean gradient (a above), and the step 'delta'."""
+        """Return zeros for the mean square 'n', and with `centered` for the mean gradient 'g' and the step 'delta'."""
         names = ("n", "g", "delta") if self.params.centered else ("n",)
         return {name: np.zeros(n, dtype) for name in names}
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Return the values after one plain or centered RMSProp step, clipped to `clip_weights` if that is set."""
         self.rescale_with_decay(value, grad, rates.wd)
         new = (self.centered if self.params.centered else self.plain)(value, grad, state, rates)
         if self.params.clip_weights is not None:
@@ -142,12 +165,13 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
         return new
 
     def plain(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Hinton's version."""
+        """Update the mean square in `state`, and return value - lr * grad / sqrt(n + epsilon). Overwrites `grad`."""
         number = value.dtype.type
         squares = state["n"]
         gamma1 = number(self.params.gamma1)
         squares *= gamma1
         squares += grad * grad * (number(1) - gamma1)
+
         scale = squares + number(self.params.epsilon)
         np.sqrt(scale, out=scale)
         grad /= scale
@@ -155,17 +179,19 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
         return np.subtract(value, grad, out=scale)
 
     def centered(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Graves's version."""
+        """Update the mean gradient, mean square and step in `state` by Graves's rule, and return value + step."""
         number = value.dtype.type
         squares = state["n"]
         mean = state["g"]
         delta = state["delta"]
         gamma1 = number(self.params.gamma1)
+
         share = grad * (number(1) - gamma1)
         mean *= gamma1
         mean += share
         squares *= gamma1
         squares += share * grad
+
         variance = np.maximum(squares - mean * mean, number(0))
         delta *= number(self.params.gamma2)
         delta -= grad * number(rates.lr) / np.sqrt(variance + number(self.params.epsilon))

@@ -28,6 +28,7 @@ REPLAYED: dict[str, type[ElementwiseRule[Any]]] = {
     "adagrad": AdaGrad,
     "rmsprop": RmsProp,
 }
+"""The built-in rules whose updates a worker can repeat, by name."""
 
 
 def is_replayable(rule: Optimizer[Any]) -> TypeGuard[ElementwiseRule[Any]]:
@@ -37,13 +38,16 @@ def is_replayable(rule: Optimizer[Any]) -> TypeGuard[ElementwiseRule[Any]]:
 
 @lru_cache(maxsize=4)
 def rule_to_json(rule: ElementwiseRule[Any]) -> str:
-    """Return the rule without its schedule and multipliers, which may be long and are part of the `Rates`."""
+    """Serialize the rule's name and parameters as JSON.
+
+    The schedule and the multipliers are omitted: they may be long, and the `Rates` already include them.
+    """
     return spec_to_json(OptimizerSpec(name=rule.spec.name, params=rule.spec.params))
 
 
 @lru_cache(maxsize=4)
 def rule_from_json(text: str) -> ElementwiseRule[Any]:
-    """The inverse of `rule_to_json`. Raises ParameterError for anything but a rule of `REPLAYED`."""
+    """Build the rule that `rule_to_json` serialized. Raises ParameterError unless it is one of `REPLAYED`."""
     spec = spec_from_json(text)
     if spec.name not in REPLAYED:
         raise ParameterError(f"optimizer {spec.name!r} is not one of {', '.join(REPLAYED)}", parameter="spec")

@@ -20,13 +20,14 @@ from kvstore.shared_types import Key
 
 P = TypeVar("P", bound=OptimizerParams)
 Decay: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
-Epsilon: TypeAlias = Annotated[float, Meta(ge=1e-37)]  # anything smaller is 0 in float32, and 0 / 0 would follow
+Epsilon: TypeAlias = Annotated[float, Meta(ge=1e-37)]
+"""A term for numerical stability. Anything smaller is 0 in float32, and 0 / 0 would follow."""
 
 
 class Rates(NamedTuple):
-    """Learning rate and weight decay of one key at one update, and the number of the update (from 1).
+    """The learning rate and weight decay of one key at one update, and the number of the update (from 1).
 
-    `powers` are those of the rule's decay rates to that number, if it needs any.
+    `powers` holds the rule's decay rates raised to `step`, if the rule needs them, as Adam does.
     """
 
     lr: float
@@ -36,7 +37,10 @@ class Rates(NamedTuple):
 
 
 class ElementwiseRule(Optimizer[P]):
-    """A rule that treats every element alike; `buffers` are its state arrays, which start at 0."""
+    """The base class of rules that update each element independently. A subclass implements `apply`.
+
+    `buffers` names the rule's state arrays, which start at 0.
+    """
 
     buffers: tuple[str, ...] = ()
 
@@ -46,21 +50,26 @@ class ElementwiseRule(Optimizer[P]):
     def update(
         self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State, step: int
     ) -> Array:
-        # Whether NaN and infinity may come here is decided where gradients enter; they pass through without warnings.
+        """Return the result of `apply` with this key's rates at `step`, suppressing NumPy's floating-point warnings."""
+        # NaN and infinity are refused or allowed where gradients enter the store, so here they pass without warnings.
         with np.errstate(all="ignore"):
             new: Array = self.apply(value, grad, state, self.rates(key, step))
             return new
 
     def rates(self, key: Key, step: int) -> Rates:
-        """Return the numbers of one update whose last bit may depend on the machine; see `optimizer/replay`."""
+        """Return the learning rate and weight decay of `key` at update `step`.
+
+        Their last bit may depend on the machine, so a server sends them to workers that repeat the update
+        (`optimizer/replay`).
+        """
         return Rates(self.learning_rate(key, step), self.weight_decay(key), step)
 
     @abstractmethod
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        """Return the new values (n,); `grad` is scratch, `state` is updated in place."""
+        """Return the new values (n,), and update `state` in place. `grad` may be overwritten."""
 
     def rescale(self, grad: Array) -> Array:
-        """Turn `grad` into g, in place."""
+        """Multiply `grad` by `rescale_grad` and clip it, in place, and return it."""
         if self.params.rescale_grad != 1:
             grad *= grad.dtype.type(self.params.rescale_grad)
         return self.clip(grad)
@@ -81,7 +90,7 @@ class ElementwiseRule(Optimizer[P]):
 
 
 class MomentumParams(OptimizerParams, frozen=True, kw_only=True):
-    """`momentum` 0 keeps no state."""
+    """The parameters of rules with momentum. With a `momentum` of 0, the rule keeps no state."""
 
     momentum: Annotated[float, Meta(ge=0, le=1)] = 0.0
 
@@ -97,20 +106,24 @@ class MomentumRule(ElementwiseRule[M]):
 
 
 class Sgd(MomentumRule[MomentumParams]):
-    """m <- momentum * m - lr * wd * w - lr * g;  w <- w + m."""
+    """SGD with momentum and weight decay: m <- momentum * m - lr * wd * w - lr * g;  w <- w + m."""
 
     Params = MomentumParams
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Return the values after one SGD step, and update the momentum in `state` if there is one."""
         number = value.dtype.type
         lr = number(rates.lr)
         wd = number(rates.wd)
+
         if self.params.clip_gradient is None:
             grad *= lr * number(self.params.rescale_grad)
         else:
             grad = self.rescale(grad) * lr
+
         if not self.params.momentum:
             return value - (grad + value * (lr * wd) if rates.wd else grad)
+
         momentum = state["momentum"]
         momentum *= number(self.params.momentum)
         if rates.wd:
@@ -128,32 +141,43 @@ class Nag(Sgd):
     """
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Return the values after one Nesterov step, and update the momentum in `state`.
+
+        Without momentum, apply SGD.
+        """
         if not self.params.momentum:
             return super().apply(value, grad, state, rates)
+
         number = value.dtype.type
         lr = number(rates.lr)
         wd = number(rates.wd)
         factor = number(self.params.momentum)
         momentum = state["momentum"]
+
         momentum *= factor
         self.rescale(grad)
         ahead = (value * wd + grad) * lr
         np.subtract(momentum, ahead, out=ahead)
         ahead *= factor + number(1)
         ahead += value - momentum
+
         momentum -= (ahead * wd + grad) * lr
         return ahead
 
 
 class SignumParams(MomentumParams, frozen=True, kw_only=True):
-    """`wd_lh` is decoupled weight decay, beside `wd` in the gradient; `momentum` 0 is signSGD and keeps no state."""
+    """The parameters of Signum.
+
+    `wd_lh` is decoupled weight decay, in addition to `wd` in the gradient. A `momentum` of 0 gives signSGD, which keeps
+    no state.
+    """
 
     momentum: Decay = 0.9
     wd_lh: Annotated[float, Meta(ge=0)] = 0.0
 
 
 class Signum(MomentumRule[SignumParams]):
-    """Bernstein 2018 (arXiv 1802.04434).
+    """The Signum update rule, which steps by the sign of the momentum (Bernstein 2018, arXiv 1802.04434).
 
     m <- momentum * m - (1 - momentum) * wd * w - (1 - momentum) * g;  w <- (1 - lr * wd_lh) * w + lr * sign(m).
     Without momentum, as in MXNet: w <- (1 - lr * wd) * w - lr * sign(g), where both decays shrink w.
@@ -162,10 +186,12 @@ class Signum(MomentumRule[SignumParams]):
     Params = SignumParams
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        """Return the decayed values, moved by lr against the sign of the gradient or of its running average."""
         number = value.dtype.type
         lr = number(rates.lr)
         one = number(1)
         shrink = number(self.params.wd_lh)
+
         self.rescale(grad)
         if self.params.momentum:
             factor = number(self.params.momentum)
@@ -177,11 +203,12 @@ class Signum(MomentumRule[SignumParams]):
         else:
             step = -np.sign(grad)
             shrink += number(rates.wd)
+
         return value * (one - lr * shrink) + step * lr
 
 
 class Test(ElementwiseRule[OptimizerParams]):
-    """w <- w + rescale_grad * grad: no rate, no decay, no clipping. For tests of a store."""
+    """A rule for tests of a store: w <- w + rescale_grad * grad, without learning rate, decay or clipping."""
 
     __test__ = False  # not a pytest class
 

@@ -23,15 +23,16 @@ Fraction: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
 
 
 class _Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="name"):
-    """What all schedules share: a warm-up over the updates below `warmup_steps`.
+    """The base class of schedules, which implements a warm-up over the updates below `warmup_steps`.
 
-    It rises towards `warmup_final_lr`, which by default is the optimizer's rate.
+    A linear warm-up rises from `warmup_begin_lr` towards `warmup_final_lr`, which by default is the optimizer's rate. A
+    constant one stays at `warmup_begin_lr`.
     """
 
     warmup_steps: Count = 0
     warmup_begin_lr: Rate = 0.0
     warmup_mode: Literal["linear", "constant"] = "linear"
-    warmup_final_lr: Rate | msgspec.UnsetType = msgspec.UNSET  # files have it only if it is set
+    warmup_final_lr: Rate | msgspec.UnsetType = msgspec.UNSET  # Files have it only if it is set.
 
     def rate(self, base: float, update: int) -> float:
         """Return the learning rate of the `update`-th update (from 1), where `base` is the optimizer's rate."""
@@ -42,34 +43,37 @@ class _Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         return self.warmup_begin_lr + (self.warmup_end(base) - self.warmup_begin_lr) * update / self.warmup_steps
 
     def warmup_end(self, base: float) -> float:
+        """Return the rate at the end of the warm-up: `warmup_final_lr` if it is set, and otherwise `base`."""
         return base if self.warmup_final_lr is msgspec.UNSET else self.warmup_final_lr
 
     def decayed(self, base: float, update: int) -> float:
-        """Return the rate after the warm-up."""
+        """Return the rate of an update after the warm-up. Subclasses decay it, and this default returns `base`."""
         return base
 
     def refusal(self, name: str, allowed: str) -> ParameterError:
+        """Return the ParameterError for this schedule's field `name`, which says what is `allowed`."""
         return wrong_parameter(f"schedule {self.__struct_config__.tag!r}", name, getattr(self, name), allowed)
 
 
 class Constant(_Schedule, frozen=True, kw_only=True, tag="constant"):
-    """The optimizer's own learning rate; useful with a warm-up."""
+    """A schedule that keeps the optimizer's learning rate, which is useful with a warm-up."""
 
 
 class Factor(_Schedule, frozen=True, kw_only=True, tag="factor"):
-    """The rate is multiplied by `factor` after every `step` updates, and never falls below `stop_factor_lr`."""
+    """A schedule that multiplies the rate by `factor` after every `step` updates, down to `stop_factor_lr`."""
 
     step: Positive
     factor: Fraction = 1.0
     stop_factor_lr: Rate = 1e-8
 
     def decayed(self, base: float, update: int) -> float:
+        """Return `base` times `factor` for each `step` completed updates, but not decayed below `stop_factor_lr`."""
         drops = max(0, update - 1) // self.step
         return max(base * self.factor**drops, self.stop_factor_lr) if drops else base
 
 
 class MultiFactor(_Schedule, frozen=True, kw_only=True, tag="multi_factor"):
-    """The rate is multiplied by `factor` after each of the increasing update numbers in `step`."""
+    """A schedule that multiplies the rate by `factor` after each of the increasing update numbers in `step`."""
 
     step: Annotated[list[Positive], Meta(min_length=1)]
     factor: Fraction = 1.0
@@ -79,13 +83,14 @@ class MultiFactor(_Schedule, frozen=True, kw_only=True, tag="multi_factor"):
             raise self.refusal("step", "increasing update numbers")
 
     def decayed(self, base: float, update: int) -> float:
+        """Return `base`, multiplied by `factor` once for each milestone in `step` that `update` has passed."""
         for _ in range(sum(update > step for step in self.step)):
             base *= self.factor
         return base
 
 
 class _UntilMaximum(_Schedule, frozen=True, kw_only=True):
-    """From the optimizer's rate down to `final_lr` at update `max_update`, and no further."""
+    """The base class of schedules that decay the optimizer's rate to `final_lr` at `max_update`, and no further."""
 
     max_update: Positive
     final_lr: Rate = 0.0
@@ -95,10 +100,12 @@ class _UntilMaximum(_Schedule, frozen=True, kw_only=True):
             raise self.refusal("max_update", f"more than warmup_steps ({self.warmup_steps})")
 
     def decayed(self, base: float, update: int) -> float:
+        """Return the rate between `base` and `final_lr` that `remaining` gives for the progress since the warm-up."""
         progress = (min(update, self.max_update) - self.warmup_steps) / (self.max_update - self.warmup_steps)
         return self.final_lr + (base - self.final_lr) * self.remaining(progress)
 
     def remaining(self, progress: float) -> float:
+        """Return the fraction of the decay that is still ahead, from 1 at `progress` 0 to 0 at `progress` 1."""
         raise NotImplementedError
 
 
@@ -108,6 +115,7 @@ class Poly(_UntilMaximum, frozen=True, kw_only=True, tag="poly"):
     pwr: Annotated[float, Meta(gt=0)] = 2.0
 
     def remaining(self, progress: float) -> float:
+        """Return (1 - progress) ** pwr, the fraction of the decay that is still ahead."""
         return float((1 - progress) ** self.pwr)
 
 
@@ -115,6 +123,7 @@ class Cosine(_UntilMaximum, frozen=True, kw_only=True, tag="cosine"):
     """Cosine decay over half a period."""
 
     def remaining(self, progress: float) -> float:
+        """Return the fraction of the decay that is still ahead, on a half cosine from 1 to 0."""
         return (1 + math.cos(math.pi * progress)) / 2
 
 
@@ -126,16 +135,17 @@ SCHEDULES: Mapping[str, type[Schedule]] = {
 
 
 def make_schedule(schedule: Mapping[str, object] | Schedule) -> Schedule:
-    """Return a checked schedule from {'name': 'factor', 'step': 100, 'factor': '0.5'}.
+    """Validate and return a schedule, given as one or as a mapping such as {'name': 'factor', 'step': 100}.
 
     Raises:
-        UnknownNameError: the name is missing or is none of `SCHEDULES`.
-        ParameterError: one of the numbers, or `schedule` is no mapping.
+        UnknownNameError: The name is missing or is not in `SCHEDULES`.
+        ParameterError: A parameter is invalid, or `schedule` is not a mapping.
     """
     plain = msgspec.to_builtins(schedule) if isinstance(schedule, msgspec.Struct) else schedule
     if not isinstance(plain, Mapping):
         allowed = "a mapping such as {'name': 'cosine', 'max_update': 1000}"
         raise wrong_parameter("optimizer", "schedule", schedule, allowed)
+
     numbers = dict(plain)
     name = canonical(str(numbers.pop("name", "")), SCHEDULES)
     if name not in SCHEDULES:

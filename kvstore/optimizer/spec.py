@@ -53,23 +53,50 @@ NOT_TAKEN: Mapping[str, str] = {
     "param_dict": MULTIPLIERS,
     "sym": MULTIPLIERS,
 }
-"""Unsupported options of MXNet, which are accepted only as 0 or None, and what to use instead."""
+"""Unsupported options of MXNet, which are accepted only as 0 or None, each with the advice for its error."""
 
 
 class OptimizerParams(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The parameters common to all rules, with MXNet's names. A custom rule derives its own struct from this one."""
+    """The parameters common to all update rules, with MXNet's names. A custom rule derives its own from this class.
+
+    Args:
+        learning_rate: The learning rate, before the schedule and the multipliers. Default: 0.01.
+        wd: The weight decay. Default: 0.
+        rescale_grad: The factor of the gradient, which is the sum over workers; for example 1 / batch size. Default: 1.
+        clip_gradient: The limit for the magnitude of each element after rescaling. Default: None, for no clipping.
+
+    Example:
+        from kvstore.optimizer import OptimizerParams
+
+        class ClippedParams(OptimizerParams, frozen=True, kw_only=True):
+            limit: float = 1.0
+
+        print(ClippedParams(learning_rate=0.1).limit)  # 1.0
+    """
 
     learning_rate: Rate = 0.01
-    wd: Rate = 0.0  # weight decay
-    rescale_grad: float = 1.0  # 1 / batch size, for example; the gradient is the SUM over workers
-    clip_gradient: Annotated[float, Meta(gt=0)] | None = None  # after rescaling, element by element; None: off
+    wd: Rate = 0.0
+    rescale_grad: float = 1.0
+    clip_gradient: Annotated[float, Meta(gt=0)] | None = None
 
 
 class OptimizerSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An optimizer as plain data. `make_spec` creates it and fills in the defaults.
+    """An optimizer as plain data, which `set_optimizer` accepts. `make_spec` creates it and fills in the defaults.
 
-    `lr_mult` and `wd_mult` map keys or glob patterns to multipliers. An exact key takes precedence, then the first
-    matching pattern. An integer key is matched as a decimal string.
+    Args:
+        name: The registered name of the update rule.
+        params: The rule's parameters, by name.
+        lr_mult: A mapping from keys or glob patterns to factors of the learning rate. An exact key takes precedence,
+            then the first matching pattern. An integer key is matched as a decimal string. Default: empty.
+        wd_mult: A mapping of the same form to factors of the weight decay. Default: empty.
+        schedule: The learning-rate schedule. Default: None, for a constant rate.
+
+    Example:
+        import kvstore
+        from kvstore.optimizer import OptimizerSpec
+
+        spec = OptimizerSpec(name="sgd", params={"learning_rate": 0.1}, wd_mult={"*.bias": 0.0})
+        kvstore.create("local").set_optimizer(spec)
     """
 
     name: str
@@ -83,9 +110,33 @@ P = TypeVar("P", bound=OptimizerParams)
 
 
 class Optimizer(ABC, Generic[P]):
-    """An update rule. It is immutable: everything that changes between updates is in the state and the step number.
+    """The base class of the update rules that servers apply. A subclass implements `create_state` and `update`.
 
-    A half-precision key is updated through its float32 master copy, so arrays are always float32 or float64.
+    A rule is immutable: everything that changes between updates is in the state and the step number. A half-precision
+    key is updated through its float32 master copy, so arrays are always float32 or float64. The store creates the
+    instances.
+
+    Args:
+        params: The validated parameters, an instance of the class attribute `Params`.
+        spec: The specification, with the multipliers and the schedule.
+
+    Example:
+        import numpy as np
+        import kvstore
+        from kvstore.optimizer import Optimizer, register_optimizer
+
+        @register_optimizer("clipped_sgd")  # servers need `gradkv launch --import MODULE`
+        class ClippedSgd(Optimizer):
+            def create_state(self, n, dtype):
+                return {}
+
+            def update(self, key, shape, offset, value, grad, state, step):
+                return value - self.learning_rate(key, step) * np.clip(grad, -1, 1)
+
+        kv = kvstore.create("local")
+        kv.init("w", np.zeros(2))
+        kv.set_optimizer("clipped_sgd", learning_rate=0.1)
+        print(kv.pushpull("w", [5.0, 0.5]))  # [-0.1 -0.05]
     """
 
     Params: ClassVar[type[OptimizerParams]] = OptimizerParams
@@ -95,7 +146,7 @@ class Optimizer(ABC, Generic[P]):
     """Whether the rule receives the mean over the workers that contributed to a round, even if the store sums."""
     pull_feedback: ClassVar[bool] = True
     """Whether the compression error of pulls is sent later. False for pseudo-gradients, which correct it."""
-    _num_update = 0  # see `UpdateTerms`
+    _num_update = 0  # The schedule's position, if it is ahead of the key's step: see `UpdateTerms`.
 
     def __init__(self, params: P, spec: OptimizerSpec) -> None:
         self.params = params
@@ -103,16 +154,28 @@ class Optimizer(ABC, Generic[P]):
 
     @property
     def resumes_without_state(self) -> bool:
-        """Whether it can continue from a checkpoint that has updates, but none of its state."""
+        """Whether the rule can continue from a checkpoint that has an update count, but none of the rule's state."""
         return False
 
     def for_round(self, pushes: Iterable[ChunkPushes]) -> Optimizer[P]:
-        """Return the rule for one `update` of a dense key on a server, given the pushes to each of its chunks."""
+        """Return the rule to use for one `update` of a dense key on a server. By default, that is this rule.
+
+        Args:
+            pushes: The round's pushes to each chunk of the key.
+        """
         return self
 
     @abstractmethod
     def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
-        """Return the state of a chunk of `n` elements before its first update: name -> array (n,)."""
+        """Create the state of a chunk before its first update.
+
+        Args:
+            n: The number of elements in the chunk.
+            dtype: The dtype of the values, float32 or float64.
+
+        Returns:
+            The state's arrays by name, each of shape (n,). A stateless rule returns an empty dictionary.
+        """
 
     @abstractmethod
     def update(
@@ -136,13 +199,28 @@ class Optimizer(ABC, Generic[P]):
     def checked_update(
         self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State | None, step: int
     ) -> tuple[Array, State]:
-        """Return the value and the state after `update`. `state` is None before the first update.
+        """Call `update` on one chunk, creating the state if necessary, and validate the result.
 
-        Raises ServerError if the rule does not return a new array like `value`. The rule's own exceptions propagate.
+        Args:
+            key: The key that the chunk belongs to.
+            shape: The shape of the key's whole array.
+            offset: The index of the chunk's first element in the flattened array.
+            value: The chunk's values, (n,) float32 or float64.
+            grad: The aggregated gradient, (n,) of the same dtype. It may be overwritten.
+            state: The chunk's state, or None before the first update.
+            step: The number of this update of the chunk, from 1.
+
+        Returns:
+            The new values and the state.
+
+        Raises:
+            ServerError: The rule did not return a new array with the shape and dtype of `value`. The rule's own
+                exceptions propagate.
         """
         if state is None:
             state = self.create_state(value.size, value.dtype)
         new = self.update(key, shape, offset, value, grad, state, step)
+
         if not isinstance(new, np.ndarray) or new.shape != value.shape or new.dtype != value.dtype:
             text = f"{value.shape} and dtype {value.dtype}"
             raise ServerError(f"update of key {key!r} must return a new array of shape {text}", key=key)
@@ -152,9 +230,12 @@ class Optimizer(ABC, Generic[P]):
         return new, state
 
     def learning_rate(self, key: Key, step: int) -> float:
-        """Return the rate for `key` at its `step`-th update: base or schedule, times the key's multiplier.
+        """Return the learning rate of one update: the base rate or the schedule's, times the key's multiplier.
 
-        The schedule follows the largest update count of all keys, which may be above `step`.
+        Args:
+            key: The key that is updated.
+            step: The number of the key's update, from 1. The schedule follows the largest update count of all keys,
+                which may be higher.
         """
         base = self.params.learning_rate
         schedule = self.spec.schedule
@@ -163,12 +244,20 @@ class Optimizer(ABC, Generic[P]):
         )
 
     def weight_decay(self, key: Key) -> float:
+        """Return the weight decay of a key: `wd` times the key's multiplier.
+
+        Args:
+            key: The key that is updated.
+        """
         return self.params.wd * multiplier(self.spec.wd_mult, key)
 
 
 @lru_cache(maxsize=8)
 def with_terms(rule: Optimizer[Any], terms: UpdateTerms) -> Optimizer[Any]:
-    """Return the rule for the updates that have these terms."""
+    """Return a version of `rule` with the `rescale_grad` and the schedule position that a push has set in `terms`.
+
+    `rule` is not modified, and is returned itself if the terms change nothing.
+    """
     scale = terms.rescale_grad
     if scale is not None and scale != rule.params.rescale_grad:
         rule = _rescaled(rule, scale)
@@ -180,7 +269,10 @@ def with_terms(rule: Optimizer[Any], terms: UpdateTerms) -> Optimizer[Any]:
 
 @lru_cache(maxsize=8)
 def _rescaled(rule: Optimizer[Any], scale: float) -> Optimizer[Any]:
-    """It is no copy, since a custom rule may derive numbers from its parameters when it is made."""
+    """Return a new instance of the rule whose `rescale_grad` is `scale`.
+
+    It is constructed instead of copied, since a custom rule may derive numbers from its parameters in `__init__`.
+    """
     spec = msgspec.structs.replace(rule.spec, params={**rule.spec.params, "rescale_grad": scale})
     return type(rule)(msgspec.structs.replace(rule.params, rescale_grad=scale), spec)
 
@@ -204,19 +296,32 @@ OPTIMIZERS: dict[str, type[Optimizer[Any]] | str] = {
     "diloco": "kvstore.local_steps.outer.optimizer:Diloco",
     "test": "kvstore.optimizer.rules:Test",
 }
-"""Name -> class, or 'module:Class' that is imported on first use."""
+"""The registered rules by name: each a class, or 'module:Class' to be imported on first use."""
 
 C = TypeVar("C", bound=type[Optimizer[Any]])
 
 
 def register_optimizer(name: str) -> Callable[[C], C]:
-    """Return a class decorator that registers an update rule under `name`, which is case-insensitive.
+    """Return a class decorator that registers a subclass of `Optimizer`, so that `set_optimizer` finds it by name.
+
+    Both the training script and the servers must import the module that registers it. Pass `--import MODULE` to
+    `gradkv launch`.
+
+    Args:
+        name: The name of the rule, which is case-insensitive.
+
+    Returns:
+        The decorator, which returns the class unchanged.
 
     Raises:
-        ConfigError: the name is already registered, or the class is not an Optimizer.
+        ConfigError: The name is already registered, or the class is not an `Optimizer`. The decorator raises it.
     """
 
     def register(rule: C) -> C:
+        """Add the class to `OPTIMIZERS` and return it.
+
+        Raises ConfigError if it is no `Optimizer` or the name is taken.
+        """
         if not (isinstance(rule, type) and issubclass(rule, Optimizer)):
             raise ConfigError(f"optimizer {name!r}: {rule!r} is not a subclass of kvstore.optimizer.spec.Optimizer")
         if name.lower() in OPTIMIZERS:
@@ -229,18 +334,23 @@ def register_optimizer(name: str) -> Callable[[C], C]:
 
 
 def _registered(name: str) -> str:
+    """Return an optimizer's name in the spelling of `OPTIMIZERS`. An unknown name is only stripped and lower-cased."""
     return canonical(name.strip().lower(), OPTIMIZERS)
 
 
 def find_optimizer(name: str) -> type[Optimizer[Any]]:
-    """Return the class registered as `name`, importing it on first use. Raises UnknownNameError."""
+    """Return the class that is registered or has an entry point under `name`, importing it on first use.
+
+    Raises UnknownNameError if there is none.
+    """
     entry = OPTIMIZERS.get(_registered(name))
     if entry is None:
-        from importlib.metadata import entry_points  # here, since it takes as long to import as all of ours
+        from importlib.metadata import entry_points  # It takes as long to import as all of gradkv.
 
         groups = (ENTRY_POINT_GROUP, OPTIMIZER_GROUP)
         key = _registered(name)
         entry = next((found.value for group in groups for found in entry_points(group=group, name=key)), None)
+
     if entry is None:
         near = nearest_first(name, OPTIMIZERS)
         in_torch = _registered(name) in ONLY_IN_TORCH
@@ -251,6 +361,7 @@ def find_optimizer(name: str) -> type[Optimizer[Any]]:
             "servers import (`--import MODULE`)"
         )
         raise UnknownNameError(text, name=name)
+
     if isinstance(entry, str):
         module, _, attribute = entry.partition(":")
         entry = getattr(importlib.import_module(module), attribute)
@@ -272,17 +383,30 @@ def make_spec(
     schedule: Mapping[str, object] | Schedule | None = None,
     **params: object,
 ) -> OptimizerSpec:
-    """Validate an optimizer on the worker, before anything is sent. Values may be strings ('0.1').
+    """Validate an optimizer's settings and fill in the defaults. Values may be strings, such as '0.1'.
 
     Args:
-        optimizer: a registered name, or a spec whose settings the other arguments override.
-        lr_mult, wd_mult: mappings from keys or glob patterns to multipliers.
-        schedule: such as {'name': 'cosine', 'max_update': 1000}; see `kvstore.optimizer.schedules`.
-        params: the rule's parameters, and the additional options of MXNet's optimizers.
+        optimizer: A registered name, or a specification whose settings the other arguments override.
+        lr_mult: A mapping from keys or glob patterns to factors of the learning rate. Default: None.
+        wd_mult: A mapping from keys or glob patterns to factors of the weight decay. Default: None.
+        schedule: A learning-rate schedule, such as `{'name': 'cosine', 'max_update': 1000}`. The names are 'constant',
+            'factor', 'multi_factor', 'poly' and 'cosine', and their parameters are MXNet's. Default: None.
+        **params: The rule's parameters. All rules take `learning_rate`, `wd`, `rescale_grad`, `clip_gradient` and
+            `lazy_update`, and MXNet's `multi_precision` and `param_idx2name`. `KVStore.set_optimizer` lists those of
+            each built-in rule. None means not given.
+
+    Returns:
+        The complete specification.
 
     Raises:
-        UnknownNameError: the optimizer or schedule is unknown.
-        ParameterError: a parameter is unknown, of the wrong type or out of range.
+        UnknownNameError: The optimizer or schedule is unknown.
+        ParameterError: A parameter is unknown, of the wrong type or out of range.
+
+    Example:
+        from kvstore.optimizer import make_spec
+
+        spec = make_spec("adam", lr=3e-4, schedule={"name": "cosine", "max_update": 1000})
+        print(spec.params["learning_rate"], spec.params["beta1"])  # 0.0003 0.9
     """
     if isinstance(optimizer, OptimizerSpec):
         lr_mult = optimizer.lr_mult if lr_mult is None else lr_mult
@@ -291,16 +415,20 @@ def make_spec(
         unset = {name: None for name, value in params.items() if value is None}
         params = {**optimizer.params, **unset, **own_names(optimizer.name, params)}
         optimizer = optimizer.name
+
     if not isinstance(optimizer, str):
         allowed = "a name such as 'sgd', with its parameters as keywords; set_updater takes functions, on local stores"
         raise wrong_parameter("set_optimizer", "optimizer", optimizer, allowed)
+
+    # Set aside the options that are not fields of the rule. Any that remain unhandled fail the conversion.
     struct = find_optimizer(optimizer).Params
     owner = f"optimizer {optimizer!r}"
-    params = own_names(optimizer, params)  # None: not given, as in MXNet
+    params = own_names(optimizer, params)  # This drops None, which means not given, as in MXNet.
     options = {name: params.pop(name) for name in params.keys() - set(struct.__struct_fields__)}
     lazy = convert_value(options.pop(LAZY_UPDATE, True), bool, LAZY_UPDATE, owner)
     undecayed = _meet_options(options, owner)
     checked = convert_parameters(struct, params | options, owner)
+
     found = None if schedule is None else make_schedule(schedule)
     if found is not None and found.warmup_begin_lr > found.warmup_end(checked.learning_rate):
         end = found.warmup_end(checked.learning_rate)
@@ -308,6 +436,7 @@ def make_spec(
             f"at most the {'learning_rate' if end == checked.learning_rate else 'final rate of the warm-up,'} {end}"
         )
         raise wrong_parameter("schedule", "warmup_begin_lr", found.warmup_begin_lr, allowed)
+
     return OptimizerSpec(
         name=_registered(optimizer),
         params={name: value for name, value in msgspec.structs.asdict(checked).items() if value is not None}
@@ -319,15 +448,17 @@ def make_spec(
 
 
 def _meet_options(options: dict[str, object], owner: str) -> dict[str, float]:
-    """Take MXNet's options out of `options`; return the factors of weight decay that they ask for, by key.
+    """Validate MXNet's extra options and remove them from `options`. Return the `wd_mult` entries that they imply.
 
-    `multi_precision` has no effect: half-precision keys always have float32 masters. `param_idx2name` takes the decay
-    off all parameters but those named ..._weight and ..._gamma, whether the keys are their names or their numbers.
+    `multi_precision` has no effect: half-precision keys always have float32 master copies. `param_idx2name` sets the
+    decay to 0 for all parameters except those named ..._weight and ..._gamma, under both their names and their numbers.
+    An option in `NOT_TAKEN` raises ParameterError.
     """
     convert_value(options.pop("multi_precision", False), bool, "multi_precision", owner)
     for name, advice in NOT_TAKEN.items():
         if value := options.pop(name, None):
             raise wrong_parameter(owner, name, value, f"None; {advice}")
+
     by_index = options.pop("param_idx2name", None) or {}
     names: dict[int, str] = convert_value(by_index, dict[int, str], "param_idx2name", owner)
     undecayed = [pair for pair in names.items() if not pair[1].endswith(("_weight", "_gamma"))]
@@ -335,6 +466,10 @@ def _meet_options(options: dict[str, object], owner: str) -> dict[str, float]:
 
 
 def _factors(factors: Mapping[str, object], owner: str) -> dict[str, float]:
+    """Return a mapping of multipliers with string keys and float values.
+
+    Raises ParameterError, naming the argument `owner`, unless it maps to numbers >= 0.
+    """
     if not isinstance(factors, Mapping):
         allowed = "a mapping from keys or key patterns to multipliers, such as {'*.bias': 2}"
         raise wrong_parameter("optimizer", owner, factors, allowed)
@@ -344,7 +479,10 @@ def _factors(factors: Mapping[str, object], owner: str) -> dict[str, float]:
 def check_rates(
     learning_rate: object, lr_mult: Mapping[str, object] | None
 ) -> tuple[float | None, dict[str, float] | None]:
-    """Return the arguments of `set_learning_rate` as numbers; errors as `with_learning_rate`."""
+    """Validate the arguments of `set_learning_rate`, and return them converted to floats. None stays None.
+
+    Raises ParameterError if a number is negative or not finite, or `lr_mult` is not a mapping.
+    """
     rate = None if learning_rate is None else convert_value(learning_rate, Rate, "learning_rate", "set_learning_rate")
     return rate, None if lr_mult is None else _factors(lr_mult, "multipliers")
 
@@ -352,7 +490,10 @@ def check_rates(
 def with_learning_rate(
     spec: OptimizerSpec, learning_rate: object = None, lr_mult: Mapping[str, object] | None = None
 ) -> OptimizerSpec:
-    """Return `spec` with another learning rate, other multipliers, or both; None leaves a setting as it is."""
+    """Return `spec` with another learning rate, other multipliers, or both. None leaves a setting as it is.
+
+    Raises NotSupportedError if a learning rate is given and `spec` has a schedule.
+    """
     if learning_rate is None:
         return make_spec(spec, lr_mult=lr_mult)
     if spec.schedule is not None:
@@ -364,7 +505,7 @@ def with_learning_rate(
 
 
 def create_optimizer(spec: OptimizerSpec) -> Optimizer[Any]:
-    """Build the rule on a server; everything is checked again, since a spec may come from the network or a file."""
+    """Build the update rule of `spec`, validating it again because it may come from the network or a file."""
     checked = make_spec(spec)
     rule = find_optimizer(checked.name)
     params = {name: value for name, value in checked.params.items() if name in rule.Params.__struct_fields__}
@@ -372,12 +513,12 @@ def create_optimizer(spec: OptimizerSpec) -> Optimizer[Any]:
 
 
 def spec_to_json(spec: OptimizerSpec) -> str:
-    """Return the text that crosses the wire; equal specs give equal texts."""
+    """Serialize a spec as JSON for the wire. Equal specs give equal texts."""
     return msgspec.json.encode(spec).decode()
 
 
 def spec_from_json(text: str | bytes) -> OptimizerSpec:
-    """Read a spec from the wire or a checkpoint. Raises ParameterError when it does not have the form of one."""
+    """Parse a spec from the JSON of a message or a checkpoint. Raises ParameterError if it is malformed."""
     try:
         return msgspec.json.decode(text, type=OptimizerSpec)
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as error:

@@ -24,17 +24,20 @@ from kvstore.validation import canonical, wrong_parameter
 
 
 def largest_learning_rate(smoothness: float, staleness: int) -> float:
-    """gamma_max = (sqrt(1 + 8 T^2) - 1) / (4 L T^2), and 1 / L for T = 0, with T in updates."""
+    """Return the largest learning rate with proven convergence, for a smoothness L and a staleness of T updates.
+
+    That is (sqrt(1 + 8 T^2) - 1) / (4 L T^2), or 1 / L for T = 0.
+    """
     if staleness == 0:
         return 1 / smoothness
     return (math.sqrt(1 + 8 * staleness**2) - 1) / (4 * smoothness * staleness**2)
 
 
 def updates_behind(config: Config) -> int | None:
-    """The bound of staleness in updates of a server, None without a bound.
+    """Return the maximum age of a gradient in server updates, or None if `config` sets no bound on staleness.
 
-    Under `block` the setting is S rounds. During one step of a worker, each other worker may get from S rounds behind
-    to S rounds ahead of it, which makes up to 2 S + 1 updates.
+    With `on_stale` block, the setting is S rounds. During one step of a worker, each other worker may get from S rounds
+    behind to S rounds ahead of it, which makes up to 2 S + 1 updates. Otherwise the setting is already in updates.
     """
     if config.staleness is None:
         return None
@@ -44,13 +47,15 @@ def updates_behind(config: Config) -> int | None:
 
 
 def make_bounded_spec(optimizer: Any, params: Mapping[str, Any], config: Config) -> OptimizerSpec:
-    """Do what `make_spec` does; `learning_rate='theory'` takes the largest proven rate, beyond which it warns.
+    """Build an optimizer's spec with `make_spec`, and warn if its rate exceeds the largest with proven convergence.
 
-    Raises ConfigError: 'theory' is asked for, but staleness or smoothness is not set.
+    That rate follows from the staleness and smoothness in `config`, and `learning_rate='theory'` selects it. Raises
+    ConfigError if 'theory' is requested without both settings.
     """
     bound = updates_behind(config)
     smoothness = config.smoothness
     largest = math.inf if bound is None or smoothness is None else largest_learning_rate(smoothness, bound)
+
     if asked := [name for name in ("learning_rate", "lr") if canonical(params.get(name), ["theory"]) == "theory"]:
         if largest == math.inf:
             raise ConfigError(
@@ -58,6 +63,7 @@ def make_bounded_spec(optimizer: Any, params: Mapping[str, Any], config: Config)
                 "(KVSTORE_SMOOTHNESS, the Lipschitz constant of the loss's gradient)"
             )
         params = {**params, asked[0]: largest}
+
     spec = make_spec(optimizer, **params)
     rate = float(spec.params["learning_rate"])
     if rate > largest * (1 + 1e-12):
@@ -70,7 +76,7 @@ def make_bounded_spec(optimizer: Any, params: Mapping[str, Any], config: Config)
 
 
 def refuse_staleness(name: str, config: Config) -> None:
-    """Raise ParameterError for settings that only asynchronous stores take."""
+    """Raise ParameterError if `config` sets `staleness`, which the synchronous store `name` does not take."""
     if config.staleness is not None:
         allowed = "None, unless the store is 'dist_async' (KVSTORE_STALENESS)"
         raise wrong_parameter(repr(name), "staleness", config.staleness, allowed)

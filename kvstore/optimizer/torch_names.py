@@ -10,10 +10,12 @@ ONLY_IN_TORCH = (
     *("adadelta", "adafactor", "adamax", "asgd", "lbfgs"),
     *("muon", "nadam", "radam", "rprop", "sparseadam"),
 )
-"""Optimizers of `torch.optim` that servers do not have. Their names are not misspellings of ours."""
+"""The optimizers of `torch.optim` that servers lack. Errors must not suggest that their names are misspelled."""
 
 _SAME = {"lr": "learning_rate", "weight_decay": "wd"}
+"""PyTorch's names that mean the same as a parameter of every rule."""
 _OF_RULE = {"rmsprop": {"alpha": "gamma1"}}
+"""PyTorch's names that mean the same as a parameter of one rule, by rule."""
 _DIFFERENT = {
     "adagrad": {"weight_decay": "wd instead, which is decoupled; PyTorch's weight_decay is added to the gradient"},
     "rmsprop": {"eps": "epsilon instead, which is added under the square root; PyTorch's eps is added after it"},
@@ -24,16 +26,22 @@ _DIFFERENT = {
 
 
 def translate(optimizer: str, fields: Collection[str], params: Mapping[str, object]) -> dict[str, object]:
-    """Return `params` under the names in `fields`, those of the optimizer's parameters. Unknown names are kept.
+    """Return `params` with PyTorch's argument names replaced by the optimizer's own. Unknown names are kept.
+
+    Args:
+        optimizer: The registered name of the optimizer.
+        fields: The names of its parameters.
+        params: The user's arguments.
 
     Raises:
-        ParameterError: a parameter is given under two names, or PyTorch's argument has no equivalent.
+        ParameterError: A parameter is given under two names, or PyTorch's argument has no equivalent.
     """
     owner = f"optimizer {optimizer!r}"
     different = _DIFFERENT.get(optimizer, {})
     same = _SAME | _OF_RULE.get(optimizer, {})
     translated: dict[str, object] = {}
     given_as: dict[str, str] = {}
+
     for given, value in params.items():
         name = canonical(given, (*fields, *same, *different, "betas", "eps"))
         if name in fields:
@@ -48,6 +56,7 @@ def translate(optimizer: str, fields: Collection[str], params: Mapping[str, obje
             meant = {"epsilon": value, "bias_corrected_epsilon": True}
         else:
             meant = {same.get(name, name): value}
+
         for field in meant:
             if given_as.setdefault(field, given) != given:
                 raise given_twice(owner, given_as[field], given)
@@ -56,6 +65,10 @@ def translate(optimizer: str, fields: Collection[str], params: Mapping[str, obje
 
 
 def _pair(betas: object, owner: str) -> Sequence[object]:
+    """Return the two elements of `betas`, a sequence or text such as "(0.9, 0.999)", without converting them.
+
+    Raises ParameterError unless there are exactly two.
+    """
     pair = betas.strip().strip("()[]").split(",") if isinstance(betas, str) else betas
     if not isinstance(pair, Sequence) or len(pair) != 2:
         raise wrong_parameter(owner, "betas", betas, "two numbers, such as (0.9, 0.999)")

@@ -1,4 +1,4 @@
-"""`Handle`: what an asynchronous call returns. The result, or the error, comes later."""
+"""`Handle`: the future that an asynchronous call returns, and that later holds its result or its error."""
 
 from __future__ import annotations
 
@@ -24,23 +24,37 @@ class Handle:
 
     A completed handle keeps only its result or a copy of its error. It is not part of a reference cycle, so the call's
     arrays are freed immediately, without the garbage collector.
+
+    Args:
+        what: The description of the call in messages, for example "pull of 'w'".
+
+    Example:
+        import numpy as np
+        import kvstore
+
+        kv = kvstore.create("local")
+        kv.init("w", np.zeros(2))
+        handle = kv.pushpull_async("w", np.ones(2))
+        handle.add_done_callback(lambda done: print("succeeded:", done.succeeded()))
+        print(handle.wait(timeout="5s"))  # [1. 1.]
     """
 
-    # Every push and pull makes a handle. The conditions of `concurrent.futures` took a tenth of a small key's time.
+    # This is no `concurrent.futures.Future`, whose conditions cost a tenth of the time of a small key's push or pull.
 
     def __init__(self, what: str) -> None:
-        """`what` describes the call in messages, for example "pull of 'w'"."""
         self.what = what
         self._guard = threading.RLock()
         self._is_done = False
         self._result: Any = None
         self._error: BaseException | None = None
         self._callbacks: tuple[Callable[[Handle], object], ...] = ()
-        self.before_blocking: Callable[[], None] | None = None  # called by a thread that is about to wait
+
+        self.before_blocking: Callable[[], None] | None = None  # A thread calls it just before it blocks.
         self.interrupted: Callable[[], None] | None = None
         """Called when Ctrl-C or the like ends a wait. It must cancel the call, as the caller may reuse its arrays."""
-        self.on_waited: Callable[[float], None] | None = None  # called after each `wait` with its seconds
-        self.before_result: Callable[[], None] | None = None  # called by `wait` if the call has succeeded
+        self.on_waited: Callable[[float], None] | None = None  # Each `wait` calls it with the seconds waited.
+        self.before_result: Callable[[], None] | None = None  # `wait` calls it if the call has succeeded.
+
         self.idle_seconds = 0.0
         """For a pushpull, the time from the end of the push to the first result: mostly a wait for other workers."""
         self.push_seconds = 0.0
@@ -53,10 +67,11 @@ class Handle:
         return f"<Handle {self.what}: {state}>"
 
     def done(self) -> bool:
-        """Whether the call has completed, successfully or not. Never blocks and never raises."""
+        """Return whether the call has completed, successfully or not. Never blocks and never raises."""
         return self._is_done
 
     def succeeded(self) -> bool:
+        """Return whether the call has completed without an error. Never blocks and never raises."""
         return self.done() and self._error is None
 
     def wait(self, timeout: float | str | timedelta | None = None) -> Any:
@@ -65,20 +80,28 @@ class Handle:
         Output arrays on a device are written here, in the calling thread and on its current stream.
 
         Args:
-            timeout: seconds, or a duration such as '500ms'. With None, only the store's own timeout applies.
+            timeout: Seconds, or a duration such as '500ms'. Default: None, with which only the store's own timeout
+                applies.
+
+        Returns:
+            The result that the blocking form of the call returns, such as the pulled arrays.
 
         Raises:
             OperationTimeoutError: `timeout` expired. The call keeps running, and you can wait for it again.
+            KVStoreError: The call has failed.
         """
         timeout = convert_timeout(timeout, "wait")
         started = time.perf_counter()
-        if not self.done():  # what has ended cannot be interrupted
+
+        # If Ctrl-C ends the wait, abandon the call, since the caller may then reuse its arrays.
+        if not self.done():
             try:
                 with interruptible():
                     self.join(timeout)
             except BaseException:
                 self.give_up()
                 raise
+
         if self.on_waited is not None:
             self.on_waited(time.perf_counter() - started)
         if not self.done():
@@ -89,6 +112,7 @@ class Handle:
         return self._outcome()
 
     def _outcome(self) -> Any:
+        """Raise a copy of the completed call's error, or run `before_result` and return its result."""
         if self._error is not None:
             raise without_frames(self._error)
         if self.before_result is not None:
@@ -105,15 +129,24 @@ class Handle:
         self.interrupted = None
 
     def join(self, timeout: float | None = None) -> bool:
-        """Wait for the call to complete, successfully or not, and return whether it has."""
+        """Wait for the call to complete, successfully or not, without raising its error.
+
+        Args:
+            timeout: The maximum seconds to wait. Default: None, for no limit.
+
+        Returns:
+            Whether the call has completed.
+        """
         if not self._is_done:
             gate = threading.Lock()
             gate.acquire()
 
             def open_gate(_: Handle) -> None:
+                """Wake the thread that waits in `join`."""
                 gate.release()
 
-            if self._subscribe(open_gate, first=True):  # so that no slow callback delays this thread
+            # Subscribe ahead of the other callbacks, so that no slow callback delays this thread.
+            if self._subscribe(open_gate, first=True):
                 if self.before_blocking is not None:
                     self.before_blocking()
                 if not gate.acquire(timeout=-1 if timeout is None else max(timeout, 0)):
@@ -122,15 +155,29 @@ class Handle:
         return self.done()
 
     def resolve(self, result: Any) -> None:
-        """Complete the call with its result. Raises InvalidStateError if it has already completed."""
+        """Complete the call with its result, and run the callbacks. Stores call this.
+
+        If the call has already completed, it raises `concurrent.futures.InvalidStateError`.
+
+        Args:
+            result: The value that `wait` returns.
+        """
         if not self._complete(result, None):
             raise InvalidStateError(f"{self.what} has already completed")
 
     def fail(self, error: BaseException) -> None:
-        """Complete the call with an error, unless it has already completed."""
+        """Complete the call with an error, unless it has already completed. Stores call this.
+
+        Args:
+            error: The exception, of which `wait` raises a copy.
+        """
         self._complete(None, without_frames(error))
 
     def _complete(self, result: Any, error: BaseException | None) -> bool:
+        """Store the outcome and run the callbacks outside the lock.
+
+        Return False, and do nothing, if already complete.
+        """
         with self._guard:
             if self._is_done:
                 return False
@@ -139,18 +186,23 @@ class Handle:
             self._is_done = True
             callbacks = self._callbacks
             self._callbacks = ()
+
         for callback in callbacks:
             self._call(callback)
         return True
 
     def _subscribe(self, callback: Callable[[Handle], object], first: bool = False) -> bool:
-        """Have `callback` called on completion. Returns False if that is over."""
+        """Register `callback` for the completion, ahead of the others if `first`.
+
+        Returns False, without registering or calling it, if the call has already completed.
+        """
         with self._guard:
             if not self._is_done:
                 self._callbacks = (callback, *self._callbacks) if first else (*self._callbacks, callback)
             return not self._is_done
 
     def _call(self, callback: Callable[[Handle], object]) -> None:
+        """Call `callback` with this handle, and log its exception instead of raising it."""
         try:
             callback(self)
         except Exception:
@@ -159,29 +211,41 @@ class Handle:
     def add_done_callback(self, callback: Callable[[Handle], object]) -> None:
         """Call `callback(handle)` when the call completes, or immediately if it already has.
 
-        The callback runs in the store's background thread and blocks it, so it must be quick and must not wait for the
-        store. Its exceptions are logged.
+        Args:
+            callback: A function that takes this handle. It runs in the store's background thread and blocks it, so it
+                must be quick and must not wait for the store. Its exceptions are logged.
         """
         self.observe(callback)
 
     def observe(self, callback: Callable[[Handle], object]) -> None:
-        """Like `add_done_callback`, but with arrays on a device the callback runs after a caller has written them."""
+        """Call `callback(handle)` when the call completes, or immediately if it already has.
+
+        Unlike with `add_done_callback`, if the output arrays are on a device, the callback runs only after a caller has
+        written them.
+
+        Args:
+            callback: A function that takes this handle. It must be quick and must not wait for the store. Its
+                exceptions are logged.
+        """
         if not self._subscribe(callback):
             self._call(callback)
 
 
 def without_frames(error: BaseException) -> BaseException:
-    """Return a copy of an error that refers to no stack frame. The traceback of a foreign error becomes a note.
+    """Return a copy of an error that refers to no stack frame.
 
-    Frames refer to their local variables: the arrays of the call, and the handle that holds the error.
+    Unless the error is a KVStoreError, its traceback becomes a note. Frames would keep their local variables alive: the
+    arrays of the call, and the handle that holds the error.
     """
     if isinstance(error, KVStoreError):
         return error.fresh()
+
     try:
         bare = copy.copy(error)
-    except Exception:  # its constructor takes other arguments than its `args`
+    except Exception:  # The constructor takes other arguments than the error's `args`.
         bare = type(error).__new__(type(error))
         vars(bare).update(vars(error))
+
     bare.args = error.args
     if hasattr(error, "__notes__"):
         bare.__notes__ = list(error.__notes__)
@@ -191,10 +255,10 @@ def without_frames(error: BaseException) -> BaseException:
 
 
 def done_at_once(what: str, call: Callable[[], Any]) -> Handle:
-    """Run `call` now; the handle holds its result or its error of any type."""
+    """Run `call` now, and return a completed handle, named `what`, with its result or with any exception it raised."""
     handle = Handle(what)
     try:
         handle.resolve(call())
-    except Exception as error:  # it surfaces in wait(), as the contract of the asynchronous calls says
+    except Exception as error:  # Asynchronous calls raise their errors in `wait`.
         handle.fail(error)
     return handle

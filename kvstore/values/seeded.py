@@ -23,17 +23,27 @@ BLOCK = 1 << 16
 
 
 class SeededTable:
-    """A value for `init` that makes a row-sparse key without sending any values: the servers generate them::
-
-        kv.init("items", kvstore.SeededTable((10_000_000, 64), "normal", scale=0.01, seed=1))
+    """A value for `init` that makes a row-sparse key without sending any values: the servers generate them.
 
     The values depend only on these arguments, not on the key, the store, or the number of servers.
 
     Args:
-        shape: (rows, ...) of the table.
-        distribution: 'normal' with standard deviation `scale`, 'uniform' between `-scale` and `scale`, or 'zeros'.
-        seed: from 0 to 2**62. Give each table its own.
-        like: any array with the library, device and dtype that pulled rows should have. Default: NumPy float32.
+        shape: The shape of the table, (rows, ...).
+        distribution: 'normal', 'uniform' or 'zeros'. Default: 'normal'.
+        scale: The standard deviation of 'normal'. 'uniform' draws between `-scale` and `scale`. Default: 1.
+        seed: The random seed, from 0 to 2**62. Give each table its own. Default: 0.
+        like: Any array with the library, device and dtype that pulled rows should have. Default: NumPy float32.
+
+    Raises:
+        ParameterError: `distribution`, `scale` or `seed` is invalid.
+        ArrayError: `shape` is invalid, or a random distribution is combined with a dtype that is not floating-point.
+
+    Example:
+        import kvstore
+
+        kv = kvstore.create("local")
+        kv.init("items", kvstore.SeededTable((10_000, 64), "normal", scale=0.01, seed=1))
+        print(kv.row_sparse_pull("items", row_ids=[5, 42]).values.shape)  # (2, 64)
     """
 
     def __init__(
@@ -45,10 +55,12 @@ class SeededTable:
             raise wrong_parameter("SeededTable", "scale", scale, "a finite number >= 0")
         if not isinstance(seed, int | np.integer) or not 0 <= seed <= 2**62:
             raise wrong_parameter("SeededTable", "seed", seed, "an integer from 0 to 2**62")
+
         self.shape: tuple[int, ...] = table_shape(shape, "SeededTable")
         self.distribution: str = distribution
         self.scale: float = float(scale)
         self.seed: int = int(seed)
+
         found = Template((), DTYPES["float32"]) if like is None else arrays.describe(like, "like")
         self.template: Template = replace(found, shape=self.shape)
         if distribution != "zeros" and not is_float(found.dtype):
@@ -66,15 +78,19 @@ class SeededTable:
         return Streamed(self.shape, self.template.dtype, self._elements)
 
     def _elements(self, start: int, stop: int) -> NDArray:
+        """Generate the elements `start` to `stop` (exclusive) of the flattened table, in the table's dtype."""
         dtype = self.template.dtype
         if self.distribution == "zeros":
             return np.zeros(stop - start, dtype)
+
+        # Each block has its own random stream, so generate from the beginning of the block that contains `start`.
         first = start - start % BLOCK
         values = np.empty(stop - first, accumulator(dtype))
         for offset in range(0, values.size, BLOCK):
             random = np.random.Generator(np.random.SFC64([(first + offset) // BLOCK, 0, self.seed]))
             draw = random.standard_normal if self.distribution == "normal" else random.random
             draw(dtype=values.dtype, out=values[offset : offset + BLOCK])
+
         if self.distribution == "uniform":
             values *= 2
             values -= 1
@@ -83,7 +99,7 @@ class SeededTable:
 
 
 def table_shape(shape: Any, owner: str) -> tuple[int, ...]:
-    """Return a shape as a tuple of ints. Raises ArrayError."""
+    """Return a shape as a tuple of ints. Raises ArrayError, naming `owner`, unless all sizes are integers >= 0."""
     sizes = shape if isinstance(shape, Sequence | np.ndarray) else [None]
     if not all(isinstance(size, int | np.integer) and size >= 0 for size in sizes):
         raise ArrayError(f"{owner}: shape must be a tuple of integers >= 0, such as (rows, width), got {shape!r}")
