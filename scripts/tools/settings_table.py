@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping
 from inspect import cleandoc
 from pathlib import Path
+from textwrap import dedent
 
 from kvstore.config import ENVIRONMENT, KEYWORDS, Config
 from kvstore.local_steps.settings import DECLARATIONS, Interface
@@ -26,7 +27,7 @@ INTERFACES = {
 def job_settings() -> list[str]:
     defaults = dict(zip(Config.__struct_fields__, Config.__struct_defaults__, strict=True))
     keyword_of = {field: keyword for keyword, field in KEYWORDS.items()}
-    attributes = cleandoc(Config.__doc__ or "").partition("\n\n")[2]
+    attributes = dedent(cleandoc(Config.__doc__ or "").partition("Args:\n")[2].partition("\n\n")[0])
     rows = []
     for names, meaning in re.findall(r"^(\w+(?:, \w+)*): (.*(?:\n .*)*)", attributes, re.MULTILINE):
         fields = names.split(", ")

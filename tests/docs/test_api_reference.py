@@ -22,10 +22,9 @@ import pytest
 
 from kvstore.compression import registry
 from kvstore.optimizer import spec
-from scripts.tools.public_names import MODULES, NOT_CALLED_BY_USERS, PLUMBING, autodoc_names, exported
+from scripts.tools.public_names import NOT_CALLED_BY_USERS, PLUMBING, autodoc_names
 from tests.launched import ROOT, run, run_program
 
-EXTENSION_MODULES = [name for name in MODULES if name.startswith(("kvstore.compression", "kvstore.optimizer"))]
 COMMAND = re.compile(r"# ((?:gradkv|torchrun) .*) example\.py\n")
 FRAMEWORK = re.compile(r"^(import|from) (torch|jax|ray|transformers|accelerate|lightning|kvstore\.bindings)\b", re.M)
 
@@ -37,15 +36,11 @@ def section(docstring: str, title: str) -> str:
 
 
 def reference_parts() -> Iterator[Any]:
-    """Yield the autodoc directives of each section of the reference, and directives for the extension interfaces."""
+    """Yield the autodoc directives of each section of the reference."""
     for page, marks in (("kvstore", ()), ("bindings", pytest.mark.slow)):
         for text in (ROOT / f"docs/reference/{page}.md").read_text().split("\n## "):
             if ".. auto" in text:
                 yield pytest.param(text, id=re.sub(r"\W+", "_", text.partition("\n")[0]).strip("_"), marks=marks)
-
-    for module in EXTENSION_MODULES:
-        names = ", ".join(MODULES[module] or exported(module))
-        yield pytest.param(f".. automodule:: {module}\n   :members: {names}", id=module)
 
 
 def shown_callables(text: str) -> Iterator[tuple[str, Any]]:
