@@ -1,4 +1,4 @@
-"""The files of a final model on the worker that uploads them, in memory or on its disk.
+"""Represents the files of a final model on the worker that uploads them, whether they are in memory or on disk.
 
 A file is a list of *spans*, which are flat arrays of bytes. Each tensor of a safetensors file is a span of its own, so
 that it can be recognized among the servers' values. A span is read only when it is needed.
@@ -23,18 +23,23 @@ Span: TypeAlias = Any
 Files: TypeAlias = Mapping[str, Sequence[Span]]
 """The spans of each file, by its relative path."""
 Stamp: TypeAlias = tuple[int, int, int]
+"""A file's inode, size and modification time in nanoseconds, which change when the file is written."""
 
 _MAX_SPAN_BYTES = 2**26
-"""A file that is not in the safetensors format is read in parts of this size."""
+"""The size of the spans into which a file is cut if it is not in the safetensors format."""
 
 
 class FileChangedError(OSError):
-    """A file was written after its spans were made."""
+    """Raised when a span is read from a file that has been written since the span was created."""
 
 
 @dataclass(frozen=True)
 class _FileRange:
-    """A range of a file's bytes. It is not mapped, because a mapped file that shrinks kills the process."""
+    """A span that refers to a byte range of a file on disk, and is read on demand.
+
+    The file is not memory-mapped, because a mapped file that shrinks kills the process. `stamp` identifies the file's
+    version.
+    """
 
     path: Path
     stamp: Stamp
@@ -49,6 +54,7 @@ class _FileRange:
         return _FileRange(self.path, self.stamp, self.start + start, self.start + stop)
 
     def read(self) -> NDArray:
+        """Read the range into an array of bytes. Raise `FileChangedError` if the file no longer has its stamp."""
         data = np.fromfile(self.path, np.uint8, count=len(self), offset=self.start)
         if _stamp(self.path) != self.stamp:
             raise FileChangedError(f"{self.path} has changed since it was saved")
@@ -56,26 +62,33 @@ class _FileRange:
 
 
 def read_span(span: Span) -> NDArray:
-    """Return the bytes of a span in host memory. Raises OSError."""
+    """Return the bytes of a span as an array in host memory, reading a file range from disk. Raises `OSError`."""
     return span.read() if isinstance(span, _FileRange) else host_view(span, "a file of the model")
 
 
 def span_of(data: bytes) -> Span:
+    """Wrap `data` as a span, without copying it."""
     return np.frombuffer(data, np.uint8)
 
 
 def stamps_in(folder: Path) -> dict[Path, Stamp]:
-    """Return the files below a folder, each with a value that changes when the file is written. Raises OSError."""
+    """Return the stamp of every file in `folder` and its subfolders, by path. Raises `OSError`."""
     return {path: _stamp(path) for path in sorted(folder.rglob("*")) if path.is_file()}
 
 
 def files_on_disk(folder: Path, paths: Iterable[Path]) -> dict[str, list[Span]]:
-    """Return the spans of these files, which lie below `folder`. Raises OSError, and ValueError for a bad header."""
+    """Return the spans of the files `paths`, by their paths relative to `folder`.
+
+    Raises `OSError`, and `ValueError` for an invalid safetensors header.
+    """
     return {path.relative_to(folder).as_posix(): _spans_of_file(path) for path in paths}
 
 
 def as_they_are_now(files: Files) -> Files:
-    """Return the same files, with new spans for those on the disk. Raises as `files_on_disk`."""
+    """Return `files` with fresh spans for the files on disk, which may have been rewritten since.
+
+    Files in memory are unchanged. Raises the same errors as `files_on_disk`.
+    """
     paths = {name: spans[0].path for name, spans in files.items() if isinstance(spans[0], _FileRange)}
     return {**files, **{name: _spans_of_file(path) for name, path in paths.items()}}
 
@@ -86,6 +99,7 @@ def _stamp(path: Path) -> Stamp:
 
 
 def _spans_of_file(path: Path) -> list[Span]:
+    """Cut a file into spans: the header and each tensor of a safetensors file, or else parts of a fixed size."""
     stamp = _stamp(path)
     whole = _FileRange(path.absolute(), stamp, 0, stamp[1])
 

@@ -1,16 +1,16 @@
-"""The file of `save` and `load`: everything a store knows, in one safetensors file that runs no code when read.
+"""The file format of `save` and `load`: a store's whole state in one safetensors file, which runs no code when read.
 
-Layout: a safetensors file (readable by any tool for that format) whose tensors are named by kind and number, and whose
-metadata holds `format`, `version` and `manifest`, a JSON text that says which key each tensor belongs to and what it is
-of that key (`kvstore/values/state` has the names). The tensor `digest` holds the BLAKE2b-256 of the file, taken with
-those 32 bytes as zeros. It detects damage, but not forgery. It is written last, so that no writer has to seek.
+Any tool for safetensors can read the file. Its tensors are named by kind and number. Its metadata holds `format`,
+`version` and `manifest`, a JSON text that says which key each tensor belongs to, and which of that key's arrays it is
+(`kvstore/values/state` has the names). The tensor `digest` holds the BLAKE2b-256 of the file, computed with those 32
+bytes as zeros. It detects damage, but not forgery. It is written last, so that no writer has to seek.
 
 Version 2 adds the tensors 'registered/NAME': the bytes of a model, an optimizer or whatever else a binding registered.
 Version 3 adds `tables` to the manifest: the row-sparse keys, whose arrays are stored dense, and are written and read
 piece by piece. A file gets the lowest version that can hold its content.
 
 Local and distributed stores read each other's files. A local store keeps its residuals in the same file. In a
-distributed one each rank writes them to PATH.rankN, which carries the same random id (`Checkpoint.save`) as PATH.
+distributed store, each rank writes them to PATH.rankN, which carries the same random id (`Checkpoint.save`) as PATH.
 
 Periodic checkpoints are written during training, so their writers pause often to yield the CPU (`pause_budget`).
 """
@@ -50,18 +50,22 @@ Array: TypeAlias = NDArray[Any]
 FORMAT = "gradkv-checkpoint"
 VERSION = 3
 REGISTERED = "registered/"
+"""The prefix of the names of the tensors that hold registered state."""
 USER_STATE = "user_state"
-"""In `Checkpoint.extra`: `KVStore.user_state`. Files of `save` without it predate the saving of registered state."""
+"""The entry of `Checkpoint.extra` that holds `KVStore.user_state`.
+
+A file of `save` that lacks it predates the saving of registered state.
+"""
 DIGEST = "digest"
 DIGEST_BYTES = 32
 in_a_hurry = threading.Event()
-"""Set when this process is about to end: writers do not pause any more."""
+"""An event that is set when this process is about to end. Writers then no longer pause."""
 PAUSE_PER_WORK = 19.0
-"""Seconds of pause for each second of writing: such a writer works for a twentieth of the time."""
+"""The seconds of pause for each second of writing, so that a pausing writer works a twentieth of the time."""
 PIECE = 1 << 20
-"""Most bytes that are written between two pauses."""
+"""The maximum number of bytes that are written between two pauses."""
 MAX_HEADER = 100_000_000
-"""Largest header in bytes that is read, the limit of safetensors itself."""
+"""The maximum size of a header that is read, in bytes. It is the limit of safetensors itself."""
 
 TYPES: Mapping[str, np.dtype[Any]] = {
     name.upper().replace("FLOAT", "F").replace("UINT", "U").replace("INT", "I"): dtype.newbyteorder("<")
@@ -70,13 +74,14 @@ TYPES: Mapping[str, np.dtype[Any]] = {
 """The element types by the names that safetensors gives them: 'float32' is 'F32'."""
 _TYPE_NAMES = {dtype: name for name, dtype in TYPES.items()}
 UNTRAINED_TYPES = {"complex64": "C64", "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2"}
-"""The safetensors names of dtypes that no key can have, but the buffers and frozen parameters of an exported model."""
+"""The safetensors names of the dtypes that no key can have, but an exported buffer or frozen parameter can."""
 
 
 class SavedTable(msgspec.Struct, frozen=True):
-    """Marks a row-sparse key. If it has its own optimizer, the first two fields are as in `Checkpoint`.
+    """The checkpoint entry that marks a key as row-sparse.
 
-    In a part of a periodic checkpoint, the arrays hold every `parts`-th row.
+    If the key has its own optimizer, `optimizer` and `optimizer_name` describe it, like the fields of `Checkpoint`. In
+    a part of a periodic checkpoint, the arrays hold every `parts`-th row.
     """
 
     optimizer: dict[str, Any] | None = None
@@ -86,40 +91,47 @@ class SavedTable(msgspec.Struct, frozen=True):
 
 @dataclass
 class Checkpoint:
-    """What a file holds. Keys 3 and '3' are different keys, as everywhere."""
+    """The content of one checkpoint file, in memory. As everywhere, 3 and '3' are different keys."""
 
     arrays: dict[Key, Arrays] = field(default_factory=dict)
-    """The named arrays of each key. Values and masters have the key's shape, the optimizer's and residuals are flat. A
-    local store's residual holds those of a list of arrays, one after another."""
+    """The named arrays of each key.
+
+    Values and master weights have the key's shape. Optimizer state and residuals are flat. A local store's residual is
+    the concatenation of the residuals of a list of arrays.
+    """
     steps: dict[Key, int] = field(default_factory=dict)
-    """Updates that the optimizer made so far, per key."""
+    """The number of optimizer updates so far, by key."""
     rounds: dict[Key, int] = field(default_factory=dict)
-    """Pushes made so far, per key; in a rank's file that rank's. Warm-up rounds of compression are counted by them."""
+    """The number of pushes so far, by key. A rank's file has that rank's. Compression's warm-up is counted in them."""
     optimizer: dict[str, Any] | None = None
     """The optimizer's specification, as plain JSON data."""
     optimizer_name: str | None = None
-    """Whose state this is, also where the specification is left out; None: no optimizer was set."""
+    """The name of the optimizer whose state this is, even if `optimizer` is omitted. None if none was set."""
     save: str = ""
-    """Identifies this save, and is the same in all its files; see `new_save`."""
+    """A random id of this save, which is the same in all its files. See `new_save`."""
     extra: dict[str, Any] = field(default_factory=dict)
     """Anything else, as plain JSON data."""
     digest: str = field(default="", compare=False)
-    """The digest of a file that was read, in hex."""
+    """The digest of the file in hex, if this checkpoint was read from one."""
     registered: dict[str, Array] = field(default_factory=dict)
-    """The state of registered objects as bytes, by name; see `registry`."""
+    """The serialized state of registered objects, by name. See `registry`."""
     tables: dict[Key, SavedTable] = field(default_factory=dict)
     """The row-sparse keys. Their arrays are `Streamed` when they come from a file."""
 
     def has_own_optimizer(self, key: Key) -> bool:
+        """Return whether `key` is a row-sparse key that was saved with an optimizer of its own."""
         return key in self.tables and self.tables[key].optimizer_name is not None
 
     def holds_sums(self, key: Key) -> bool:
-        """Return whether no optimizer updated this key, so that its value is a sum of gradients."""
+        """Return whether no optimizer updated `key`, so that its value is a sum of gradients and not weights."""
         return self.optimizer is None and not self.has_own_optimizer(key)
 
 
 class _Tensor(msgspec.Struct, frozen=True, array_like=True):
-    """Where a tensor belongs: its name in the file, its key, and its name there: 'KIND', or 'KIND/PART'."""
+    """A manifest entry that maps the file's tensor `name` to one of the arrays of `key`.
+
+    That array is named 'KIND' or 'KIND/PART'.
+    """
 
     name: str
     kind: Annotated[str, Meta(pattern="^(value|master|unsent|state|residual|codec)$")]
@@ -128,7 +140,7 @@ class _Tensor(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def array(self) -> str:
-        """The name of the key's array."""
+        """The name of the array within its key: 'KIND/PART' for optimizer and codec state, and otherwise 'KIND'."""
         return f"{self.kind}/{self.part}" if self.kind in ("state", "codec") else self.kind
 
 
@@ -136,6 +148,11 @@ _Counts: TypeAlias = list[tuple[int | str, Annotated[int, Meta(ge=0)]]]
 
 
 class _Manifest(msgspec.Struct, frozen=True):
+    """The JSON manifest in a file's metadata: the key of each tensor, and the other fields of `Checkpoint`.
+
+    Mappings by key are stored as lists of pairs.
+    """
+
     tensors: list[_Tensor]
     steps: _Counts
     optimizer: dict[str, Any] | None
@@ -147,22 +164,25 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 def new_save() -> str:
-    """Return a new value for `Checkpoint.save`."""
+    """Return a new random id for `Checkpoint.save`."""
     return secrets.token_hex(16)
 
 
 def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause_budget: float = 0.0) -> None:
-    """Write `checkpoint` to `path`, replacing an older file in one step.
+    """Write `checkpoint` to `path`, atomically replacing an older file.
 
     Args:
-        pause_budget: seconds that may be spent in pauses, so that others have the processor; none once `in_a_hurry` is
-            set, or the main thread has ended.
+        path: The file to write.
+        checkpoint: The content.
+        pause_budget: The total seconds for which the writer may pause, to yield the CPU. It no longer pauses once
+            `in_a_hurry` is set, or the main thread has ended.
 
     Raises:
-        ArrayError: an array has a dtype that cannot be stored, or a size that does not fit its key.
-        CheckpointError: the file cannot be written; an older one is unchanged.
+        ArrayError: An array has a dtype that cannot be stored, or a size that does not fit its key.
+        CheckpointError: The file cannot be written. An older file is unchanged.
     """
     _check(checkpoint)
+
     tensors: dict[str, Array] = {}
     places: list[_Tensor] = []
     for key, arrays in checkpoint.arrays.items():
@@ -171,6 +191,8 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
             places.append(_Tensor(f"{kind}/{len(places)}", kind, key, part))
             tensors[places[-1].name] = _storable(array, key)
     tensors |= {REGISTERED + name: state for name, state in checkpoint.registered.items()}
+
+    # Use the lowest version that can hold the content.
     version = VERSION if checkpoint.tables else 2 if checkpoint.registered else 1
     steps = list(checkpoint.steps.items())
     rounds = list(checkpoint.rounds.items())
@@ -184,6 +206,7 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
         checkpoint.save,
         list(checkpoint.tables.items()) or msgspec.UNSET,
     )
+
     text = msgspec.json.encode(manifest).decode()
     with replaced(Path(path)) as file:
         _write(file, tensors, {"format": FORMAT, "version": str(version), "manifest": text}, pause_budget)
@@ -191,10 +214,11 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
 
 @contextlib.contextmanager
 def replaced(path: Path) -> Iterator[BinaryIO]:
-    """Open a new file, which takes the place of `path` in one step at the end of the block. Raises CheckpointError.
+    """Yield a new binary file that atomically replaces `path` at the end of the block, flushed to disk.
 
-    On a file system without renaming, it has its name from the start, and `path` must not exist. A writer that is
-    killed there leaves a truncated file, which a reader recognizes by its digest.
+    On a file system without renaming, the file has its name from the start, and `path` must not exist. A writer that is
+    killed there leaves a truncated file, which a reader recognizes by its digest. An `OSError` is raised as a
+    `CheckpointError`.
     """
     try:
         with _renamed_at_end(path) if can_rename(path.parent) else _created(path) as file:
@@ -208,6 +232,7 @@ def replaced(path: Path) -> Iterator[BinaryIO]:
 
 @contextlib.contextmanager
 def _renamed_at_end(path: Path) -> Iterator[BinaryIO]:
+    """Yield an open draft beside `path`, and rename it to `path` if the block succeeds."""
     with new_draft(path.parent) as (draft, file):
         yield file
         file.close()
@@ -216,8 +241,13 @@ def _renamed_at_end(path: Path) -> Iterator[BinaryIO]:
 
 @contextlib.contextmanager
 def _created(path: Path) -> Iterator[BinaryIO]:
+    """Create `path` and yield the open file, for a file system without renaming. Delete it if the block fails.
+
+    Raises `FileExistsError` if `path` exists.
+    """
     if path.exists():
         raise FileExistsError("it exists, and this file system cannot replace a file safely. Choose a new name")
+
     file = path.open("xb")
     try:
         with file:
@@ -229,7 +259,10 @@ def _created(path: Path) -> Iterator[BinaryIO]:
 
 
 def rename(file: Path, path: Path) -> None:
-    """Let a complete file take the place of `path`, as `replaced` does. Raises CheckpointError."""
+    """Move the complete `file` to `path`, replacing it, and flush the folder. Raises `CheckpointError`.
+
+    On a file system without renaming, the file is copied and then deleted.
+    """
     try:
         try:
             file.replace(path)
@@ -251,6 +284,10 @@ def remove_drafts(folder: Path) -> None:
 
 
 def _storable(array: Array, key: Key) -> Array:
+    """Return `array` as a contiguous little-endian array, or raise `ArrayError` if its dtype cannot be saved.
+
+    A `Streamed` array is returned unchanged.
+    """
     dtype = array.dtype.newbyteorder("<") if array.dtype.byteorder == ">" else array.dtype
     if dtype not in TYPES.values():
         raise ArrayError(f"key {key!r}: dtype {array.dtype} cannot be saved", key=key)
@@ -258,9 +295,13 @@ def _storable(array: Array, key: Key) -> Array:
 
 
 def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -> tuple[bytes, list[tuple[str, Array]]]:
-    """Return the header of a safetensors file, and the tensors in the order in which they follow it."""
+    """Return the header of a safetensors file, with its length prefix, and the tensors in their order in the file.
+
+    Among the tensors of its element size, the digest comes last.
+    """
     header: dict[str, Any] = {"__metadata__": metadata}
     end = 0
+
     # The widest elements come first, as in all such files, so that each tensor is aligned.
     ordered = sorted(tensors.items(), key=lambda item: (-item[1].dtype.itemsize, item[0] == DIGEST, item[0]))
     for name, array in ordered:
@@ -268,20 +309,28 @@ def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -
         end = end + array.nbytes
         type_name = _TYPE_NAMES.get(array.dtype) or UNTRAINED_TYPES[array.dtype.name]
         header[name] = {"dtype": type_name, "shape": array.shape, "data_offsets": (start, end)}
+
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text, ordered
 
 
 def _pieces(array: Array | Streamed) -> Iterator[Frame]:
+    """Yield the bytes of `array` in pieces of at most `PIECE` bytes."""
     for flat in array.pieces() if isinstance(array, Streamed) else [array.reshape(-1)]:
         data = flat.view(np.uint8).data
         yield from (data[start : start + PIECE] for start in range(0, len(data), PIECE))
 
 
 def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], pause_budget: float = 0.0) -> None:
+    """Write `tensors` and `metadata` to `file` in the safetensors format, followed by the digest of the file.
+
+    After each piece, the writer pauses in proportion to the time that it took, until `pause_budget` seconds are used
+    up.
+    """
     header, (*ordered, _) = safetensors_layout(tensors | {DIGEST: np.zeros(DIGEST_BYTES, np.uint8)}, metadata)
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
+
     for data in itertools.chain([header], *(_pieces(array) for _, array in ordered)):
         began = time.perf_counter()
         file.write(data)
@@ -290,55 +339,75 @@ def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], 
             pause = min(PAUSE_PER_WORK * (time.perf_counter() - began), pause_budget)
             pause_budget -= pause
             in_a_hurry.wait(pause)
+
+    # The digest is computed with zeros in its own place, which is the end of the file.
     digest.update(bytes(DIGEST_BYTES))
     file.write(digest.digest())
 
 
 def _flush_folder(folder: Path) -> None:
-    """Make the renaming last through a power cut."""
+    """Flush a folder's entries to disk, so that a renaming survives a power cut."""
     handle = os.open(folder, os.O_RDONLY)
     try:
-        with contextlib.suppress(OSError):  # some file systems cannot flush a folder; the file itself is complete
+        with contextlib.suppress(OSError):  # Some file systems cannot flush a folder. The file itself is complete.
             os.fsync(handle)
     finally:
         os.close(handle)
 
 
 def read_checkpoint(path: str | os.PathLike[str]) -> Checkpoint:
-    """Read a file that `write_checkpoint` wrote; the arrays are new and writable.
+    """Read a whole checkpoint file and verify its digest. The arrays are new and writable.
 
-    Raises CheckpointError: the file is missing, damaged, foreign or inconsistent; `error.path` names it.
+    Raises:
+        CheckpointError: The file is missing, damaged, foreign or inconsistent. `error.path` names it.
     """
     return _read(Path(path), verify=True, with_arrays=True, registered=True)
 
 
 def read_header(path: str | os.PathLike[str], verify: bool = False, registered: bool = False) -> Checkpoint:
-    """Read a file without its arrays: empty ones stand for them. Raises as `read_checkpoint`.
+    """Read a checkpoint file without its keys' arrays, which are replaced by empty placeholders.
 
-    The digest is not verified: compare it with that of a file that was. With `verify` it is compared with the content,
-    which reads all of the file, but keeps nothing of it. With `registered`, the registered state is read too.
+    Raises the same errors as `read_checkpoint`.
+
+    Args:
+        path: The file to read.
+        verify: Check the digest against the content, which reads the whole file but keeps none of it. Otherwise, the
+            caller can compare the digest with that of a file that was verified.
+        registered: Also read the registered state.
     """
     return _read(Path(path), verify, with_arrays=False, registered=registered)
 
 
 def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Checkpoint:
-    """Read a file, so that even a forged one fails with nothing but CheckpointError."""
+    """Parse and validate a checkpoint file. Even a forged file raises no other error than `CheckpointError`.
+
+    Args:
+        path: The file to read.
+        verify: Check the digest against the content.
+        with_arrays: Read the keys' arrays, and not empty placeholders. Those of row-sparse keys are streamed.
+        registered: Read the registered state, and not empty placeholders.
+    """
     try:
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             file.seek(0)
             start = 8 + int.from_bytes(file.read(8), "little")
-            if not 10 <= start <= min(size, MAX_HEADER):  # 8 bytes of length, then a header of at least '{}'
+
+            # A file has at least 8 bytes of length, followed by the header '{}'.
+            if not 10 <= start <= min(size, MAX_HEADER):
                 _refuse(path, "is not a gradkv checkpoint, or is truncated")
+
             tensors = msgspec.json.decode(file.read(start - 8), type=dict[str, dict[str, Any]])
             metadata = tensors.pop("__metadata__", {})
             if metadata.get("format") != FORMAT or DIGEST not in tensors:
                 _refuse(path, "is not a gradkv checkpoint, or is corrupt")
             if metadata.get("version") not in [str(version) for version in range(1, VERSION + 1)]:
                 _refuse(path, f"has version {metadata.get('version')}, but this release reads versions 1 to {VERSION}")
+
             digest = _read_array(file, start, size, tensors.pop(DIGEST)).tobytes()
             if verify and digest != _digest(file, file.tell() - DIGEST_BYTES):
                 _refuse(path, "is corrupt: its digest does not match its content")
+
             manifest = msgspec.json.decode(metadata["manifest"], type=_Manifest)
             checkpoint = Checkpoint(
                 {},
@@ -351,6 +420,7 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
                 digest.hex(),
             )
             checkpoint.tables = dict(manifest.tables or ())
+
             kept_open = _OpenFile(file, path)
             for place in manifest.tensors:
                 if place.name not in tensors:
@@ -361,10 +431,12 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
                 else:
                     array = _read_array(file, start, size, tensor) if with_arrays else np.empty(0)
                 checkpoint.arrays.setdefault(place.key, {})[place.array] = array
+
             for name in [name for name in tensors if name.startswith(REGISTERED)]:
                 tensor = tensors.pop(name)
                 state = _read_array(file, start, size, tensor) if registered else np.empty(0)
                 checkpoint.registered[name.removeprefix(REGISTERED)] = state
+
             if tensors:
                 _refuse(path, f"contains tensors that belong to no key: {', '.join(sorted(tensors))[:200]}")
             if with_arrays:
@@ -377,7 +449,7 @@ def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Chec
 
 
 class _OpenFile:
-    """Keeps a file readable as long as its `Streamed` arrays exist, even if it is replaced or removed."""
+    """A duplicate descriptor that keeps a file readable while its `Streamed` arrays exist, even if it is removed."""
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
         self._path = path
@@ -385,10 +457,16 @@ class _OpenFile:
         weakref.finalize(self, os.close, self._handle)
 
     def streamed(self, start: int, size: int, tensor: Mapping[str, Any]) -> Streamed:
+        """Return a `Streamed` array that reads one tensor from the file on demand.
+
+        `tensor` is its entry in the header, `start` is the offset of the file's data section, and `size` is the file's
+        size. Raises `ValueError` if the entry's offsets do not fit its shape or the file.
+        """
         first, end = msgspec.convert(tensor["data_offsets"], tuple[Count, Count])
         dtype = TYPES[tensor["dtype"]]
 
         def read(begin: int, stop: int) -> Array:
+            """Read the tensor's flat elements from `begin` to `stop`. Raise `CheckpointError` if that fails."""
             wanted = (stop - begin) * dtype.itemsize
             try:
                 data = os.pread(self._handle, wanted, start + first + begin * dtype.itemsize)
@@ -405,9 +483,15 @@ class _OpenFile:
 
 
 def _read_array(file: io.BufferedReader, start: int, size: int, tensor: Mapping[str, Any]) -> Array:
+    """Read the tensor with the header entry `tensor` into a new writable array.
+
+    `start` is the offset of the file's data section, and `size` is the file's size. Raises `ValueError` if the tensor
+    extends beyond the file.
+    """
     first, end = tensor["data_offsets"]
     if not 0 <= first <= end <= size - start:
         raise ValueError("it is corrupt: a tensor extends beyond the end of the file")
+
     file.seek(start + first)
     data = bytearray(end - first)
     if file.readinto(data) != len(data):
@@ -416,11 +500,12 @@ def _read_array(file: io.BufferedReader, start: int, size: int, tensor: Mapping[
 
 
 def _digest(file: BinaryIO, at: int) -> bytes:
-    """Return the BLAKE2b-256 of the file with zeros in the digest's place, which starts at byte `at`."""
+    """Compute the BLAKE2b-256 of the whole file, with zeros in place of the digest that starts at byte `at`."""
     file.seek(0)
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     for start in range(0, at, PIECE):
         digest.update(file.read(min(PIECE, at - start)))
+
     digest.update(bytes(DIGEST_BYTES))
     file.seek(at + DIGEST_BYTES)
     while block := file.read(1 << 20):
@@ -429,19 +514,25 @@ def _digest(file: BinaryIO, at: int) -> bytes:
 
 
 def _check(checkpoint: Checkpoint) -> None:
-    """Raise ArrayError unless masters, state and residuals fit their keys' values (where the values are there)."""
+    """Raise `ArrayError` unless all master weights, state arrays and residuals have valid dtypes and shapes.
+
+    Sizes are compared with the key's value, if the checkpoint has it.
+    """
     for key, arrays in checkpoint.arrays.items():
         value = arrays.get(VALUE)
         for name, array in arrays.items():
             exact = accumulator(value.dtype) if name == MASTER and value is not None else np.dtype(np.float32)
             if name in (MASTER, RESIDUAL) and array.dtype != exact:
                 raise ArrayError(f"key {key!r}: the {name} has dtype {array.dtype}, expected {exact}", key=key)
+
             flat = name == RESIDUAL or name.startswith((UNSENT, OPTIMIZER, INCREMENTS))
             if flat and array.ndim != 1:
                 raise ArrayError(f"key {key!r}: the {name} has {array.ndim} dimensions, expected 1", key=key)
+
             if value is None:
                 continue
             if name == RESIDUAL:
+                # A local store's residual may hold those of several arrays.
                 fits = array.size % value.size == 0 if value.size else array.size == 0
             else:
                 fits = array.size == value.size if flat else name != MASTER or array.shape == value.shape
@@ -451,4 +542,5 @@ def _check(checkpoint: Checkpoint) -> None:
 
 
 def _refuse(path: Path, reason: str, cause: BaseException | None = None) -> NoReturn:
+    """Raise a `CheckpointError` whose message is `path` followed by `reason`, chained to `cause`."""
     raise CheckpointError(f"{path} {reason}", path=str(path)) from cause

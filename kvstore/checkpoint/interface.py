@@ -17,18 +17,20 @@ from kvstore.values.user_state import LibraryState
 
 
 class Checkpoints:
-    """The implementation for a single-process store. `DistCheckpoints` extends it for a distributed job.
+    """A store's checkpoint interface for the bindings: registers state, and says how this worker started.
+
+    This is the implementation for a single-process store. `DistCheckpoints` extends it for a distributed job.
 
     Attributes:
         user_state: `KVStore.user_state` together with the library's own entries, which that property hides.
-        periodic: whether the job has a directory for periodic checkpoints.
-        resuming: whether the current run started from a checkpoint with `--resume`. False on a replacement worker.
-        was_finished: whether that training had come to its end. Only rank 0 knows, if it sees the directory.
-        elastic: whether workers may join and leave the job (`--max-workers`).
-        lacks_own_checkpoint: whether this worker enters the training midway without a checkpoint of its own: a
-            replacement, or one that had no file in the checkpoint from which an elastic job resumed.
-        resumes_without_file: whether this worker resumed without a file of its own, in any kind of job.
-        steps: lets `LocalSteps` choose the step that a periodic checkpoint holds.
+        periodic: Whether the job has a directory for periodic checkpoints.
+        resuming: Whether the current run started from a checkpoint with `--resume`. False on a replacement worker.
+        was_finished: Whether that training had already finished. Only rank 0 knows, if it sees the directory.
+        elastic: Whether workers may join and leave the job (`--max-workers`).
+        lacks_own_checkpoint: Whether this worker enters the training midway without a checkpoint of its own: as a
+            replacement, or because it had no file in the checkpoint from which an elastic job resumed.
+        resumes_without_file: Whether this worker resumed without a file of its own, in any kind of job.
+        steps: Lets `LocalSteps` choose the step that a periodic checkpoint holds.
     """
 
     periodic = False
@@ -39,7 +41,7 @@ class Checkpoints:
     resumes_without_file = False
 
     def __init__(self, save: Callable[[Path], None] | None = None) -> None:
-        """`save` is the store's, for `save_servers`. A subclass that overrides that method passes none."""
+        """Take the store's `save` function, which `save_servers` calls. A subclass that overrides it passes none."""
         self.user_state: UserState = {}
         self.registry = Registry()
         self.steps = StepCheckpoints()
@@ -48,7 +50,7 @@ class Checkpoints:
 
     @property
     def library_state(self) -> LibraryState:
-        """The library's own entries of `user_state`. Do not keep the result, since that dictionary gets replaced."""
+        """A view of the library's own entries in `user_state`. Do not keep it, since that dictionary gets replaced."""
         return LibraryState(self.user_state)
 
     @property
@@ -67,40 +69,51 @@ class Checkpoints:
         return False
 
     def placement(self) -> Placement:
+        """Return this worker's `Placement`. In a single-process store, it has the default values."""
         return Placement()
 
     def register(self, name: str, entry: Entry) -> NDArray | None:
-        """Include an object in checkpoints for as long as the caller holds `entry`.
+        """Include an object in checkpoints under `name`, for as long as the caller holds `entry`.
 
-        Returns the state that `load` or `--resume` has already read for this name, or None. After `--resume`, only rank
-        0 gets replicated state.
+        Returns:
+            The state that `load` or `--resume` has already read for this name, or None. After `--resume`, only rank 0
+            gets replicated state.
         """
         return self.registry.add(name, entry)
 
     def forget_earlier_run(self) -> None:
-        """The script begins another training run, which gets nothing from the checkpoint that the job resumed from."""
+        """Clear the flags about resuming, because the script begins another training run.
+
+        That run gets nothing from the checkpoint that the job resumed from.
+        """
         self.resuming = self.was_finished = self.lacks_own_checkpoint = self.resumes_without_file = False
 
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
-        """Call a bound method with the checkpoint at the end of each `load`. It may use the store."""
+        """Register a bound method to be called with the checkpoint at the end of each `load`. It may use the store."""
         self.registry.after_load(method)
 
     def agreement(self, topic: str, context: str) -> Exchange:
-        """An earlier form of `store.group.run_on_all_ranks`; see `kvstore.compat.consensus`."""
+        """Return an `Exchange` that checks that all ranks agree on a text under `topic`.
+
+        It is an earlier form of `store.group.run_on_all_ranks`. See `kvstore.compat.consensus`.
+        """
         return agreement_exchange(lambda text: self._group.check_equal(text, topic), context)
 
     def save_servers(self, path: Path) -> Checkpoint:
-        """Write the keys and the optimizer on the lowest live rank, and return the rest of this worker's codec state.
+        """Write the keys and the optimizer to `path`, and return the rest of this worker's codec state.
 
-        It waits for no other worker, so call it after this worker has pulled its last round. Raises CheckpointError.
+        A single-process store writes everything with `save`, and returns an empty checkpoint. In a distributed job, the
+        lowest live rank writes the file. It waits for no other worker, so call it after this worker has pulled its last
+        round. Raises `CheckpointError`.
         """
         assert self._save is not None
         self._save(path)
         return Checkpoint()
 
     def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
-        """Return the description and content of the latest periodic file of one of these workers in this job.
+        """Return a description and the content of the latest periodic file that one of `ranks` wrote in this job.
 
-        An elastic job falls back on the checkpoint that it resumed from.
+        The result is None if there is none, as always in a single-process store. An elastic job falls back on the
+        checkpoint that it resumed from.
         """
         return None

@@ -1,7 +1,7 @@
 """Finds a checkpoint in any layout, for `load` and `--resume`.
 
 - `save` writes the file PATH, and PATH.rankN for each worker that has state of its own (`SavedFile`).
-- Periodic checkpoints lie in a directory, one file per server and worker (`periodic.PeriodicCheckpoint`).
+- Periodic checkpoints are in a directory, with one file per server and worker (`periodic.PeriodicCheckpoint`).
 - `LocalSteps.save_checkpoint` writes the servers' state to a file that only worker 0 can read (`OuterFile`).
 
 `save` replaces several files, so it first writes them all with the suffix `STAGED`. Renaming PATH commits the new
@@ -31,11 +31,15 @@ from kvstore.values.state import SERVER_INCREMENTS, UNSENT, VALUE
 log = logging.getLogger("kvstore")
 
 STAGED = ".new"
+"""The suffix of a file that `save` has written, but not yet renamed to its final name."""
 
 
 @dataclass(frozen=True)
 class SavedFile:
-    """The files of one `save`. Its methods are those of `PeriodicCheckpoint`, and raise CheckpointError."""
+    """A checkpoint that `save` wrote: the main file at `path`, and the workers' files beside it.
+
+    It has the same reading methods as `PeriodicCheckpoint`. They raise `CheckpointError`.
+    """
 
     path: Path
 
@@ -47,6 +51,7 @@ class SavedFile:
 
     @property
     def round(self) -> int:
+        """The highest round count of any key, read from the file's header."""
         return max(read_header(self.path).rounds.values(), default=0)
 
     def read(self) -> Checkpoint:
@@ -54,21 +59,29 @@ class SavedFile:
         return read_checkpoint(self.path)
 
     def header(self) -> Checkpoint:
-        """Return the same without the keys' arrays. The digest is not verified."""
+        """Return the main file's content without the keys' arrays, but with registered state.
+
+        The digest is not verified.
+        """
         return read_header(self.path, registered=True)
 
     def worker_file(self, rank: int) -> Path:
         return Path(f"{self.path}.rank{rank}")
 
     def read_worker(self, rank: int) -> Checkpoint:
-        """Return a worker's own state; nothing if it has no file of this save."""
+        """Return the state in the file of worker `rank`, or an empty checkpoint if it has no file of this save.
+
+        A staged file of this save takes precedence. A file of another save is ignored with a warning.
+        """
         file = self.worker_file(rank)
         if self._belongs(staged(file)):
             return read_checkpoint(staged(file))
+
         try:
             exists = file.exists()
         except OSError as error:
             raise CheckpointError(f"{file} cannot be read: {error}", path=str(file)) from error
+
         if exists and read_header(file).save == read_header(self.path).save:
             return read_checkpoint(file)
         if exists:
@@ -78,19 +91,23 @@ class SavedFile:
         return Checkpoint()
 
     def ranks(self) -> set[int]:
-        """Return the workers whose files are there."""
+        """Return the ranks that have a file of this save, staged or not."""
         files = self.path.parent.glob(f"{glob.escape(self.path.name)}.rank*")
         ranks = {file: file.name.removesuffix(STAGED).rpartition(".rank")[2] for file in files}
         return {int(rank) for file, rank in ranks.items() if rank.isdecimal() and self._belongs(file)}
 
     def commit_worker(self, rank: int) -> bool:
-        """Give a worker's staged file its final name if it belongs to PATH. Return whether it did."""
+        """Rename the staged file of worker `rank` to its final name if it belongs to this save.
+
+        Return whether it did.
+        """
         file = self.worker_file(rank)
         if belongs := self._belongs(staged(file)):
             rename(staged(file), file)
         return belongs
 
     def _belongs(self, file: Path) -> bool:
+        """Return whether `file` is readable and has the same save id as the main file."""
         with suppress(CheckpointError):
             return read_header(file).save == read_header(self.path).save
         return False
@@ -98,13 +115,13 @@ class SavedFile:
 
 @dataclass(frozen=True)
 class OuterFile(SavedFile):
-    """A file of `Checkpoints.save_servers`, as a source for `load`. The workers need no shared file system.
+    """A file that `Checkpoints.save_servers` wrote, as a source for `load`. It needs no shared file system.
 
     Attributes:
-        summary: the result of `summary_of`, which stands in for the file on workers other than 0.
-        own: this worker's codec state, as `save_servers` returned it.
-        needed: the keys to restore. Others in the file belong to an earlier model of the saving job.
-        retired: empty values for this store's keys of parameters that are no longer trained.
+        summary: The result of `summary_of`, which replaces the file on workers other than 0.
+        own: This worker's codec state, as `save_servers` returned it.
+        needed: The keys to restore. Other keys in the file belong to an earlier model of the saving job.
+        retired: Empty values for this store's keys of parameters that are no longer trained.
     """
 
     summary: Mapping[str, Any]
@@ -114,7 +131,7 @@ class OuterFile(SavedFile):
 
     @staticmethod
     def summary_of(path: Path) -> dict[str, Any]:
-        """Return the file's header as JSON data."""
+        """Return the file's header as JSON data: each key's array names, the rounds, `extra` and the digest."""
         header = read_header(path)
         arrays = [[key, list(names)] for key, names in header.arrays.items()]
         rounds = list(header.rounds.items())
@@ -122,11 +139,12 @@ class OuterFile(SavedFile):
 
     @staticmethod
     def verify(path: Path, summary: Mapping[str, Any]) -> None:
-        """Raise CheckpointError unless the file is undamaged and has this summary."""
+        """Raise `CheckpointError` unless the file is undamaged, and has the digest in `summary`."""
         if read_header(path, verify=True).digest != summary["digest"]:
             raise CheckpointError(f"{path} belongs to another checkpoint than the file of replica 0", path=str(path))
 
     def read(self) -> Checkpoint:
+        """Read the file, keep only the `needed` keys, and add the empty values of the `retired` keys."""
         checkpoint = super().read()
         checkpoint.arrays = {key: arrays for key, arrays in checkpoint.arrays.items() if key in self.needed}
         checkpoint.steps = {key: step for key, step in checkpoint.steps.items() if key in self.needed}
@@ -134,15 +152,18 @@ class OuterFile(SavedFile):
         return checkpoint
 
     def header(self) -> Checkpoint:
+        """Rebuild the file's header from `summary`, with empty placeholder arrays. The file is not read."""
         summary = self.summary
         arrays = {key: dict.fromkeys(names, np.empty(0)) for key, names in summary["arrays"]}
         return Checkpoint(arrays, rounds=dict(summary["rounds"]), extra=summary["extra"], digest=summary["digest"])
 
     def read_worker(self, rank: int) -> Checkpoint:
+        """Return this worker's `own` codec state for the `needed` keys, whatever `rank` is."""
         arrays = {key: state for key, state in self.own.arrays.items() if key in self.needed}
         return Checkpoint(arrays, rounds=self.own.rounds)
 
     def ranks(self) -> set[int]:
+        """Return an empty set, since this layout has no workers' files."""
         return set()
 
 
@@ -150,32 +171,42 @@ Source: TypeAlias = SavedFile | PeriodicCheckpoint
 
 
 def staged(path: Path) -> Path:
+    """Return the temporary name under which `save` writes `path` before it commits the checkpoint."""
     return Path(f"{path}{STAGED}")
 
 
 def find_checkpoint(path: str | Path) -> Source:
-    """Return the latest usable checkpoint in a directory, or else the file. Raises CheckpointError."""
-    with suppress(OSError):  # reading the file reports it
+    """Return the latest usable periodic checkpoint if `path` is a directory, and otherwise a `SavedFile` for it.
+
+    Raises `CheckpointError` if the directory has no usable checkpoint.
+    """
+    with suppress(OSError):  # Reading the file will report the error.
         if Path(path).is_dir():
             return latest_whole(Path(path))
     return SavedFile(Path(path))
 
 
 def is_scratch(checkpoint: Checkpoint, key: Key) -> bool:
-    """Whether a binding only used this key for a broadcast or for per-step flags. Its value is never needed again."""
+    """Return whether a binding used `key` only for a broadcast or for per-step flags, so its value is not needed."""
     if not (isinstance(key, str) and key.startswith(BROADCAST)):
         return False
     return key.startswith(f"{BROADCAST}flags/") or not checkpoint.steps.get(key)
 
 
 def read_for_resume(source: Source) -> Checkpoint:
-    """Read what a resumed job starts from. Of a saved file, that is what a periodic checkpoint would hold."""
+    """Read the state from which a resumed job starts, without scratch keys.
+
+    A file of `save` is reduced to what a periodic checkpoint would hold: no increments, and of a key that holds sums
+    only the residual.
+    """
     checkpoint = source.read()
     checkpoint.arrays = {key: arrays for key, arrays in checkpoint.arrays.items() if not is_scratch(checkpoint, key)}
+
     for key, arrays in list(checkpoint.arrays.items()) if isinstance(source, SavedFile) else ():
         only_sums = checkpoint.holds_sums(key)
         for name in [name for name in arrays if name.startswith(SERVER_INCREMENTS) or (only_sums and name != UNSENT)]:
             del arrays[name]
+
         # A dense key that was pushed stays even without arrays: restoring it tells the servers its round offset.
         pushed = checkpoint.rounds.get(key) and key not in checkpoint.tables
         if not (arrays or pushed):
@@ -184,9 +215,10 @@ def read_for_resume(source: Source) -> Checkpoint:
 
 
 def resume_text_of(file: SavedFile) -> str:
-    """Return the value of KVSTORE_RESUME, as `resume_text` does. A file begins a run, which is named by its digest.
+    """Return the value of `KVSTORE_RESUME` for a file of `save`, in the format of `resume_text`.
 
-    Raises CheckpointError if the file is damaged, or holds no model.
+    The file begins a run, which is named by its digest. Raises `CheckpointError` if the file is damaged, is only part
+    of a checkpoint, or holds no model.
     """
     header = read_header(file.path, verify=True)
     if CHUNKS in header.extra or not header.steps or not any(VALUE in arrays for arrays in header.arrays.values()):
@@ -200,5 +232,8 @@ def resume_text_of(file: SavedFile) -> str:
 
 
 def source_of(periodic: PeriodicCheckpoint) -> Source:
-    """Return the checkpoint that a result of `periodic.resumed` stands for."""
+    """Return the checkpoint to which a result of `periodic.resumed` refers.
+
+    With 0 parts, its `folder` is the path of a file of `save`.
+    """
     return periodic if periodic.parts else SavedFile(periodic.folder)

@@ -1,8 +1,9 @@
-"""A machine's own files of periodic checkpoints, if it does not share the checkpoint directory or has joined the job.
+"""Keeps a machine's own files of periodic checkpoints, if it has joined the job or lacks the checkpoint directory.
 
-They lie in STATE/training-HASH/, in the format and with the names that they have in that directory. A name contains the
-round and the job, so a worker only ever reads files of its job, or of the one that its job has resumed from. With a
-*copy* of the servers' part, the folder is a checkpoint directory from which this machine can take over the job.
+The files are in STATE/training-HASH/, with the format and the names that they would have in the checkpoint directory. A
+name contains the round and the job, so a worker only ever reads files of its job, or of the job from which it has
+resumed. With a *copy* of the servers' part, the folder is a checkpoint directory from which this machine can take over
+the job.
 """
 
 from __future__ import annotations
@@ -36,22 +37,34 @@ from kvstore.wording import describe_size
 log = logging.getLogger("kvstore")
 
 KEPT_ROUNDS = KEPT + 1
-"""The job resumes from one of its `KEPT` complete checkpoints, and a worker may have written its file of the next."""
+"""For how many rounds a machine keeps its workers' files.
+
+The job resumes from one of its `KEPT` complete checkpoints, and a worker may have written its file of the next.
+"""
 KEPT_COPIES = 1
-"""A copy replaces the last one only once it is whole on the disk."""
+"""How many copies of the servers' part are kept. A copy replaces the last one only once it is completely on disk."""
 MOST_COPIES = KEPT_COPIES + 3
-"""With the one that is being written, and the temporary files of two rounds, which a large model has."""
+"""The most copies on disk at one time, for the estimate that users see.
+
+It includes the copy being written, and the temporary files of two rounds, which a large model has.
+"""
 HOUR = 3600.0
 KEPT_SECONDS = 14 * 24 * HOUR
+"""How long the folder of another, idle training is kept at most."""
 KEPT_TRAININGS = 3
-"""Of the other trainings that have not written for an hour, so many stay, for `KEPT_SECONDS` at most."""
+"""How many folders of other trainings are kept, among those that have not been written for an hour."""
 _TRAININGS = "training-" + "[0-9a-f]" * 8
 
 
 def state_directory(environment: Mapping[str, str]) -> Path | None:
-    """Return the directory for all trainings of this user on this machine; None if the user has no home."""
+    """Return the directory for this user's trainings on this machine, or None if the user has no home directory.
+
+    It is the directory that `environment` names under `STATE_DIR`, or else `gradkv` in `XDG_STATE_HOME` or in
+    ~/.local/state.
+    """
     if environment.get(STATE_DIR):
         return Path(environment[STATE_DIR]).absolute()
+
     base = Path(environment.get("XDG_STATE_HOME", ""))
     if not base.is_absolute():
         try:
@@ -62,20 +75,27 @@ def state_directory(environment: Mapping[str, str]) -> Path | None:
 
 
 class LocalDisk:
-    """One worker's view of the state directory, which the workers of a machine share. Writing never raises."""
+    """One worker's access to its training's folder in the state directory, which a machine's workers share.
+
+    `write` logs a failure instead of raising it.
+    """
 
     def __init__(
         self, directory: str, job: str, earlier_jobs: Sequence[str], resumed: PeriodicCheckpoint | None
     ) -> None:
-        """Args:
-        directory: the job's checkpoint directory.
-        job, earlier_jobs: the results of `short_name` and `jobs_resumed`.
-        resumed: the checkpoint that the job began with.
+        """Derive the name of this training's folder, without creating it.
+
+        Args:
+            directory: The job's checkpoint directory.
+            job: The job's `short_name`.
+            earlier_jobs: The result of `jobs_resumed`.
+            resumed: The checkpoint with which the job began, if any.
         """
         self._root = state_directory(os.environ)
         self._job = job
         self._earlier_jobs = earlier_jobs
         self._resumed = resumed
+
         run = earlier_jobs[0] if earlier_jobs else job
         # Trainings that began with the same file of `save` have the same run, but not the same directory.
         self._name = "training-" + short_name(ascii([run, directory]))
@@ -83,29 +103,37 @@ class LocalDisk:
 
     @property
     def folder(self) -> Path | None:
-        """That of this training. It need not exist."""
+        """This training's folder, which need not exist. It is None if the user has no home directory."""
         return self._root / self._name if self._root else None
 
     def files(self) -> list[WorkerFile]:
-        """Return the files of this job, the latest first, then those nearest to the checkpoint that it began with.
+        """Return the workers' files on this machine that this job may use, the most suitable first.
 
-        A machine that takes over may have written another last round than this one.
+        This job's files come first, the latest first. Those of the job that it resumed from follow, by their distance
+        from the resumed round: a machine that takes over may have written another last round than this one.
         """
         found = [file for folder in self._folders() for file in worker_files_in(folder)]
         own = sorted((file for file in found if file.job == self._job), key=lambda file: -file.round)
+
         if (start := self._resumed) is None:
             return own
         earlier = [file for file in found if file.job == start.job]
         return own + sorted(earlier, key=lambda file: (abs(file.round - start.round), file.round))
 
     def latest_copy(self) -> PeriodicCheckpoint | None:
-        """Return the checkpoint from which this machine can take over the job."""
+        """Return the latest local copy of the servers' part, from which this machine can take over, or None."""
         with suppress(OSError):
             return max(parts_in(self._root / self._name), default=None) if self._root else None
         return None
 
     def claim(self) -> None:
-        """Call it before this machine trains. Raises ConfigError if it belongs to another continuation of the job."""
+        """Check that this machine has not trained in a rival continuation of this training. Call it before training.
+
+        If the machine switches from an earlier run to this one, the new lineage is recorded.
+
+        Raises:
+            ConfigError: The machine belongs to another continuation of the training.
+        """
         jobs = [*self._earlier_jobs, self._job]
         is_switching = False
         for folder in self._folders():
@@ -117,12 +145,13 @@ class LocalDisk:
                     f"command of run {recorded[0]}, or give that run up on this machine: delete {folder}"
                 )
             is_switching |= bool(recorded) and recorded[0] in jobs[1:] and recorded[0] != jobs[0]
+
         if is_switching:
             with suppress(OSError, CheckpointError):
                 continuations.record(self.made_folder(), self._earlier_jobs)
 
     def resumed_files(self) -> dict[int, WorkerFile]:
-        """Return the files of the checkpoint that the job began with, by the rank that wrote them."""
+        """Return this machine's files of the checkpoint with which the job began, by the rank that wrote them."""
         return {file.rank: file for file in self.files() if self._is_resumed(file)}
 
     def write(
@@ -134,15 +163,26 @@ class LocalDisk:
         copy: Checkpoint | None = None,
         pauses: float = PAUSE_BUDGET,
     ) -> None:
-        """Write a worker's file of round `number`, and a `copy` of the servers' part. Remove old files.
+        """Write a worker's files of one periodic checkpoint to this machine's disk, and remove old files.
 
-        `strays` are earlier files to move here.
+        The first successful call also removes old trainings, records the lineage, and tells the user where the files
+        are. A failure is logged once, and is not raised.
+
+        Args:
+            number: The checkpoint's round.
+            rank: The worker's rank.
+            content: The worker's own state, or None to write no such file.
+            strays: Earlier files to move into this folder.
+            copy: A copy of the servers' part, or None.
+            pauses: The total seconds for which the writer may pause.
         """
+        # `loss` says, for the warning, what is not kept if the current write fails.
         loss = "its own state, such as its optimizer's, on this machine, and would resume without it"
         try:
             folder = self.made_folder()
             if not self._has_written:
                 self._remove_other_trainings()
+
             checkpoint = PeriodicCheckpoint(folder, number, self._job, 1)
             budget = pauses / (1 if copy is None else 2)
             if content is not None:
@@ -158,59 +198,77 @@ class LocalDisk:
                 log.warning("worker %d cannot keep %s: %s. %s chooses another directory", rank, loss, error, STATE_DIR)
             self._remove_old_rounds()
             return
+
         if not self._has_written:
             self._has_written = True
             more = (
                 "" if copy is None else _describe_copy(_size(checkpoint.worker_file(rank)), _size(checkpoint.part(0)))
             )
             inform("worker %d keeps its own state in %s, on this machine's disk%s", rank, folder, more)
+
         for path in strays:
             with suppress(OSError):
                 shutil.move(path, folder / path.name)
         self._remove_old_rounds()
 
     def remove(self) -> None:
-        """Remove the files of this training, whichever of this machine's workers wrote them."""
+        """Remove this training's files and folder, whichever of this machine's workers wrote them."""
         if self._root is not None:
             _remove_training(self._root / self._name)
 
     def made_folder(self) -> Path:
-        """Raises OSError or CheckpointError."""
+        """Create this training's folder if needed, accessible only to this user, and return it.
+
+        Raises `OSError`, or `CheckpointError` if the user has no home directory.
+        """
         if self._root is None:
             raise CheckpointError("this user has no home directory")
+
         # The default directory also holds this user's secret, which is refused if others can write there.
         self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
         (folder := self._root / self._name).mkdir(mode=0o700, exist_ok=True)
         return folder
 
     def _folders(self) -> list[Path]:
+        """Return the folders of all trainings in the state directory, or [] if it cannot be read."""
         with suppress(OSError):
             return [] if self._root is None else list(self._root.glob(_TRAININGS))
         return []
 
     def _is_resumed(self, file: WorkerFile | PeriodicCheckpoint) -> bool:
+        """Return whether `file` has the round and the job of the checkpoint with which this job began."""
         return self._resumed is not None and (file.round, file.job) == (self._resumed.round, self._resumed.job)
 
     def _priority(self, file: WorkerFile | PeriodicCheckpoint) -> tuple[bool, bool, int, str]:
-        """Equal for the files of one checkpoint. An earlier job may have written rounds that the training repeats."""
+        """Return a sort key that is highest for the files most worth keeping, and equal within one checkpoint.
+
+        This job's files rank first, then the resumed checkpoint, then later rounds. The round alone would not do, since
+        an earlier job may have written rounds that the training repeats.
+        """
         return file.job == self._job, self._is_resumed(file), file.round, file.job
 
     def _remove_old_rounds(self) -> None:
+        """Delete all but the best `KEPT_COPIES` copies, and the workers' files of all but `KEPT_ROUNDS` rounds."""
         if self._root is None:
             return
+
         folder = self._root / self._name
         with suppress(OSError):
             for old in sorted(parts_in(folder), key=self._priority)[:-KEPT_COPIES]:
                 old.part(0).unlink(missing_ok=True)
+
         files = worker_files_in(folder)
         kept = sorted(set(map(self._priority, files)))[-KEPT_ROUNDS:]
         for file in files:
             if self._priority(file) not in kept:
-                with suppress(OSError):  # another worker may have been faster
+                with suppress(OSError):  # Another worker may have been faster.
                     file.path.unlink()
 
     def _remove_other_trainings(self) -> None:
-        """Nothing tells this machine that a training was given up, so only age can."""
+        """Delete the folders of other idle trainings that are beyond `KEPT_TRAININGS`, or older than `KEPT_SECONDS`.
+
+        This machine is never told that a training was given up, so it can only judge by age.
+        """
         ages = {folder: _age(folder) for folder in self._folders() if folder.name != self._name}
         idle = sorted((age, folder) for folder, age in ages.items() if age > HOUR)
         for place, (age, folder) in enumerate(idle):
@@ -219,22 +277,25 @@ class LocalDisk:
 
 
 def disk_of(directory: str, job: str, resume: str) -> LocalDisk:
-    """Return the view of a job with this id and this value of KVSTORE_RESUME."""
+    """Create the `LocalDisk` of a job from its checkpoint directory, its id and its value of `KVSTORE_RESUME`."""
     return LocalDisk(directory, short_name(job), jobs_resumed(resume), resumed(resume)[0] if resume else None)
 
 
 def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
-    """Decide which rank's file each worker loads, given the ranks whose files each worker can read.
+    """Decide which rank's file each worker loads, and return the file's rank by the worker's rank.
 
-    A worker may have another rank than in the job that wrote the checkpoint. It gets the file of its present rank if it
-    can, and otherwise one that is left. No file is used twice, since it holds residuals that must count once.
+    `visible` has, for each worker, the ranks whose files it can read. A worker may have another rank than in the job
+    that wrote the checkpoint. It gets the file of its present rank if it can, and otherwise an unused one, if there is
+    any. No file is used twice, since it holds residuals that must count once.
     """
     matched = {rank: rank for rank, files in visible.items() if rank in files}
     for rank in sorted(visible.keys() - matched.keys()):
         if left := set(visible[rank]).difference(matched.values()):
             matched[rank] = min(left)
             continue
-        for other, file in sorted(matched.items()):  # one that can read more files may take another
+
+        # No file is left for this worker. A worker that can read more files may give up its own and take another.
+        for other, file in sorted(matched.items()):
             if file in visible[rank] and (left := set(visible[other]).difference(matched.values())):
                 matched[rank] = file
                 matched[other] = min(left)
@@ -243,6 +304,10 @@ def match_files(visible: Mapping[int, Collection[int]]) -> dict[int, int]:
 
 
 def _describe_copy(own: int, copy: int) -> str:
+    """Return the end of the message about local files, which gives the copy's size and the most disk space used.
+
+    `own` and `copy` are the sizes in bytes of the worker's file and of the copy.
+    """
     most = (KEPT_ROUNDS + 1) * own + MOST_COPIES * copy
     return (
         ", with a copy of the job's checkpoint from which this machine can take over. "
@@ -252,6 +317,7 @@ def _describe_copy(own: int, copy: int) -> str:
 
 
 def _size(path: Path) -> int:
+    """Return the size of a file in bytes, or 0 if it cannot be accessed."""
     try:
         return path.stat().st_size
     except OSError:
@@ -267,7 +333,10 @@ def _age(path: Path) -> float:
 
 
 def _remove_training(folder: Path) -> None:
-    """Remove only what workers have written: the user may have chosen a directory that holds other files."""
+    """Delete the checkpoint files, drafts and lineage in a training's folder, and then the folder if it is empty.
+
+    Other files stay, because the user may have chosen a directory that holds some. Errors are ignored.
+    """
     with suppress(OSError):
         files = [*(file.path for file in worker_files_in(folder)), *(copy.part(0) for copy in parts_in(folder))]
         for path in (*files, *folder.glob(DRAFT), folder / continuations.NAME):

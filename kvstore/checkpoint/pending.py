@@ -1,7 +1,7 @@
-"""The life of a periodic checkpoint of `LocalSteps` in one worker, from its announcement until it is written. Pure.
+"""The state machine of a periodic checkpoint of `LocalSteps` in one worker, from its announcement until it is written.
 
-A checkpoint holds the state of one step: that in which the round of the first fragment begins. Every round has one.
-Unless it is due on disk, writing only puts it in reserve, for the case of SIGTERM.
+A checkpoint holds the state of one step: the step in which the round of the first fragment begins. Every round has a
+checkpoint. Unless it is due on disk, writing only puts it in reserve, in case of SIGTERM.
 """
 
 from __future__ import annotations
@@ -10,27 +10,31 @@ from enum import Enum, auto
 
 
 class State(Enum):
+    """The stage that a worker's pending periodic checkpoint has reached."""
+
     NONE = auto()
     ANNOUNCED = auto()
-    """Its round is about to begin."""
+    """The checkpoint's round is about to begin."""
     COPIED = auto()
     """The worker's state is copied. The round's result, which adds the position in the data, is still in flight."""
     COMPLETE = auto()
     """The result has arrived, but the script may still step a scheduler or update a teacher for that step."""
     SETTLED = auto()
-    """It is in reserve, so SIGTERM need not wait for another step."""
+    """The checkpoint is in reserve, so SIGTERM need not wait for another step."""
     UNSETTLED = auto()
-    """Training has finished first. It is written only if training continues."""
+    """Training finished before the checkpoint was settled. It is written only if training continues."""
 
 
 class Event(Enum):
+    """An event that moves a pending checkpoint to its next `State`, as `TRANSITIONS` specifies."""
+
     ANNOUNCE = auto()
     COPY = auto()
     RESULT = auto()
     SETTLE = auto()
     FINISH = auto()
     WRITE = auto()
-    """It precedes the next push, so the servers need no copy of their own."""
+    """The checkpoint is written. That precedes the next push, so the servers need no copy of their own."""
     DISCARD = auto()
 
 
@@ -43,22 +47,30 @@ TRANSITIONS: dict[State, dict[Event, State]] = {
     State.SETTLED: _ENDS,
     State.UNSETTLED: _ENDS,
 }
-"""Other events change nothing. So callers report what has happened, without knowing whether a checkpoint is pending."""
+"""The next state for each state and event. Other events change nothing.
+
+So callers report what has happened, without knowing whether a checkpoint is pending.
+"""
 
 
 class Pending:
-    """The training thread changes it. The thread that saves on SIGTERM reads `is_awaited`."""
+    """Tracks the `State` of one worker's pending periodic checkpoint.
+
+    The training thread changes it. The thread that saves on SIGTERM reads `is_awaited`.
+    """
 
     def __init__(self) -> None:
         self.state = State.NONE
 
     def allows(self, event: Event) -> bool:
+        """Return whether `event` causes a transition from the current state."""
         return event in TRANSITIONS[self.state]
 
     def advance(self, event: Event) -> None:
+        """Move to the state that follows `event`. An event that the current state does not allow is ignored."""
         self.state = TRANSITIONS[self.state].get(event, self.state)
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a newer checkpoint will soon be in reserve."""
+        """Whether a checkpoint has begun but is not settled, so that a newer one will soon be in reserve."""
         return self.state in (State.ANNOUNCED, State.COPIED, State.COMPLETE)

@@ -1,14 +1,14 @@
 """The layout of periodic checkpoints: how their files are named, written, found, read and pruned.
 
-Each server writes its chunks to a part such as DIR/round-400.3f2a9c1e.server-0-of-2, in the format of `save`. Where the
+Each server writes its chunks to a *part* such as DIR/round-400.3f2a9c1e.server-0-of-2, in the format of `save`. If the
 workers hold the model, one of them writes it as if it were one more server. The names say how many parts there are, so
 a checkpoint exists as soon as its last part does. The hex digits are a hash of the job's id.
 
-Per-worker state, such as residuals, lies beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can resume
-without these files, which dead workers do not write. Workers on other machines keep theirs there (`local_disk`).
+Per-worker state, such as residuals, is stored beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can resume
+without these files, which dead workers do not write. Workers on other machines keep theirs locally (`local_disk`).
 
-A *run* is a job together with the jobs that resumed from it. Every part names its run by the hash of the first job,
-and lists the jobs that have led to it. A joined machine's copy of a checkpoint names a new run (`continuations`).
+A *run* is a job together with the jobs that resumed from it. Every part names its run by the hash of the first job, and
+lists the jobs that have led to it. A joined machine's copy of a checkpoint names a new run (`continuations`).
 """
 
 from __future__ import annotations
@@ -38,19 +38,24 @@ from kvstore.values.streamed import interleaved
 log = logging.getLogger("kvstore")
 
 KEPT = 2
-"""Complete checkpoints of a job that stay; older ones are removed."""
+"""How many complete checkpoints of a job are kept. Older ones are removed."""
 
 PAUSE_BUDGET = 60.0
-"""Seconds that the writer of a file may spend in pauses, so that it does not slow the training down."""
+"""The total seconds for which the writer of one file may pause, so that it does not slow down the training."""
 
 _PART = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.server-([0-9]{1,4})-of-([0-9]{1,4})")
 _OWN = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.worker-([0-9]{1,7})")
-_REGISTERED = re.compile(r"([0-9]+/)?kept state .+")  # in this layout, registered state is stored as keys
-CHUNKS, _RUN, _JOBS, _ABSENT = "chunks", "run", "jobs", "absent"  # in the `extra` of a part
+_REGISTERED = re.compile(r"([0-9]+/)?kept state .+")  # In this layout, registered state is stored as keys.
+
+# The names of the entries in a part's `extra`.
+CHUNKS = "chunks"
+_RUN = "run"
+_JOBS = "jobs"
+_ABSENT = "absent"
 
 
 class WorkerFile(NamedTuple):
-    """Names one worker's file of a checkpoint."""
+    """The location of one worker's file of a periodic checkpoint. `job` is the job's `short_name`."""
 
     folder: Path
     round: int
@@ -62,7 +67,7 @@ class WorkerFile(NamedTuple):
         return self.folder / f"round-{self.round}.{self.job}.worker-{self.rank}"
 
     def read(self) -> Checkpoint:
-        """Raises CheckpointError if it is missing or damaged."""
+        """Read and verify the worker's state. Raise `CheckpointError` if the file is missing or damaged."""
         return _with_registered(read_checkpoint(self.path))
 
     def __str__(self) -> str:
@@ -70,7 +75,10 @@ class WorkerFile(NamedTuple):
 
 
 class PeriodicCheckpoint(NamedTuple):
-    """Names the files of one checkpoint. `job` is the job's `short_name`."""
+    """The location of one periodic checkpoint's files, which need not exist yet.
+
+    `job` is the job's `short_name`, and `parts` is the number of the servers' files.
+    """
 
     folder: Path
     round: int
@@ -78,25 +86,26 @@ class PeriodicCheckpoint(NamedTuple):
     parts: int
 
     def part(self, number: int) -> Path:
+        """Return the path of the part that the server with this `number` writes."""
         return self.folder / f"round-{self.round}.{self.job}.server-{number}-of-{self.parts}"
 
     def worker_file(self, rank: int) -> Path:
         return WorkerFile(self.folder, self.round, self.job, rank).path
 
     def ranks(self) -> set[int]:
-        """Return the workers whose files are there."""
+        """Return the ranks whose workers' files of this checkpoint exist in the folder."""
         return {file.rank for file in worker_files_in(self.folder) if (file.round, file.job) == (self.round, self.job)}
 
     def read(self) -> Checkpoint:
-        """Return the servers' state and the replicated registered state."""
+        """Read all parts, and return the servers' state and the replicated registered state as one checkpoint."""
         return read_parts(self)
 
     def header(self) -> Checkpoint:
-        """Return the same without the keys' arrays."""
+        """Read all parts, and return their content without the keys' arrays."""
         return replace(self.read(), arrays={})
 
     def read_worker(self, rank: int) -> Checkpoint:
-        """Return a worker's own state. Raises CheckpointError if its file is missing or damaged."""
+        """Read the own state of worker `rank`. Raise `CheckpointError` if its file is missing or damaged."""
         return WorkerFile(self.folder, self.round, self.job, rank).read()
 
     def __str__(self) -> str:
@@ -104,9 +113,9 @@ class PeriodicCheckpoint(NamedTuple):
 
 
 class HeldChunk(NamedTuple):
-    """A chunk as a server held it: elements from `start` on of a key of this `shape`, after `step` updates.
+    """A chunk as captured from a server: the elements from `start` on of a key of `shape`, after `step` updates.
 
-    Of a row-sparse key, which has a `table`, it is the rows `start`, `start + table.parts`, and so on.
+    A chunk of a row-sparse key has a `table`, and consists of the rows `start`, `start + table.parts`, and so on.
     """
 
     key: Key
@@ -118,7 +127,7 @@ class HeldChunk(NamedTuple):
 
 
 def short_name(job: str) -> str:
-    """Return the hash that identifies a job in file names."""
+    """Return the 8 hex digits that identify a job in file names: a hash of its id."""
     return hashlib.blake2b(job.encode(), digest_size=4).hexdigest()
 
 
@@ -130,7 +139,11 @@ def part_of(
     earlier_jobs: Sequence[str],
     absent: Sequence[int] = (),
 ) -> Checkpoint:
-    """Return the content of a part; see `write_part`."""
+    """Build the content of one part's file. See `write_part` for the arguments.
+
+    The chunks are stored under their index in `chunks`. `extra` has each chunk's key, shape and start, the user's
+    state, the run and its jobs, and the absent ranks.
+    """
     jobs = [*earlier_jobs, job]
     return Checkpoint(
         arrays={number: chunk.arrays for number, chunk in enumerate(chunks)},
@@ -158,30 +171,44 @@ def write_part(
     absent: Sequence[int] = (),
     upload_rate: float = 0.0,
 ) -> None:
-    """Write one part; once this job has `KEPT` complete checkpoints, remove the older ones of its run.
+    """Write one part of a periodic checkpoint, and prune old checkpoints.
 
-    `optimizer` is the specification of the servers' one, as plain data; empty for none. `earlier_jobs` is the result
-    of `jobs_resumed`; files of any other job are never removed. `absent` has the ranks that were out of the job, and so
-    write no file. With an `upload_rate`, more checkpoints stay; see `late_uploads`. Raises CheckpointError.
+    Once this job has `KEPT` complete checkpoints, the older ones of its run are removed. So are old incomplete ones of
+    this job. Raises `CheckpointError`.
+
+    Args:
+        periodic: The checkpoint to which the part belongs.
+        part: The part's number.
+        chunks: The captured chunks.
+        optimizer: The specification of the servers' optimizer as plain data, or empty if there is none.
+        user_state: The user's state to store with the checkpoint.
+        earlier_jobs: The result of `jobs_resumed`. Files of any other job are never removed.
+        absent: The ranks that were out of the job, and so write no file.
+        upload_rate: If not 0, the MB/s of a background upload, for which more checkpoints are kept. See `late_uploads`.
     """
     content = part_of(periodic.job, chunks, optimizer, user_state, earlier_jobs, absent)
     write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
+
     try:
         present = parts_in(periodic.folder)
         needed = _needed_in_bucket(periodic, present, earlier_jobs, upload_rate) if upload_rate else set()
         found = {other: parts for other, parts in present.items() if other.job == periodic.job}
         rounds = [earlier.round for earlier in complete(found)]
-        # While one server cannot write, the files of the others would fill the disk.
+
+        # Remove old incomplete checkpoints too. While one server cannot write, the others' files would fill the disk.
         failed = sorted({other.round for other in found}.difference(rounds))[:-KEPT]
+
         for path in periodic.folder.iterdir():
             if not (name := _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)):
                 continue
             number = int(name[1])
             is_own = name[2] == periodic.job
             is_old = len(rounds) >= KEPT and (name[2] in earlier_jobs or (is_own and number < rounds[-KEPT]))
-            is_old |= bool(upload_rate) and name[2] in earlier_jobs  # there, a job may not live to write two
+
+            # With background uploads, a job may not live long enough to write two checkpoints.
+            is_old |= bool(upload_rate) and name[2] in earlier_jobs
             if (is_old or (is_own and number in failed)) and (number, name[2]) not in needed:
-                path.unlink(missing_ok=True)  # another server may have been faster
+                path.unlink(missing_ok=True)  # Another server may have been faster.
     except OSError as error:
         folder = str(periodic.folder)
         raise CheckpointError(f"old checkpoints in {folder} cannot be removed: {error}", path=folder) from error
@@ -190,27 +217,36 @@ def write_part(
 def _needed_in_bucket(
     latest: PeriodicCheckpoint, found: Mapping[PeriodicCheckpoint, set[int]], earlier_jobs: Sequence[str], rate: float
 ) -> set[tuple[int, str]]:
-    """Return the rounds and jobs of the old checkpoints that may be the last ones to have reached the bucket."""
+    """Return the `(round, job)` of the checkpoints to keep because they may be the last to have reached the bucket.
+
+    Ages are measured against the files of `latest`. `found` is the result of `parts_in`, and `rate` is in MB/s.
+    """
     written = {}
     size = 0
     for one, parts in found.items():
-        with suppress(FileNotFoundError):  # another server has removed it
+        with suppress(FileNotFoundError):  # Another server has removed it.
             files = [path.stat() for path in (*map(one.part, parts), *map(one.worker_file, one.ranks()))]
             written[one] = max(file.st_mtime for file in files)
             size = max(size, sum(file.st_size for file in files))
+
     whole = complete({one: found[one] for one in written})
     own = sorted(one for one in written if one.job == latest.job)
     own_whole = [one for one in own if one in whole]
     earlier = [one for one in whole if one.job in earlier_jobs]
-    # The upload may be far slower than assumed. So what the job has resumed from stays, or else its first checkpoint.
+
+    # The upload may be far slower than assumed. So keep the checkpoints that the job has resumed from, or else its
+    # first one.
     needed = set(earlier[-KEPT:] or own_whole[:1] or own[:1])
-    for group in (earlier, own_whole, own):  # the parts of other machines may show up late
+    for group in (earlier, own_whole, own):  # The parts of other machines may show up late.
         needed |= spared({one: written.get(latest, 0.0) - written[one] for one in group}, size, rate)
     return {(one.round, one.job) for one in needed}
 
 
 def parts_in(folder: Path) -> dict[PeriodicCheckpoint, set[int]]:
-    """Return the checkpoints in a folder, whole or not, each with the parts that are there. Raises OSError."""
+    """Return all checkpoints in `folder`, complete or not, each with the numbers of its existing parts.
+
+    Raises `OSError`.
+    """
     found: defaultdict[PeriodicCheckpoint, set[int]] = defaultdict(set)
     for path in folder.iterdir():
         if name := _PART.fullmatch(path.name):
@@ -219,7 +255,7 @@ def parts_in(folder: Path) -> dict[PeriodicCheckpoint, set[int]]:
 
 
 def worker_files_in(folder: Path) -> list[WorkerFile]:
-    """Return the workers' files in a folder; none if it cannot be read."""
+    """List the workers' files of all checkpoints in `folder`, or [] if it cannot be read."""
     try:
         names = [name for path in folder.iterdir() if (name := _OWN.fullmatch(path.name))]
     except OSError:
@@ -228,48 +264,59 @@ def worker_files_in(folder: Path) -> list[WorkerFile]:
 
 
 def complete(found: Mapping[PeriodicCheckpoint, set[int]]) -> list[PeriodicCheckpoint]:
-    """Return those of `parts_in` that have all their parts, the latest last."""
+    """Return the checkpoints in a result of `parts_in` that have all their parts, sorted with the latest last."""
     return sorted(periodic for periodic, parts in found.items() if len(parts) == periodic.parts)
 
 
 def latest_round(folder: Path) -> int:
-    """Return the round of the latest complete checkpoint; 0 if there is none. Raises OSError."""
+    """Return the round of the latest complete checkpoint in `folder`, or 0 if there is none. Raises `OSError`."""
     return max((checkpoint.round for checkpoint in complete(parts_in(folder))), default=0)
 
 
 def run_of(periodic: PeriodicCheckpoint, part: int = 0) -> str:
-    """Return the run that wrote a checkpoint. In older files, which name none, each job is a run of its own."""
+    """Return the name of the run that wrote a checkpoint, from the header of one part.
+
+    Older files name no run. Each job then counts as a run of its own.
+    """
     return str(read_header(periodic.part(part)).extra.get(_RUN, periodic.job))
 
 
 def resume_text(periodic: PeriodicCheckpoint) -> str:
-    """Return the value of KVSTORE_RESUME. It includes the user's state, since only rank 0 reads the parts."""
+    """Return the value of `KVSTORE_RESUME` that makes a job resume from `periodic`.
+
+    It is a JSON list of the folder, the round, the job, the number of parts, the user's state, and the run followed by
+    its other jobs. The user's state is included because only rank 0 reads the parts.
+    """
     extra = read_header(periodic.part(0)).extra
     run = run_of(periodic)
     user_state = extra.get(USER_STATE)
+
     jobs = set(extra.get(_JOBS, ()))
     for other, parts in parts_in(periodic.folder).items():
-        with suppress(CheckpointError):  # a damaged file is not known to belong to this run
+        with suppress(CheckpointError):  # A damaged file is not known to belong to this run.
             if run_of(other, min(parts)) == run:
                 jobs.add(other.job)
+
     return json.dumps([str(periodic.folder), *periodic[1:], user_state, [run, *sorted(jobs - {run})]])
 
 
 def resumed(text: str) -> tuple[PeriodicCheckpoint, UserState]:
-    """Return the checkpoint and the user's state there, from `resume_text`. Raises ConfigError if it is malformed.
+    """Parse a value of `KVSTORE_RESUME` into the checkpoint to resume from, and the user's state in it.
 
-    A file of `save` is given as a checkpoint of no parts; `layouts.source_of` tells them apart.
+    A file of `save` is given as a checkpoint with 0 parts, which `layouts.source_of` recognizes. Raises `ConfigError`
+    if the text is malformed.
     """
     folder, number, job, parts, user_state, _ = _decoded(text)
     return PeriodicCheckpoint(Path(folder), number, job, parts), check_user_state(user_state)
 
 
 def jobs_resumed(text: str) -> list[str]:
-    """Return the earlier jobs of the run, beginning with its first, from `resume_text`; none if `text` is empty."""
+    """Return the run's earlier jobs, the first job first, from a value of `KVSTORE_RESUME`, or [] if it is empty."""
     return _decoded(text)[-1] if text else []
 
 
 def _decoded(text: str) -> tuple[str, int, str, int, object, list[str]]:
+    """Decode the JSON list that `resume_text` produces. Raise `ConfigError` if `text` is not such a list."""
     try:
         return msgspec.json.decode(text, type=tuple[str, int, str, int, object, list[str]])
     except msgspec.DecodeError as error:
@@ -279,36 +326,44 @@ def _decoded(text: str) -> tuple[str, int, str, int, object, list[str]]:
 
 
 def latest_whole(folder: Path) -> PeriodicCheckpoint:
-    """Return the latest checkpoint that is complete and undamaged; warn of later ones that are not.
+    """Return the latest complete and undamaged checkpoint in `folder`, and warn of later ones that are skipped.
 
-    The one before it is taken if that has the files of more workers: they may have died while they wrote theirs.
-    The file of a worker that was out of the job already is worth the loss of one round, and no more.
-    Raises CheckpointError if there is none, or the folder cannot be read.
+    The checkpoint before it is chosen instead if it has the files of more workers, which may have died while writing
+    theirs. But the file of a worker that was already out of the job is worth the loss of one round, and no more.
+
+    Raises:
+        CheckpointError: There is no such checkpoint, or the folder cannot be read.
     """
     try:
         found = parts_in(folder)
     except OSError as error:
         raise CheckpointError(f"{folder} cannot be read: {error}", path=str(folder)) from error
+
     usable = (periodic for periodic in sorted(found, reverse=True) if _is_whole(periodic, len(found[periodic])))
     if (latest := next(usable, None)) is None:
         advice = "pass the --checkpoint-dir of an earlier job, or a file written by kv.save"
         raise CheckpointError(f"{folder} contains no {'complete ' * bool(found)}checkpoint: {advice}", path=str(folder))
+
+    # Look at the previous checkpoint only if some checkpoint has the files of more workers.
     ranks = _undamaged_ranks(latest)
     # Ranks are sets, so `>` means a strict superset.
     before = next(usable, None) if any(periodic.ranks() > ranks for periodic in found) else None
     if before is None or not (more := _undamaged_ranks(before)) > ranks:
         return latest
+
     missing = more - ranks
     if latest.round > before.round + 1:
         missing -= set(read_header(latest.part(0)).extra.get(_ABSENT, ()))
     if not missing:
         return latest
+
     file = latest.worker_file(min(missing))
     log.warning("skipping the checkpoint of round %d: %s is missing or corrupt", latest.round, file)
     return before
 
 
 def _is_whole(periodic: PeriodicCheckpoint, parts: int) -> bool:
+    """Return whether a checkpoint with `parts` existing parts is complete and undamaged. If not, log a warning."""
     if parts < periodic.parts:
         fault = f"only {parts} of its {periodic.parts} parts exist"
     else:
@@ -319,10 +374,12 @@ def _is_whole(periodic: PeriodicCheckpoint, parts: int) -> bool:
 
 
 def _undamaged_ranks(periodic: PeriodicCheckpoint) -> set[int]:
+    """Return the ranks whose workers' files of `periodic` exist and pass verification."""
     return {rank for rank in periodic.ranks() if not _damage(periodic.worker_file(rank))}
 
 
 def _damage(path: Path) -> str:
+    """Verify the file at `path`, and return the error's message if it is unreadable or damaged, or else ''."""
     try:
         read_header(path, verify=True)
     except CheckpointError as error:
@@ -331,19 +388,21 @@ def _damage(path: Path) -> str:
 
 
 def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
-    """Return what all parts hold, as `save` would have written it.
+    """Read all parts of `periodic`, and join their chunks into one checkpoint, as `save` would have written it.
 
-    Raises CheckpointError if a part is missing, damaged, or not what its name says.
+    Raises `CheckpointError` if a part is missing or damaged, or is not a part of a periodic checkpoint.
     """
     checkpoint = Checkpoint()
     shapes = dict[Key, tuple[int, ...]]()
     pieces: defaultdict[Key, list[tuple[int, Arrays]]] = defaultdict(list)
+
     for path in map(periodic.part, range(periodic.parts)):
         part = read_checkpoint(path)
         try:
             chunks = msgspec.convert(part.extra.get(CHUNKS), list[tuple[Key, tuple[int, ...], int]])
         except msgspec.ValidationError as error:
             raise CheckpointError(f"{path} is not a part of a periodic checkpoint: {error}", path=str(path)) from error
+
         checkpoint.extra[USER_STATE] = part.extra.get(USER_STATE, {})
         if part.optimizer:
             checkpoint.optimizer = part.optimizer
@@ -354,12 +413,15 @@ def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
             checkpoint.steps[key] = max(checkpoint.steps.get(key, 0), part.steps[number])
             if number in part.tables:
                 checkpoint.tables[key] = part.tables[number]
+
+    # Join the chunks of each key.
     for key, found in pieces.items():
         if table := checkpoint.tables.get(key):
             checkpoint.arrays[key] = _joined_rows(periodic, key, shapes[key], dict(found), table.parts)
             checkpoint.tables[key] = msgspec.structs.replace(table, parts=1)
         else:
             checkpoint.arrays[key] = joined(shapes[key], found)
+
     checkpoint.rounds = dict.fromkeys(checkpoint.arrays, periodic.round)
     return _with_registered(checkpoint)
 
@@ -367,13 +429,17 @@ def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
 def _joined_rows(
     periodic: PeriodicCheckpoint, key: Key, shape: tuple[int, ...], parts: Mapping[int, Arrays], count: int
 ) -> dict[str, Any]:
-    """`joined` for a row-sparse key. Nothing is read yet."""
+    """Interleave the `count` parts of a row-sparse key into whole arrays, which are read only on demand.
+
+    `parts` has each part's arrays by part number. Raises `CheckpointError` if they do not add up to `shape`.
+    """
     fits = bool(shape) and width_of(shape) > 0 and parts.keys() == set(range(count))
     for part, arrays in parts.items() if fits else ():
         fits &= all(array.size == len(range(part, shape[0], count)) * width_of(shape) for array in arrays.values())
     if not fits:
         text = f"{periodic}: the parts of key {key!r} do not add up to its shape {shape}"
         raise CheckpointError(text, path=str(periodic.folder), key=key)
+
     dtypes = {name: array.dtype for arrays in parts.values() for name, array in arrays.items()}
     joint = {
         name: interleaved(shape, dtype, [parts[part].get(name) for part in range(count)])
@@ -383,7 +449,7 @@ def _joined_rows(
 
 
 def _with_registered(checkpoint: Checkpoint) -> Checkpoint:
-    """Move the registered state from the keys to where a file of `save` has it."""
+    """Move the registered state, which this layout stores as keys, to `checkpoint.registered`. Return `checkpoint`."""
     for key in list(checkpoint.arrays):
         if isinstance(key, str) and _REGISTERED.fullmatch(key) and VALUE in checkpoint.arrays[key]:
             checkpoint.registered[key] = checkpoint.arrays.pop(key)[VALUE]
@@ -393,9 +459,12 @@ def _with_registered(checkpoint: Checkpoint) -> Checkpoint:
 
 
 def latest_worker_state(folder: Path, job: str, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
-    """Return the name and content of the latest readable file that one of these workers wrote in a running job."""
+    """Return a description and the content of the latest readable file that one of `ranks` wrote in `job`.
+
+    The job may still be running. The result is None if there is no such file.
+    """
     for file in sorted(worker_files_in(folder), key=lambda file: -file.round):
         if file.job == job and file.rank in ranks:
-            with suppress(CheckpointError):  # it may have been pruned just now
+            with suppress(CheckpointError):  # It may have been pruned just now.
                 return str(file), file.read()
     return None

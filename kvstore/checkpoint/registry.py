@@ -20,26 +20,33 @@ from kvstore.values.dtypes import NDArray
 log = logging.getLogger("kvstore")
 
 UNSENT_PROGRESS = "kept state of unsent progress/"
-"""Begins the names of arrays that `LocalSteps` adds to a worker's periodic checkpoint. They belong to no entry."""
+"""The prefix of the names of the arrays that `LocalSteps` adds to a worker's periodic checkpoint.
+
+They belong to no entry.
+"""
 
 WithSettings = Callable[[NDArray], Any]
-"""Returns a newer state with the settings of an older one, as an array or `Streamed`; None if the two do not fit."""
+"""A function that returns a newer optimizer state with the settings of an older one.
+
+The result is an array or `Streamed`, or None if the two states do not fit.
+"""
 KeepSettings = Callable[[NDArray], WithSettings]
-"""Takes the older state, and keeps no reference to its memory."""
+"""A function that takes the older state and returns its `WithSettings`, keeping no reference to its memory."""
 
 
 @dataclass
 class Entry:
-    """One registered object.
+    """One registered object, as the callbacks that save and restore its state.
 
     Attributes:
-        label: names it in messages.
-        replicated: its state is equal on all ranks, so only one of them saves it.
-        serialize: returns its state for `save`. An entry without `restore` may return None, and is left out then.
-        restore: loads a state, given a description of its source. None leaves that to an `after_load` method.
-        serialize_periodic: returns its state for a periodic checkpoint; None leaves it out of those. For a replicated
+        label: The object's name in messages.
+        replicated: Whether its state is equal on all ranks, so that only one of them saves it.
+        serialize: Returns its state for `save`. An entry without `restore` may return None, and is then left out.
+        restore: Loads a state, given a description of its source. None leaves that to an `after_load` method.
+        serialize_periodic: Returns its state for a periodic checkpoint. None leaves it out of those. For a replicated
             object it may reuse memory, since it is not called again before its last result is written.
-        keep_settings: for an optimizer, whose moments of the next round serve too. A large one is in memory once.
+        keep_settings: For an optimizer, whose moments of the next round are good enough for a checkpoint. So a large
+            optimizer is in memory only once.
     """
 
     label: str
@@ -50,11 +57,11 @@ class Entry:
     keep_settings: KeepSettings | None = None
 
     _ends_with_local_steps: ClassVar[bool] = False
-    """Whether it belongs to a `LocalSteps`, which holds it for as long as checkpoints need it."""
+    """Whether the entry belongs to a `LocalSteps`, which holds it for as long as checkpoints need it."""
 
 
 class Registry:
-    """The entries of one store, by name."""
+    """The objects that are registered for one store's checkpoints, by name. It refers to them weakly."""
 
     def __init__(self) -> None:
         self.unclaimed: dict[str, NDArray] = {}
@@ -64,25 +71,32 @@ class Registry:
 
     @property
     def in_use(self) -> bool:
+        """Whether any entry is currently registered."""
         return bool(self._entries)
 
     def add(self, name: str, entry: Entry) -> NDArray | None:
-        """Register an entry for as long as the caller holds it. Return its unclaimed state, if any."""
+        """Register `entry` for as long as the caller holds it.
+
+        Remove and return the unclaimed state of `name`, if any.
+        """
         self._entries[name] = entry
         return self.unclaimed.pop(name, None)
 
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
+        """Register a bound method, held weakly, that `finish_load` calls with the loaded checkpoint."""
         self._listeners.append(WeakMethod(method))
 
     def optimizers(self) -> dict[str, KeepSettings]:
+        """Return the `keep_settings` function of each entry that has one, by name."""
         return {name: entry.keep_settings for name, entry in list(self._entries.items()) if entry.keep_settings}
 
     def states(
         self, replicated: bool, periodic: bool = False, names: Collection[str] | None = None
     ) -> dict[str, NDArray]:
-        """Serialize the replicated entries, or the others; all of them, or those with these `names`.
+        """Serialize the entries whose `replicated` flag equals the argument, and return their states by name.
 
-        Raises CheckpointError if one cannot be serialized.
+        With `periodic`, each entry's `serialize_periodic` is used. `names` limits the entries. An entry without a state
+        is left out. Raises `CheckpointError` if one cannot be serialized.
         """
         states = {}
         for name, entry in list(self._entries.items()):
@@ -98,7 +112,10 @@ class Registry:
 
     @contextlib.contextmanager
     def restoring(self, checkpoint: Checkpoint, source: str) -> Iterator[None]:
-        """Load the registered state. If that or the block fails, every entry gets its previous state back."""
+        """Restore the entries from `checkpoint`, and roll all of them back if that or the `with` block fails.
+
+        `source` describes the checkpoint in error messages.
+        """
         with contextlib.ExitStack() as undo:
             for name, entry in list(self._entries.items()):
                 if entry.restore is not None and name in checkpoint.registered:
@@ -110,25 +127,34 @@ class Registry:
             undo.pop_all()
 
     def finish_load(self, checkpoint: Checkpoint, source: str, rank: int) -> None:
-        """Warn of state that only the checkpoint or only the script has, and call the `after_load` methods."""
+        """Finish a `load`: keep the unclaimed states, warn of mismatches, and call the `after_load` methods.
+
+        The warnings are about state that only the checkpoint or only the script has. For a file that predates
+        registered state, there are no warnings and no calls.
+        """
         entries = dict(self._entries)
         saved = checkpoint.registered
         self.unclaimed = {
             name: state for name, state in saved.items() if name not in entries and not name.startswith(UNSENT_PROGRESS)
         }
-        if USER_STATE not in checkpoint.extra:  # written when `save` held keys only: the script restores the rest
+
+        # This file was written when `save` held only keys. The script restores the rest.
+        if USER_STATE not in checkpoint.extra:
             return
+
         if missing := [entry.label for name, entry in entries.items() if entry.restore and name not in saved]:
             log.warning(
                 "%s has no state of %s for worker %d, which keeps its current state", source, ", ".join(missing), rank
             )
         if entries:
             self.warn_of_unclaimed(source)
+
         for listener in self._listeners:
             if (method := listener()) is not None:
                 method(checkpoint)
 
     def warn_of_unclaimed(self, source: str) -> None:
+        """Log a warning if the checkpoint `source` had the state of objects that are not registered."""
         if self.unclaimed:
             log.warning(
                 "%s contains the state of %d more objects than are registered: call register_state as in the run that "

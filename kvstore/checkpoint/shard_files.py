@@ -1,6 +1,6 @@
-"""Makes one checkpoint of the files PATH.shardN, which separate jobs save, one for each shard of a model.
+"""Makes one atomic checkpoint out of the files PATH.shardN, which separate jobs save, one for each shard of a model.
 
-Each job's `save` is atomic, but they do not end together. So one process first links the existing files into the
+Each job's `save` is atomic, but they do not finish together. So one process first links the existing files into the
 directory PATH.previous-shards, and removes that once all jobs have saved. While it exists, it is the checkpoint.
 """
 
@@ -21,18 +21,23 @@ def shard_file(path: str | os.PathLike[str], shard: int) -> Path:
 
 
 def file_to_load(path: str | os.PathLike[str], shard: int) -> Path:
+    """Return the file to load for `shard`: the one in PATH.previous-shards if that exists, and else PATH.shardN."""
     file = shard_file(path, shard)
     previous = _previous(path)
     return previous / file.name if previous.is_dir() else file
 
 
 def keep_previous(path: str | os.PathLike[str]) -> None:
-    """Call it before any job saves. Raises CheckpointError."""
+    """Link the existing shard files into the directory PATH.previous-shards. Call this before any job saves.
+
+    If that directory exists, it is kept as it is. Raises `CheckpointError`.
+    """
     previous = _previous(path)
-    shutil.rmtree(staged(previous), ignore_errors=True)  # of a process that was killed
+    shutil.rmtree(staged(previous), ignore_errors=True)  # A process that was killed may have left this.
     files = list(previous.parent.glob(glob.escape(previous.stem) + ".shard[0-9]*"))
     if not files or previous.is_dir():
         return
+
     try:
         staged(previous).mkdir()
         for file in files:
@@ -45,7 +50,10 @@ def keep_previous(path: str | os.PathLike[str]) -> None:
 
 
 def drop_previous(path: str | os.PathLike[str]) -> None:
-    """Call it once all jobs have saved. Raises CheckpointError."""
+    """Remove PATH.previous-shards, which commits the new files. Call this once all jobs have saved.
+
+    Raises `CheckpointError`.
+    """
     previous = _previous(path)
     if previous.is_dir():
         rename(previous, staged(previous))
@@ -53,12 +61,14 @@ def drop_previous(path: str | os.PathLike[str]) -> None:
 
 
 def _previous(path: str | os.PathLike[str]) -> Path:
+    """Return the path of the directory that holds the previous shard files."""
     return Path(f"{os.fspath(path)}.previous-shards")
 
 
 def _link(file: Path, link: Path) -> None:
+    """Create `link` as a hard link to `file`, or as a copy if that fails."""
     try:
         os.link(file, link)
-    except OSError:  # some file systems have no hard links
+    except OSError:  # Some file systems have no hard links.
         with file.open("rb") as source, replaced(link) as copy:
             shutil.copyfileobj(source, copy)

@@ -1,7 +1,8 @@
-"""Writes a store's keys to a checkpoint, and validates one against a store. Local and distributed stores share it.
+"""Writes a store's keys to a checkpoint, and validates a checkpoint against a store, whether local or distributed.
 
-Loading installs the file's optimizer. If it has none, the store's stays, and must match any state in the file.
-`load_state` checks everything that could be wrong with a file, so that nothing has changed when it is refused.
+Loading installs the file's optimizer. If the file has none, the store's optimizer stays, and must match any state in
+the file. `load_state` checks everything that could be wrong with a file, so that nothing has changed when it is
+refused.
 """
 
 from __future__ import annotations
@@ -30,19 +31,25 @@ from kvstore.values.state import MASTER, OPTIMIZER, VALUE, below, prefixed
 log = logging.getLogger("kvstore")
 
 Extent: TypeAlias = tuple[tuple[int, ...], DType]
-"""Shape and element type of a key."""
+"""The shape and the dtype of a key."""
 
 UNEVEN = "uneven"
-"""In `Checkpoint.extra`, of a job that lost a worker within a step: rounds, as text, to lists of keys."""
-NAMED = 5  # keys that a warning lists for each round
+"""The entry of `Checkpoint.extra` that says that the keys were at different rounds, after the loss of a worker.
+
+It maps rounds, as text, to lists of keys.
+"""
+NAMED = 5  # The maximum number of keys that a warning lists for each round.
 
 
 def save_state(
     path: str | os.PathLike[str], checkpoint: Checkpoint, spec: OptimizerSpec | None, dump_optimizer: bool = True
 ) -> None:
-    """Write keys to a file, with the name of the optimizer whose state they hold and, if wanted, its specification.
+    """Write `checkpoint` to `path` with the name of the optimizer `spec`, and with `dump_optimizer` its settings.
 
-    Raises CheckpointError: the file cannot be written; an older one is unchanged.
+    This warns if the keys are at different rounds.
+
+    Raises:
+        CheckpointError: The file cannot be written. An older file is unchanged.
     """
     if spec is not None:
         checkpoint.optimizer_name = spec.name
@@ -60,23 +67,27 @@ def load_state(
     create: bool = False,
     tables: Mapping[Key, Optimizer[Any] | None] = MappingProxyType({}),
 ) -> tuple[Checkpoint, Optimizer[Any] | None]:
-    """Read a checkpoint that fits a store; return it, and the optimizer to continue with.
+    """Read a checkpoint and validate it against a store. Return it, and the optimizer to continue with.
 
-    With `values`, it has a value for each key that is to be restored, and other keys are left alone.
+    The store is not changed. With `values`, the result has a value for each key that is to be restored, and other keys
+    are left alone.
 
     Args:
-        keys: those of the store.
-        installed: its optimizer, which stays where the file holds none.
-        values: False: the optimizer, its arrays and steps are taken alone, whatever else the file holds.
-        create: the store creates the keys that it lacks.
-        tables: its row-sparse keys, each with its own optimizer, if any. `own_optimizers` returns those of the file.
+        source: The checkpoint to read.
+        keys: The shape and dtype of each of the store's keys.
+        installed: The store's optimizer, which stays if the file holds none.
+        values: If False, only the optimizer, its arrays and the steps are taken, whatever else the file holds.
+        create: Whether the store creates the keys that it lacks.
+        tables: The store's row-sparse keys, each with its own optimizer or None. `own_optimizers` returns the file's.
 
     Raises:
-        CheckpointError: the file is damaged, or does not fit. ConfigError: it needs an optimizer, and there is none.
+        CheckpointError: The file is damaged, or does not fit the store.
+        ConfigError: The file needs an optimizer, and none is set.
     """
     path = str(source)
     checkpoint = source.read()
     _warn_of_rounds(path, checkpoint)
+
     if create:
         tables = {key: None for key in checkpoint.tables if key not in keys} | dict(tables)
     if values:
@@ -90,9 +101,12 @@ def load_state(
             raise CheckpointError(
                 f"{path} contains no optimizer state: no optimizer was set when it was saved", path=path
             )
+
     optimizer = _optimizer_in(path, checkpoint) or installed
     for key in checkpoint.tables.keys() - tables.keys():
         make_dense(path, checkpoint, key)
+
+    # Check the state of each key that has its own optimizer separately, and that of all other keys together.
     in_force = {key: rule for key, rule in tables.items() if rule is not None} | own_optimizers(path, checkpoint)
     apart = [key for key in checkpoint.steps if key in in_force or checkpoint.has_own_optimizer(key)]
     groups = [(share_of(checkpoint, [key], own=True), in_force.get(key)) for key in apart]
@@ -100,25 +114,33 @@ def load_state(
     for share, rule in [*groups, (share_of(checkpoint, others), optimizer)]:
         check_states(path, share, keys, rule)
         for key in share.steps if share.optimizer_name is None and rule is not None else ():
-            del checkpoint.steps[key]  # they counted plain sums, so the optimizer starts at step 0
+            del checkpoint.steps[key]  # These steps counted plain sums, so the optimizer starts at step 0.
     return checkpoint, optimizer
 
 
 def convert_global_weights(checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -> None:
-    """Give a checkpoint of local steps the precision of these keys, which follows the job's first machine."""
+    """Convert, in place, the floating-point arrays of a DiLoCo checkpoint to the dtypes of `keys`.
+
+    The keys' precision follows the job's first machine, and so may differ from the saved one. A converted key loses its
+    master weights. Checkpoints of other optimizers are left unchanged.
+    """
     if checkpoint.optimizer_name != "diloco":
         return
+
     for key, (_, dtype) in keys.items():
         arrays = checkpoint.arrays.get(key, {})
         saved = arrays[VALUE].dtype if VALUE in arrays else dtype
         if saved != dtype and is_float(saved) and is_float(dtype) and key not in checkpoint.tables:
-            arrays.pop(MASTER, None)  # the workers' progress counts from the value
+            arrays.pop(MASTER, None)  # The workers' progress is measured from the value.
             for name, array in arrays.items():
                 arrays[name] = rounded(np.asarray(array), dtype if name == VALUE else accumulator(dtype))
 
 
 def share_of(checkpoint: Checkpoint, keys: Sequence[Key], own: bool = False) -> Checkpoint:
-    """Return the arrays and steps of some keys, and the name of their optimizer: with `own`, that of the first key."""
+    """Return a checkpoint with only the arrays and steps of `keys`, and the name of their optimizer.
+
+    With `own`, that is the first key's own optimizer, if it has one.
+    """
     table = checkpoint.tables.get(keys[0], SavedTable()) if own else SavedTable()
     return Checkpoint(
         arrays={key: checkpoint.arrays[key] for key in keys if key in checkpoint.arrays},
@@ -128,30 +150,38 @@ def share_of(checkpoint: Checkpoint, keys: Sequence[Key], own: bool = False) -> 
 
 
 def saved_table(spec: OptimizerSpec | None, dump_optimizer: bool = True) -> SavedTable:
-    """Return the entry of `Checkpoint.tables` for a row-sparse key with this optimizer of its own."""
+    """Return the entry of `Checkpoint.tables` for a row-sparse key whose own optimizer is `spec`, or None.
+
+    Without `dump_optimizer`, the entry has only the optimizer's name.
+    """
     if spec is None:
         return SavedTable()
     return SavedTable(msgspec.to_builtins(spec) if dump_optimizer else None, spec.name)
 
 
 def own_optimizers(path: str, checkpoint: Checkpoint) -> dict[Key, Optimizer[Any]]:
-    """Return the optimizers that the file specifies for single keys. Raises CheckpointError."""
+    """Create the optimizers that the file specifies for individual row-sparse keys. Raises `CheckpointError`."""
     found = {key: _optimizer_in(path, table) for key, table in checkpoint.tables.items()}
     return {key: rule for key, rule in found.items() if rule is not None}
 
 
 def make_dense(path: str, checkpoint: Checkpoint, key: Key) -> None:
-    """Read the arrays of a saved row-sparse key into memory, for a store in which that key is dense."""
+    """Turn a saved row-sparse key into a dense one, in place, by reading its arrays into memory.
+
+    This is for a store in which that key is dense. Raises `CheckpointError` if the key has its own optimizer in the
+    file.
+    """
     if checkpoint.has_own_optimizer(key):
         text = f"key {key!r} has its own optimizer there: initialize it as a row-sparse key first"
         raise CheckpointError(f"{path}: {text}", path=path, key=key)
+
     del checkpoint.tables[key]
     if key in checkpoint.arrays:
         checkpoint.arrays[key] = {name: np.asarray(array) for name, array in checkpoint.arrays[key].items()}
 
 
 def optimizer_part(checkpoint: Checkpoint) -> Checkpoint:
-    """Return what `save_optimizer_states` keeps of everything."""
+    """Return the part of `checkpoint` that `save_optimizer_states` keeps: the optimizer, its state and the steps."""
     states = {key: prefixed(OPTIMIZER, below(OPTIMIZER, arrays)) for key, arrays in checkpoint.arrays.items()}
     return Checkpoint(
         arrays={key: state for key, state in states.items() if state},
@@ -163,7 +193,10 @@ def optimizer_part(checkpoint: Checkpoint) -> Checkpoint:
 
 
 def filled_encoder(path: str, encoder: KeyEncoder, saved: Mapping[str, NDArray]) -> KeyEncoder:
-    """Load a result of `KeyEncoder.state` into an encoder, and return it. Raises CheckpointError with the path."""
+    """Load `saved`, a result of `KeyEncoder.state`, into `encoder`, and return the encoder.
+
+    A `CheckpointError` is raised again with the file's `path`.
+    """
     try:
         encoder.load_state(saved)
     except CheckpointError as error:
@@ -172,7 +205,10 @@ def filled_encoder(path: str, encoder: KeyEncoder, saved: Mapping[str, NDArray])
 
 
 def note_rounds(checkpoint: Checkpoint, rounds: Mapping[Key, set[int]]) -> None:
-    """Record in the checkpoint if chunks differ in round. `rounds`: of each key's chunks; 0 for never pushed."""
+    """Record in `checkpoint.extra` which keys are at which rounds, if not all pushed chunks are at the same round.
+
+    `rounds` has the set of the rounds of each key's chunks, with 0 for never pushed.
+    """
     keys: defaultdict[str, list[Key]] = defaultdict(list)
     for key, found in sorted(rounds.items(), key=lambda item: (min(item[1]), max(item[1]))):
         if max(found):
@@ -182,9 +218,11 @@ def note_rounds(checkpoint: Checkpoint, rounds: Mapping[Key, set[int]]) -> None:
 
 
 def _warn_of_rounds(path: str | os.PathLike[str], checkpoint: Checkpoint) -> None:
+    """Log a warning if `note_rounds` has recorded that the checkpoint's keys are at different rounds."""
     uneven = checkpoint.extra.get(UNEVEN)
     if not isinstance(uneven, dict):
         return
+
     groups = [
         f"round {number}: {', '.join(map(repr, keys[:NAMED]))}{f' and {len(keys) - NAMED} more' * (len(keys) > NAMED)}"
         for number, keys in uneven.items()
@@ -198,6 +236,10 @@ def _warn_of_rounds(path: str | os.PathLike[str], checkpoint: Checkpoint) -> Non
 
 
 def _optimizer_in(path: str, checkpoint: Checkpoint | SavedTable) -> Optimizer[Any] | None:
+    """Create the optimizer that a checkpoint or a table entry specifies, or return None if it specifies none.
+
+    Raises `CheckpointError` if the specification cannot be used.
+    """
     if checkpoint.optimizer is None:
         return None
     try:
@@ -207,22 +249,29 @@ def _optimizer_in(path: str, checkpoint: Checkpoint | SavedTable) -> Optimizer[A
 
 
 def _keys_in(path: str, checkpoint: Checkpoint) -> dict[Key, Extent]:
-    """The file's keys, which have to be such as a store can have."""
+    """Return the shape and dtype of each key with a value in the file. Invalid keys raise `CheckpointError`."""
     try:
         keys_of(list(checkpoint.arrays))
     except ParameterError as error:
         raise CheckpointError(f"{path} contains invalid keys: {error}", path=path) from error
+
     values = {key: arrays[VALUE] for key, arrays in checkpoint.arrays.items() if VALUE in arrays}
     return {key: (value.shape, value.dtype) for key, value in values.items()}
 
 
 def _keys_to_restore(source: Source, checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -> dict[Key, Extent]:
-    """Return the store's keys that the checkpoint must have, and drop from it those that do not matter."""
+    """Return the store's keys that the checkpoint must restore, and drop from it the scratch keys the store lacks.
+
+    For a file of `save`, these are all keys except scratch keys that it lacks. For a periodic checkpoint, they are the
+    keys that it has. Its keys that hold sums get a value of zeros, and raise `CheckpointError` if the store lacks them.
+    """
     for key in [key for key in checkpoint.arrays if key not in keys and is_scratch(checkpoint, key)]:
         del checkpoint.arrays[key]
         checkpoint.steps.pop(key, None)
+
     if isinstance(source, SavedFile):
         return {key: keys[key] for key in keys if key in checkpoint.arrays or not is_scratch(checkpoint, key)}
+
     # A periodic checkpoint leaves out keys that were never pushed, and the values of sums of gradients.
     for key in filter(checkpoint.holds_sums, checkpoint.arrays):
         if key not in keys:
@@ -233,13 +282,18 @@ def _keys_to_restore(source: Source, checkpoint: Checkpoint, keys: Mapping[Key, 
 
 
 def _check_values(path: str, checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -> None:
-    """Raise CheckpointError unless the file holds values of exactly these keys."""
+    """Raise `CheckpointError` unless the file has values for exactly `keys`, with matching shapes and dtypes.
+
+    Master weights are valid only for a floating-point key.
+    """
     for key in (*keys, *checkpoint.arrays):
         arrays = checkpoint.arrays.get(key, {})
         if VALUE not in arrays or key not in keys:
             where = "this store: call init for it first" if VALUE in arrays else "the file"
             raise CheckpointError(f"{path}: key {key!r} is not in {where}", path=path, key=key)
-        value, (shape, dtype) = arrays[VALUE], keys[key]
+
+        value = arrays[VALUE]
+        (shape, dtype) = keys[key]
         if (value.shape, value.dtype) != (shape, dtype):
             raise CheckpointError(
                 f"{path}: key {key!r} has shape {value.shape} of {value.dtype.name} in the file, but {shape} of "
@@ -256,11 +310,17 @@ def _check_values(path: str, checkpoint: Checkpoint, keys: Mapping[Key, Extent])
 def check_states(
     path: str, checkpoint: Checkpoint, keys: Mapping[Key, Extent], optimizer: Optimizer[Any] | None
 ) -> None:
-    """Raise unless this optimizer is the one whose state was saved, and the state fits its keys."""
+    """Check that `optimizer` is the one whose state the checkpoint holds, and that the state fits the keys.
+
+    Raises:
+        ConfigError: The checkpoint has optimizer state, but `optimizer` is None.
+        CheckpointError: The optimizer's name differs, or a key's state arrays are missing or do not match.
+    """
     saved_by = checkpoint.optimizer_name
     states = {key: below(OPTIMIZER, arrays) for key, arrays in checkpoint.arrays.items()}
     if saved_by is None and not any(states.values()):
         return
+
     if optimizer is None:
         raise ConfigError(
             f"{path} contains the state of the optimizer {saved_by!r}, but no optimizer is set: call "
@@ -273,14 +333,17 @@ def check_states(
             f"set_optimizer({saved_by!r}, ...) first",
             path=path,
         )
+
     for key in {**checkpoint.steps, **states}:
-        summed = key in keys and not is_float(keys[key][1])  # optimizers skip integer and bool keys
-        summed |= key not in keys and is_scratch(checkpoint, key)  # a job of one worker has no flags
+        summed = key in keys and not is_float(keys[key][1])  # Optimizers skip integer and bool keys.
+        summed |= key not in keys and is_scratch(checkpoint, key)  # A job of one worker has no flags.
         if not states.get(key) and (summed or optimizer.resumes_without_state or not checkpoint.steps.get(key)):
             continue
+
         if key not in keys:
             text = f"{path} contains optimizer state for key {key!r}, which is not initialized: call init for it first"
             raise CheckpointError(text, path=path, key=key)
+
         shape, dtype = keys[key]
         found = {name: (array.shape, array.dtype) for name, array in states.get(key, {}).items()}
         fresh = optimizer.create_state(0, accumulator(dtype))
@@ -295,5 +358,6 @@ def check_states(
 
 
 def _described(arrays: Mapping[str, Extent]) -> str:
+    """Format the names, shapes and dtypes of `arrays` for an error message."""
     texts = (f"{name} {shape} of {dtype.name}" for name, (shape, dtype) in sorted(arrays.items()))
     return f"[{', '.join(texts)}]"

@@ -1,6 +1,7 @@
-"""`StepCheckpoints`: how `LocalSteps` drives the periodic checkpoints of its store, as `store.checkpoints.steps`.
+"""`StepCheckpoints`: the interface by which `LocalSteps` drives its store's periodic checkpoints.
 
-Its methods are the events of `kvstore.checkpoint.pending`, and ways to correct the copy until it is written.
+It is available as `store.checkpoints.steps`. Its methods are the events of `kvstore.checkpoint.pending`, and ways to
+correct the copied state until it is written.
 """
 
 from __future__ import annotations
@@ -14,60 +15,71 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 
 GlobalWeights: TypeAlias = Callable[[], Mapping[Key, NDArray]]
-"""Returns the servers' values after this worker's last push, or nothing if they have not arrived."""
+"""A function that returns the servers' values after this worker's last push, or {} if they have not arrived."""
 
 
 class StepCheckpoints:
-    """The implementation for a store without periodic checkpoints."""
+    """The hooks by which `LocalSteps` chooses the step that a periodic checkpoint holds.
+
+    This base class is for a store without periodic checkpoints, so its methods do nothing. Their docstrings describe
+    the overrides.
+    """
 
     enabled = False
     has_copy = False
-    """Whether a copy waits for `write`. Every step reads it."""
+    """Whether copied state is waiting for `write`. Every step reads this."""
 
     def take_over(self, global_weights: GlobalWeights = dict) -> None:
-        """Take checkpoints only through this object from now on, and no longer between any two steps of the store."""
+        """Make the store take periodic checkpoints only through this object, and not between any two of its steps."""
 
     def release(self) -> None:
-        """Undo `take_over`."""
+        """Undo `take_over`, so that the store chooses the steps of its checkpoints again."""
 
     def announce(self, keys: Collection[Key], step: int, rounds_ahead: int) -> None:
-        """Tell all workers of a checkpoint at `step`, if one is due. Call it before each round of these keys.
+        """Tell all workers of a checkpoint at `step`, if one is due. Call this before each round of `keys`.
 
-        The announcement reaches them with that round's result. `step` is `rounds_ahead` rounds after this one.
+        The announcement reaches the workers with that round's result. `step` is `rounds_ahead` rounds after this one.
         In a process that SIGTERM is about to end, this does not return.
         """
 
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
-        """Copy the state at the end of the step in which the round began. `more` adds to this worker's own state."""
+        """Copy the worker's state for a checkpoint, at the end of the `step` in which the round began.
+
+        `more` returns further arrays for this worker's own state.
+        """
 
     def copy_again(self, names: Collection[str] | None = None) -> None:
-        """Replace the copies of this worker's registered entries, or of some. Their step had not ended at `copy`."""
+        """Copy this worker's registered entries again, or those in `names`, since their step had not ended at `copy`."""
 
     def amend(self, user_state: UserState) -> None:
-        """Set these entries of the copy's user state."""
+        """Set these entries in the user state of the copy that has not been written yet."""
 
     def has_result(self) -> None:
-        """Note that only `copy_again` may still change the copy. Without registered state, this calls `settle`."""
+        """Record that the round's result has arrived, so that only `copy_again` may still change the copy.
+
+        Without registered state, this calls `settle`.
+        """
 
     def settle(self) -> None:
-        """Make the copy the one that SIGTERM writes. It does nothing before `has_result`."""
+        """Make the copy the checkpoint that is written on SIGTERM. This does nothing before `has_result`."""
 
     def write(self) -> None:
         """Start to write the copy, if there is one."""
 
     def discard(self, own_only: bool = False) -> None:
-        """Write no checkpoint of the copy. With `own_only`, leave out only this worker's own state."""
+        """Drop the copy without writing a checkpoint. With `own_only`, drop only this worker's own state."""
 
     def note_finished(self, finished: bool) -> None:
-        """Say whether the training would be complete if the program ended now."""
+        """Record whether the training would be complete if the program ended now."""
 
     def global_weights(self) -> Mapping[Key, NDArray]:
-        """Return the servers' values; see `GlobalWeights`."""
+        """Return the servers' values after this worker's last push, or {} if they are not available, as here."""
         return {}
 
     def final_upload(self) -> AbstractContextManager[Any]:
-        """Lock the store, and give the `FinalUpload` that sends the model for `gradkv export`.
+        """Return a context manager that locks the store, and yields the `FinalUpload` for `gradkv export`'s model.
 
-        Callers check `enabled` first, since a store without periodic checkpoints keeps no final model.
+        This base class raises `NotImplementedError`, since a store without periodic checkpoints keeps no final model.
+        Callers check `enabled` first.
         """
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""Earlier versions of a file, for checkpoints whose files are written by processes that do not wait for each other.
+"""Keeps earlier versions of a file, for checkpoints that are written by processes that do not wait for each other.
 
 Such a process cannot know that the others will succeed. So it does not overwrite NAME.EXT, but renames it to
 NAME.previous-N.EXT, and removes that once a later checkpoint is known to be complete. A loader looks at all versions,
@@ -19,7 +19,10 @@ _PREVIOUS = re.compile(r"(.+)\.previous-([0-9]+)(\.[^.]+)")
 
 
 def supersede(file: Path, path: Path) -> None:
-    """Rename a complete `file` to `path`, and keep the file that is there as a version. Raises CheckpointError."""
+    """Rename the complete `file` to `path`, after renaming any file there to its next previous version.
+
+    Raises `CheckpointError`.
+    """
     if path.is_file():
         number = max(map(_number, previous_versions(path)), default=0) + 1
         rename(path, path.with_suffix(f".previous-{number}{path.suffix}"))
@@ -27,32 +30,34 @@ def supersede(file: Path, path: Path) -> None:
 
 
 def versions(path: Path) -> list[Path]:
-    """Return the file, if it exists, and its previous versions. The latest is first."""
+    """Return `path`, if it exists, followed by its previous versions, the latest first."""
     return [*path.parent.glob(glob.escape(path.name)), *previous_versions(path)]
 
 
 def previous_versions(path: Path) -> list[Path]:
+    """Return the existing files NAME.previous-N.EXT of `path`, the latest first."""
     found = previous_in(path.parent, f"{glob.escape(path.stem)}.*")
     return sorted((file for file in found if current_name(file) == path), key=_number, reverse=True)
 
 
 def previous_in(folder: Path, pattern: str) -> list[Path]:
-    """Return those files that match a pattern of `glob` and are previous versions."""
+    """Return the files in `folder` that match the glob `pattern` and are named as previous versions."""
     return [file for file in folder.glob(pattern) if _PREVIOUS.fullmatch(file.name)]
 
 
 def current_name(version: Path) -> Path:
-    """Return the path of which this is a version."""
+    """Return NAME.EXT for a path NAME.previous-N.EXT. Any other path is returned unchanged."""
     match = _PREVIOUS.fullmatch(version.name)
     return version if match is None else version.with_name(match[1] + match[3])
 
 
 def discard(files: Iterable[Path]) -> None:
-    """Remove files that no loader needs. One that cannot be removed only takes room, and is left to the next save."""
+    """Delete `files`, and ignore errors. A file that remains only takes up space, and is left to the next save."""
     for file in files:
         with suppress(OSError):
             file.unlink()
 
 
 def _number(version: Path) -> int:
+    """Return the N of a path NAME.previous-N.EXT."""
     return int(version.stem.rpartition("-")[2])

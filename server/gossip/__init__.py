@@ -1,1 +1,1 @@
-"""The coordinator of a gossip job: who is in, and who exchanges with whom."""
+"""The coordinator of a gossip job, which tracks the workers and pairs them for each round's exchanges."""

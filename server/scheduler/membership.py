@@ -167,7 +167,7 @@ class Membership:
 
     @property
     def is_needed(self) -> bool:
-        """Whether to keep serving after a signal: a live worker is still connected, or the servers are about to leave."""
+        """Whether to keep serving after a signal: a live worker is connected, or the servers are about to leave."""
         if not self.started:
             return False
         if self._ending.job_is_over:
@@ -233,7 +233,7 @@ class Membership:
         return self._start_if_complete(now)
 
     def check(self, register: Register) -> None:
-        """Raise `JoinError` or `MismatchError` if a new process has the wrong settings, or the job has no room for it."""
+        """Raise `JoinError` or `MismatchError` if a new process has the wrong settings, or the job has no room."""
         if register.settings:
             raise JoinError("this job has servers: for 'dist_gossip', launch it with gradkv launch --gossip")
 
@@ -325,7 +325,7 @@ class Membership:
         return actions
 
     def send_start(self, slot: Slot, now: float) -> list[Action]:
-        """Return the `Start` message for the process in `slot`, with its rank, the servers' addresses and the roster."""
+        """Return the `Start` message for `slot`, with its rank, the servers' addresses and the roster."""
         start = messages.Start(
             job=self.job,
             rank=slot.rank,

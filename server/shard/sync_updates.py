@@ -301,7 +301,7 @@ class SyncUpdates(Updates):
         self._saved_only.pop(chunk.index, None)
 
     def declare(self, rank: int, number: int, enters: bool) -> int:
-        """Return the round after which a declaring worker continues: `number` or the key's latest, if that is higher."""
+        """Return the round after which a declaring worker continues: the later of `number` and the key's latest."""
         return max(number, self.stored.latest_round)
 
     def rounds_until(self, chunk: StoredChunk, number: int) -> int:
