@@ -12,7 +12,8 @@ from kvstore.checkpoint.placement import Placement
 from kvstore.compression.registry import codec_fields
 from kvstore.distributed.session.lane import FAR_MESSAGES
 from kvstore.local_steps.footprint import Footprint
-from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, Agreement, Costs, LengthRule, longest_delay
+from kvstore.local_steps.timing.agreement import Agreement
+from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, Costs, LengthRule, longest_delay
 from kvstore.network.bandwidth import FAR
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.coding import HANDLING, Coding
@@ -75,8 +76,8 @@ class Launched:
         exchange = self.round_seconds(job)
         step = job.step / job.parts
         agreed = _agreement(job, exchange)
-        hidden = (STALENESS_DIVISOR if agreed.split_at else 1) * longest_delay(agreed.after) * step
-        return agreed.after * step + BLOCKED_PER_PARAMETER * job.elements + max(exchange - hidden, 0.0)
+        hidden = (STALENESS_DIVISOR if agreed.split_at else 1) * longest_delay(agreed.length_after) * step
+        return agreed.length_after * step + BLOCKED_PER_PARAMETER * job.elements + max(exchange - hidden, 0.0)
 
     def seconds(self, job: Job) -> float:
         """Predict the mean seconds of one step of the script, with its whole accumulation and its share of a round."""
@@ -159,7 +160,7 @@ def describe_needs(job: Job) -> str:
 
 def launched_length(job: Job, exchange_seconds: float) -> int:
     """Predict the number of optimizer steps in a round, by the rule of `sync_every="auto"`."""
-    return _agreement(job, exchange_seconds).after
+    return _agreement(job, exchange_seconds).length_after
 
 
 def _agreement(job: Job, exchange_seconds: float) -> Agreement:
@@ -173,7 +174,7 @@ def _agreement(job: Job, exchange_seconds: float) -> Agreement:
 
     # The first agreement's pivot is 0, and a split at step 0 would read as no split, so move the pivot.
     first = rule.first()
-    return rule.decide(first._replace(pivot=first.after), [costs.in_steps_of(job.parts)])
+    return rule.decide(replace(first, pivot=first.length_after), [costs.in_steps_of(job.parts)])
 
 
 def percent(share: float) -> str:

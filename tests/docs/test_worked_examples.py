@@ -1,5 +1,6 @@
 """The numbers of the worked examples in the pages on local steps are those of the rules."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +12,9 @@ from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.rule import count_machines, scaling_for
 from kvstore.local_steps.outer.default_scaled_merge import scaled_merge
 from kvstore.local_steps.time_split import TimeSplit
-from kvstore.local_steps.timing.auto_length_rule import LengthRule, Load
+from kvstore.local_steps.timing.agreement import Agreement
+from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule, Load
+from kvstore.local_steps.timing.decision import RoundReports, UpdateStatistics, WorkerReport, next_agreement
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers, worth_of
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
@@ -42,6 +45,47 @@ def test_dividing_the_accumulation():
         one = scaling_for(8, length, diversity, division.parts, gain=gain, has_gained=gain > 1)
         factors = f"\N{MULTIPLICATION SIGN} {one.lr_factor:.2f} | {one.outer_momentum:.2f} | {0.9**one.beta1_power:.2f}"
         assert f"| {diversity:g} | {division.parts:g} | {factors} | {length} |" in RULES
+
+
+def decisions():
+    """Yield the rows of the table of decisions."""
+    state = Agreement(
+        pivot=0,
+        length_before=15,
+        length_after=15,
+        parts_before=8,
+        parts_after=8,
+        max_parts=8,
+        rule_version=3,
+        learning_rate=1e-4,
+    )
+    for diversity, cosine in [(3, 0.7), (7.5, 0.1), (7.5, 0), (4, 0.6)]:
+        report = WorkerReport(
+            accumulation=8,
+            has_new_parts=state.parts_before != state.parts_after,
+            learning_rate=1e-4,
+            costs=Costs(flight=0.6),
+        )
+        updates = UpdateStatistics(machines=8, diversity=diversity, cosine=cosine)
+        state = replace(state, length_before=state.length_after, parts_before=state.parts_after)
+        state = next_agreement(
+            state, RoundReports(workers=dict.fromkeys(range(8), report), updates=updates), LengthRule()
+        )
+
+        cells = (
+            diversity,
+            cosine,
+            state.length_before,
+            state.parts_before,
+            state.gain,
+            state.parts_after,
+            state.length_after,
+        )
+        yield f"| {' | '.join(f'{cell:g}' for cell in cells)} |"
+
+
+def test_four_decisions_in_a_row():
+    assert " ".join(decisions()) in RULES
 
 
 def test_the_parts_for_each_number_of_machines():

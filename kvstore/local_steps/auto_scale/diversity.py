@@ -14,19 +14,18 @@ projection of its own onto the last round's mean, so the cosine too follows from
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 import numpy as np
 
 from kvstore.local_steps.arrays import read
-from kvstore.local_steps.auto_scale.division import GAIN_VERSION, RULE_VERSION
+from kvstore.local_steps.auto_scale.coordinates import COORDINATES
+from kvstore.local_steps.auto_scale.versions import RULE_VERSION, rule_of_version
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import Key
 from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
 from kvstore.values.dtypes import NDArray
 
-COORDINATES = 1024
-"""They give G to within about 6 %."""
 SECTIONS = 16
 _FIXED_POINT = 2.0**40
 _SIGNIFICANT_BITS = 6
@@ -54,7 +53,7 @@ class Diversity(Piggyback):
     ) -> None:
         """Take the coordinates for the round that begins at this step."""
         sizes = {key: gradients[key].size for key in sorted(gradients, key=str)}
-        slices = _moving_slices(sizes, step) if version < GAIN_VERSION else _fixed_slices(sizes)
+        slices = rule_of_version(version).sample_slices(sizes, step)
         parts = {key: gradients[key].elements(part) for key, part in slices}
         on_host = dict(read(parts))
         self.set_coordinates(np.concatenate([np.zeros(0), *(on_host[key].astype(np.float64) for key in parts)]))
@@ -97,27 +96,3 @@ class Diversity(Piggyback):
             if squares:
                 by_section.append(min(max(machines * squares / max(square_of_sum, 1), 1.0), machines))
         return math.fsum(by_section) / len(by_section) if by_section else None
-
-
-def _fixed_slices(sizes: Mapping[Key, int]) -> Iterator[tuple[Key, slice]]:
-    """No array counts for more than the third largest. The two embeddings may hold most weights, and the rows of rare
-    tokens move steadily at any learning rate."""
-    most = max([COORDINATES, *sorted(sizes.values())[-3:][:1]])
-    total = max(sum(min(size, most) for size in sizes.values()), COORDINATES)
-    end = 0
-    for key, size in sizes.items():
-        start = end
-        end = end + min(size, most)
-        if count := end * COORDINATES // total - start * COORDINATES // total:
-            distance = (size // count - 1) | 1  # an odd one does not keep to a few columns of a matrix
-            yield key, slice(distance // 2, count * distance, distance)
-
-
-def _moving_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, slice]]:
-    """Evenly spaced coordinates, for jobs that gradkv 0.7 or 0.8 has begun."""
-    distance = -(-sum(sizes.values()) // COORDINATES) | 1
-    first = step % distance
-    for key, size in sizes.items():
-        if first < size:
-            yield key, slice(first, None, distance)
-        first = (first - size) % distance

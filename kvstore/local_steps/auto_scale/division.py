@@ -11,10 +11,6 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-RULE_VERSION = 3
-"""Of this rule and that of `auto_scale`. Jobs that gradkv 0.6, 0.7 and 0.8 have begun keep 0, 1 and 2."""
-GAIN_VERSION = 3
-"""The first whose learning rate follows the `gain`."""
 AGREEING = 0.5
 ORTHOGONAL = 0.9
 """The parts double below the first value of `disagreement`, and halve above the second."""
@@ -37,7 +33,11 @@ def batches_per_step(accumulation: int, parts: float) -> int:
 
 
 def next_division(
-    current: Division, machines: float, accumulation: int, diversity: float | None = None, version: int = RULE_VERSION
+    current: Division,
+    machines: float,
+    accumulation: int,
+    diversity: float | None = None,
+    halve_above: float = ORTHOGONAL,
 ) -> Division:
     """`accumulation`: the smallest of any machine. `diversity`: that of a round with the current parts, if any."""
     fewest_batches = math.ceil(accumulation / round(machines))
@@ -48,7 +48,7 @@ def next_division(
     elif diversity is not None and most > 1:
         if disagreement(diversity, machines) < AGREEING:
             wanted *= 2
-        elif disagreement(diversity, machines) > (0.75 if version < 2 else ORTHOGONAL):
+        elif disagreement(diversity, machines) > halve_above:
             wanted /= 2
     batches = min(max(batches_per_step(accumulation, wanted), fewest_batches), accumulation)
     return Division(accumulation / batches, most)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from kvstore.local_steps.auto_scale.division import RULE_VERSION
 from kvstore.local_steps.auto_scale.gain import full_gain
 from kvstore.local_steps.auto_scale.rule import Scaling, count_machines, scaling_for
 from kvstore.local_steps.time_split import LapTimer, TimeSplit
@@ -41,19 +40,6 @@ class AutoScale(Piggyback):
     def obstacle(self) -> str | None:
         return self.outer_obstacle or self.inner_obstacle
 
-    def scaling(
-        self,
-        sync_every: int,
-        diversity: float | None = None,
-        parts: float = 1.0,
-        version: int = RULE_VERSION,
-        gain: float = 1.0,
-        has_gained: bool = False,
-    ) -> Scaling:
-        if self.obstacle:
-            return Scaling()
-        return scaling_for(self.machines, sync_every, diversity, parts, version, gain, has_gained)
-
     def before_round(self) -> NDArray:
         self.own[self._rank] = self._laps.take().own_steps
         return self.own
@@ -74,7 +60,9 @@ class AutoScale(Piggyback):
         `accumulation`: the batches of a step and the script's, in a job that follows the gradient diversity.
         `may_raise`: the job raises a low learning rate up to the `full_gain`.
         """
-        current = self.obstacle or self.scaling(sync_every if accumulation is None else 1)  # then only the bounds
+        current = self.obstacle or scaling_for(
+            self.machines, sync_every if accumulation is None else 1
+        )  # then only the bounds
         if may_raise and isinstance(current, Scaling):
             current = current._replace(lr_factor=full_gain(self.machines, parts=1, diversity=1))
         divides = accumulation is not None and accumulation[0] < accumulation[1] and self.machines > 1

@@ -17,7 +17,6 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from kvstore.local_steps.auto_scale.division import AGREEING, GAIN_VERSION, RULE_VERSION, disagreement
 from kvstore.local_steps.auto_scale.gain import limited_gain
 
 SHORT_ROUND = 6
@@ -55,45 +54,40 @@ def scaling_for(
     sync_every: int,
     diversity: float | None = None,
     parts: float = 1.0,
-    version: int = RULE_VERSION,
+    *,
     gain: float = 1.0,
     has_gained: bool = False,
 ) -> Scaling:
-    """Return the factors for so many machines, and rounds of so many steps.
+    """Return the factors for the learning rate and beta1, and the outer momentum, that a job applies.
 
-    `has_gained`: the gain is above 1, or has been.
+    Args:
+        machines: N, the sum of the machines' speeds, with the fastest as 1.
+        sync_every: The number of steps in the round.
+        diversity: The gradient diversity, or None if the job does not measure it. Updates then count as orthogonal.
+        parts: The number of optimizer steps into which each machine divides the script's accumulation.
+        gain: The factor of the learning rate that follows the updates. It applies only with a `diversity`.
+        has_gained: Whether the gain has ever been above 1.
     """
-    is_earlier_rule = version < GAIN_VERSION
-    for_momentum = for_beta1 = machines
-    if diversity is not None and is_earlier_rule:
-        for_momentum = for_beta1 = _independent_machines(machines, diversity)
-    elif diversity is not None:
-        for_momentum = machines if gain > 1 else 1.0
-        for_beta1 = machines if has_gained else min(machines, FIRST_BETA1_POWER)
-    factor = max(min(for_momentum, machines / parts), 1.0) ** 0.25
-    rate_exponent, momentum_exponent = _exponents(sync_every, version)
-    momentum = 1 - 1 / (factor * parts**momentum_exponent)  # lengthens a steady step by that divisor
+    usual_factor = max(machines / parts, 1.0) ** 0.25
+
+    if diversity is None:
+        rate_factor = usual_factor
+        momentum_factor = usual_factor
+        beta1_power = round(machines)
+    else:
+        rate_factor = limited_gain(gain, machines, parts, diversity)
+        momentum_factor = usual_factor if gain > 1 else 1.0
+
+        # A compiled optimizer recompiles for each new beta1, so the power takes only a few values.
+        wanted_power = machines if has_gained else min(machines, FIRST_BETA1_POWER)
+        beta1_power = min(round(machines), 1 << round(math.log2(max(wanted_power, parts))))
+
+    # A momentum of 1 - 1/x lengthens a steady step x times.
+    exponent = max(MOMENTUM_EXPONENT * math.sqrt(min(FRESH_ROUND / sync_every, 1)), LEAST_MOMENTUM_EXPONENT)
+    momentum = 1 - 1 / (momentum_factor * parts**exponent)
     faded_momentum = momentum ** max(sync_every / parts / SHORT_ROUND, 1)
-    # A compiled optimizer recompiles for each new beta, so the power takes only a few values.
-    power = round(machines)
-    if diversity is not None:
-        power = min(power, 1 << round(math.log2(max(for_beta1, parts))))
-        factor = factor if is_earlier_rule else limited_gain(gain, machines, parts, diversity)
-    return Scaling(machines, factor * parts**-rate_exponent, power, faded_momentum)
 
-
-def _exponents(sync_every: int, version: int) -> tuple[float, float]:
-    """Return the powers of the parts that divide the inner learning rate, and that lengthen a steady outer step."""
-    if version < 2:
-        return 0.5, 0.3
-    return RATE_EXPONENT, max(MOMENTUM_EXPONENT * math.sqrt(min(FRESH_ROUND / sync_every, 1)), LEAST_MOMENTUM_EXPONENT)
-
-
-def _independent_machines(machines: float, diversity: float) -> float:
-    """Return what replaces N in jobs that gradkv 0.7 or 0.8 has begun. It is small where updates mostly agree."""
-    if machines == 1:
-        return 1.0
-    return 1 + (machines - 1) * min(disagreement(diversity, machines) / AGREEING, 1.0) ** 3
+    return Scaling(machines, rate_factor * parts**-RATE_EXPONENT, beta1_power, faded_momentum)
 
 
 def count_machines(steps: Collection[int]) -> float:

@@ -19,6 +19,7 @@ from kvstore.local_steps.sampling.plan import Planner, Report
 from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
+from kvstore.local_steps.timing.agreement import convert_steps
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import SETTINGS_TOPIC
@@ -451,8 +452,9 @@ class LedgerPiggyback(Piggyback):
         plan = self.plan
         if auto is not None and plan is not None:
             agreement = auto.agreement
-            steps_left = (plan.end - agreement.pivot) * min(agreement.parts_after / agreement.parts_before, 1)
-            if steps_left <= agreement.after:
+            step_ratio = convert_steps(1, from_parts=agreement.parts_before, to_parts=agreement.parts_after)
+            steps_left = (plan.end - agreement.pivot) * min(step_ratio, 1)
+            if steps_left <= agreement.length_after:
                 auto.keep_parts()
 
     def after_abort(self) -> None:

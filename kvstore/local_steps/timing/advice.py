@@ -12,7 +12,7 @@ from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.shortfall import Shortfall, reach
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import TimeSplit
-from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, STALENESS_DIVISOR, Load
+from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, Load
 from kvstore.local_steps.timing.length_agreement import AutoLength
 from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.local_steps.timing.slow_links import harmful_links
@@ -76,7 +76,7 @@ class Advisor:
         given = self._given
         if self._has_reported_pin or not (schedule.length_adapts or (schedule.delay_adapts and schedule.max_delay)):
             return None
-        length = auto.agreement.after
+        length = auto.agreement.length_after
         fragments = max(schedule.fragments, auto.fragments_at(auto.agreement.pivot))
         if auto.costs:
             self._choices.append((length, fragments))
@@ -105,7 +105,7 @@ class Advisor:
         if schedule.adaptive is not None:
             whole = schedule.adaptive.accumulation
             # A division that ends with this round is no news.
-            parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.division.most > 1 else 1
+            parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.max_parts > 1 else 1
             accumulation = batches_per_step(whole, parts), whole
         return schedule.auto_scale.take_report(
             schedule.length, schedule.is_at_round, accumulation, schedule.auto.may_raise_gain
@@ -180,7 +180,7 @@ class Advisor:
             return True  # a worker's own link or CPU is the limit
         load = Load.of(list(auto.costs.values()))
         load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
-        length = min(auto.agreement.after, auto.rule.length_for(load))
+        length = min(auto.agreement.length_after, auto.rule.length_for(load))
         return length <= HARMLESS_LENGTH or auto.rule.is_cpu_bound(load)
 
     def slow_link(self, rank: int, speaker: int) -> str | None:
@@ -191,7 +191,7 @@ class Advisor:
         if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
             return None
         slow = harmful_links(auto.rule, auto.costs)
-        if slow is None or slow.length_without >= auto.agreement.after:
+        if slow is None or slow.length_without >= auto.agreement.length_after:
             return None
 
         # A worker that was named for its CPU may still be named for its link, but not the other way round.
@@ -202,7 +202,7 @@ class Advisor:
             return None
 
         machine = "this machine" if rank in ranks else "that machine"
-        harm = f"makes all rounds {auto.agreement.after} steps long in place of about {slow.length_without}"
+        harm = f"makes all rounds {auto.agreement.length_after} steps long in place of about {slow.length_without}"
         if is_link:
             return (
                 f"the job is better off without worker {listed_ranks(ranks)}: a slow link there {harm}, which costs "
@@ -250,7 +250,7 @@ class Advisor:
         if schedule.auto_scale is not None:
             machines = schedule.auto_scale.machines
             parts = schedule.parts_at(schedule.steps)
-            diversity = machines if auto is None else auto.agreement.diversity / FIXED_POINT
+            diversity = machines if auto is None else auto.agreement.diversity
             self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts, diversity))
 
     def shortfall(self, remaining_steps: int = 0) -> str | None:
@@ -281,7 +281,7 @@ class Advisor:
         self._has_reported_long_exchange = True
         return (
             f"a round takes as long as {max(durations)} steps, and delay='auto' overlaps at most {longest} of them "
-            f"with training, a third of sync_every={auto.agreement.after}. Training waits for the rest: "
+            f"with training, a third of sync_every={auto.agreement.length_after}. Training waits for the rest: "
             f"{setting('sync_every', STALENESS_DIVISOR * max(durations))} or more would hide the rounds"
         )
 
@@ -290,7 +290,7 @@ class Advisor:
         auto = self._schedule.auto
         if not self._schedule.length_adapts or workers < 2 or not auto.costs:
             return None
-        length = auto.agreement.after
+        length = auto.agreement.length_after
         if any(reported / 3 < length < 3 * reported for reported in self._reported_lengths):
             return None
         self._reported_lengths.add(length)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_high
 from typing import NamedTuple
 
-from kvstore.local_steps.auto_scale.division import RULE_VERSION, Division
-from kvstore.local_steps.timing.grid import Grid
+from kvstore.local_steps.auto_scale.versions import RULE_VERSION
+from kvstore.local_steps.timing.agreement import Agreement
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers
 
 STALENESS_DIVISOR = 3
@@ -32,55 +32,6 @@ SECONDS_PER_PARAMETER = 70e-9
 """What the first exchanges are assumed to take. Much of it is CPU time, which a faster link needs too."""
 LINK_SECONDS_PER_PARAMETER = 28e-9
 """What each remote worker adds to an exchange, if the first machine has 100 Mbit/s."""
-FIXED_POINT = 1000
-"""Tables hold integers, so other numbers are sent in thousandths."""
-
-
-class Agreement(NamedTuple):
-    """The first three fields are a `Grid`. Checkpoints store all of them in this order."""
-
-    pivot: int
-    before: int
-    after: int
-    split_at: int = 0
-    """The step from which the model is split into fragments, or 0."""
-    has_shrunk: int = 0
-    """1 if the last change has shortened the rounds."""
-    slack_rounds: int = 0
-    """For how many rounds in a row shorter ones would have done."""
-    backoff: int = 1
-    """The `slack_rounds` after which rounds shrink. It quadruples whenever that had to be undone."""
-    rule_version: int = 0
-    """A job keeps the scaling of the release that has begun it. With 0, that does not follow the diversity."""
-    diversity: int = FIXED_POINT
-    """Updates count as equal until a round has measured it. A few steps that are too long can ruin a run."""
-    parts_before: int = FIXED_POINT
-    parts_after: int = FIXED_POINT
-    most_parts: int = FIXED_POINT
-    """The `Division` up to the pivot and from there on. These four are in thousandths."""
-    fragment_seed: int = 0
-    """Assigns the arrays to the fragments of a split."""
-    gain: int = FIXED_POINT
-    """In thousandths."""
-    rate: int = 0
-    """The script's learning rate at the last round, as the bits of a float32, which keep its order. 0 if unknown."""
-    has_gained: int = 0
-    """1 from the first round after which the gain was above 1."""
-
-    @property
-    def grid(self) -> Grid:
-        return Grid(self.pivot, self.before, self.after)
-
-    @property
-    def division(self) -> Division:
-        return Division(self.parts_after / FIXED_POINT, self.most_parts / FIXED_POINT)
-
-    def with_division(self, division: Division) -> Agreement:
-        parts, most = (round(value * FIXED_POINT) for value in division)
-        return self._replace(parts_after=parts, most_parts=most)
-
-    def parts_at(self, step: int) -> int:
-        return self.parts_before if step < self.pivot else self.parts_after
 
 
 class Costs(NamedTuple):
@@ -152,7 +103,8 @@ class LengthRule:
 
     def first(self) -> Agreement:
         """The first round is as early as it can be, because speeds and costs are unknown until then."""
-        return Agreement(*Grid.regular(self.allowed(1)), rule_version=RULE_VERSION)
+        length = self.allowed(1)
+        return Agreement(pivot=0, length_before=length, length_after=length, rule_version=RULE_VERSION)
 
     def estimate(self, parameters: int, step_seconds: float, workers: int = 2) -> int:
         """Return the length for a model of this size, before any exchange."""
@@ -169,7 +121,7 @@ class LengthRule:
         costs = [cost for cost in costs if not cost.stands_by]
         load = Load.of(costs)
         if self.pinned is not None:
-            return current._replace(split_at=current.pivot) if self._needs_split(current, min(costs)) else current
+            return replace(current, split_at=current.pivot) if self._needs_split(current, min(costs)) else current
         fragments = STALENESS_DIVISOR if current.split_at else self.fragments
         needed = self._needed(load, fragments)
         balanced = Speeds.of(speeds, self.overlapped_exchange(costs), fragments)
@@ -179,26 +131,26 @@ class LengthRule:
             saved_seconds = (1 - share) * min(cost.flight_seconds for cost in costs)
             length = self._with_headroom(self._needed(load._replace(flight=share * load.flight), STALENESS_DIVISOR))
             if saved_seconds >= LEAST_SECONDS_TO_SPLIT and length <= WORTH_SHRINKING * self._with_headroom(needed):
-                return current._replace(split_at=current.pivot, after=length, has_shrunk=0, slack_rounds=0)
-        if for_stragglers > current.after:
+                return replace(current, split_at=current.pivot, length_after=length, has_shrunk=False, slack_rounds=0)
+        if for_stragglers > current.length_after:
             length = self._with_headroom(for_stragglers)
             backoff = 4 * current.backoff if current.has_shrunk else current.backoff
-            return current._replace(after=length, has_shrunk=0, slack_rounds=0, backoff=backoff)
+            return replace(current, length_after=length, has_shrunk=False, slack_rounds=0, backoff=backoff)
 
         # While rounds are hidden, the last worker to push may be the one with the best link. So all links count here.
         transfer = max(load.flight, *(cost.transfer for cost in costs))
         enough = self._with_headroom(max(self._needed(load._replace(flight=transfer), fragments), for_stragglers))
-        if enough > WORTH_SHRINKING * current.after:
-            return current._replace(slack_rounds=0)
+        if enough > WORTH_SHRINKING * current.length_after:
+            return replace(current, slack_rounds=0)
         if current.slack_rounds + 1 < current.backoff:
-            return current._replace(slack_rounds=current.slack_rounds + 1)
-        return current._replace(after=enough, has_shrunk=1, slack_rounds=0)
+            return replace(current, slack_rounds=current.slack_rounds + 1)
+        return replace(current, length_after=enough, has_shrunk=True, slack_rounds=0)
 
     def _needs_split(self, current: Agreement, fastest: Costs) -> bool:
         """Only fragments can hide an exchange that outlasts the delay of a pinned length."""
-        delay = longest_delay(current.after)
+        delay = longest_delay(current.length_after)
         would_help = delay < fastest.flight <= delay * fastest.flight_seconds / LEAST_SECONDS_TO_SPLIT
-        return self.may_split and not current.split_at and would_help and current.after >= 2 * STALENESS_DIVISOR
+        return self.may_split and not current.split_at and would_help and current.length_after >= 2 * STALENESS_DIVISOR
 
     def overlapped_exchange(self, costs: Sequence[Costs]) -> float:
         """Return `Speeds.exchange`."""
@@ -239,8 +191,15 @@ class LengthRule:
 
     def resumed(self, saved: Agreement) -> Agreement:
         """Return a checkpoint's agreement for a job whose settings may differ."""
-        if self.pinned is not None and (saved.pivot % self.pinned or {saved.before, saved.after} != {self.pinned}):
+        if self.pinned is not None and (
+            saved.pivot % self.pinned or {saved.length_before, saved.length_after} != {self.pinned}
+        ):
             # Scripts count on rounds at the multiples of a fixed length, which the saved pivot would shift.
-            saved = saved._replace(pivot=0, split_at=0)
+            saved = replace(saved, pivot=0, split_at=0)
         split_at = saved.split_at if self.may_split else 0
-        return saved._replace(before=self.allowed(saved.before), after=self.allowed(saved.after), split_at=split_at)
+        return replace(
+            saved,
+            length_before=self.allowed(saved.length_before),
+            length_after=self.allowed(saved.length_after),
+            split_at=split_at,
+        )

@@ -12,10 +12,6 @@ class Grid(NamedTuple):
     before: int
     after: int
 
-    @classmethod
-    def regular(cls, length: int) -> Grid:
-        return cls(0, length, length)
-
     def length(self, step: int) -> int:
         """Return the steps from `last_start` to `next_start`."""
         return self.before if step < self.pivot else self.after

@@ -1,10 +1,8 @@
-"""Workers measure their rounds, and agree on what `auto_length_rule` and `division` decide. Pure.
+"""`AutoLength`: one worker's side of the job's agreement on the length of rounds, the parts and the gain. Pure.
 
-With each round, a worker sends a `_Row`: the current `Agreement`, its batches and its `Costs`. The next agreement is a
-function of that round's tables alone. So all workers reach the same one, and so does a worker that joins.
-
-A decision never moves the next round, for which a checkpoint may be announced. It sets the length and the parts of the
-one after it. Costs are sent in steps of the script's whole accumulation, so they stay valid when the parts change.
+With each round, a worker sends its current `Agreement` and a `WorkerReport` with its measured costs. The next agreement
+is a function of that round's tables alone (`decision.next_agreement`). So all workers reach the same agreement, and so
+does a worker that has just joined.
 """
 
 from __future__ import annotations
@@ -12,24 +10,34 @@ from __future__ import annotations
 import copy
 import math
 from collections import deque
-from collections.abc import Collection
 from dataclasses import replace
 from statistics import median_low
-from typing import Annotated, Literal, NamedTuple
 
-import msgspec
 import numpy as np
 
-from kvstore.errors import CheckpointError
-from kvstore.local_steps.auto_scale.diversity import COORDINATES, Diversity
-from kvstore.local_steps.auto_scale.division import GAIN_VERSION, next_division
-from kvstore.local_steps.auto_scale.gain import next_gain, persistence
+from kvstore.local_steps.auto_scale.diversity import Diversity
+from kvstore.local_steps.auto_scale.division import next_division
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
-from kvstore.local_steps.auto_scale.rule import scaling_for
+from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.rounds.assignment import Split
 from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
-from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, STALENESS_DIVISOR, Agreement, Costs, LengthRule
+from kvstore.local_steps.timing.agreement import Agreement, convert_steps
+from kvstore.local_steps.timing.agreement_formats import (
+    NO_REPORT,
+    decode_checkpoint,
+    decode_row,
+    encode_checkpoint,
+    encode_row,
+)
+from kvstore.local_steps.timing.auto_length_rule import STALENESS_DIVISOR, Costs, LengthRule
 from kvstore.local_steps.timing.balance import Balancer
+from kvstore.local_steps.timing.decision import (
+    USUAL_BETA1,
+    RoundReports,
+    UpdateStatistics,
+    WorkerReport,
+    next_agreement,
+)
 from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
@@ -40,52 +48,8 @@ MARGIN = 1.5
 _RECENT_ROUNDS = 3
 _MIN_LINK_SHARE = 0.5
 """A link is to blame for a transfer's time if, even at its best recent rate, it needs most of that time."""
-_USUAL_BETA1 = 900
-"""In thousandths, for a script that does not show its optimizer."""
-
-
-class _Row(NamedTuple):
-    """One worker's cells of the table."""
-
-    agreement: Agreement
-    accumulation: int = 0
-    """The batches that the job may divide. 0 in the row that brings a checkpoint's agreement."""
-    has_new_parts: int = 0
-    """1 if the round's steps had other parts. Its diversity would change the parts a second time for one reason."""
-    rate: int = 0
-    beta1: int = 0
-    """The script's values in the round's last step: as in `Agreement.rate`, and in thousandths."""
-    costs: Costs = Costs()
-
-    def cells(self) -> list[int]:
-        # Two flags share a cell, since the table's width is part of its key in checkpoints.
-        *costs, has_faster_link = (math.ceil(cost * FIXED_POINT) for cost in self.costs)
-        flags = self.has_new_parts + 2 * bool(has_faster_link)
-        return [*self.agreement, self.accumulation, flags, self.rate, self.beta1, *costs]
-
-    @classmethod
-    def of(cls, cells: list[int]) -> _Row:
-        accumulation, flags, rate, beta1, *cost_cells = cells[len(Agreement._fields) :]
-        agreement = Agreement._make(cells[: len(Agreement._fields)])
-        has_faster_link, has_new_parts = divmod(flags, 2)
-        costs = Costs._make([*(cost / FIXED_POINT for cost in cost_cells), has_faster_link])
-        return cls(agreement, accumulation, has_new_parts, rate, beta1, costs)
-
-
-class _Saved(msgspec.Struct):
-    """In format 1 the agreement ends with `backoff`, in 2 with `most_parts`, and in 3 with `fragment_seed`."""
-
-    format: Literal[1, 2, 3, 4]
-    agreement: Agreement
-    direction: Annotated[bytes, msgspec.Meta(min_length=COORDINATES, max_length=COORDINATES)] | None = None
-    """That of `Diversity`."""
-
-
-def _decoded(text: str) -> _Saved:
-    try:
-        return msgspec.json.decode(text, type=_Saved)
-    except msgspec.DecodeError as error:
-        raise CheckpointError(f"the checkpoint's state of sync_every='auto' cannot be read: {error}") from error
+_MAX_LEARNING_RATE = 1000
+"""A learning rate from this value on is treated as unknown."""
 
 
 class AutoLength(Piggyback):
@@ -104,11 +68,11 @@ class AutoLength(Piggyback):
 
     def __init__(self, rule: LengthRule, rank: int, workers: int, time: TimeSplit) -> None:
         self.agreement = rule.first()
-        super().__init__("length", (workers, len(_Row(self.agreement).cells())))
+        super().__init__("length", (workers, len(encode_row(self.agreement))))
         self.may_split = rule.may_split
         self.job_step = 0
         self.costs: dict[int, Costs] = {}
-        self.steps = self.agreement.after
+        self.steps = self.agreement.length_after
         self.rule = rule
         self.has_straggler = False
         self.balancer: Balancer | None = None
@@ -118,8 +82,8 @@ class AutoLength(Piggyback):
         self.accumulations: dict[int, int] = {}
         self.keeps_steps = False
         self.split = Split()
-        self._rate = 0
-        self._beta1 = _USUAL_BETA1
+        self._learning_rate = 0.0
+        self._beta1 = USUAL_BETA1
         self._rank = rank
         self._laps = LapTimer(time)
         self._flight = Flight()
@@ -142,13 +106,13 @@ class AutoLength(Piggyback):
             agreement = self._restore(text)
         self._has_loaded = False
         table = np.zeros_like(self.table)
-        table[0] = _Row(agreement).cells()
+        table[0] = encode_row(agreement)
         return table
 
     def _restore(self, text: str) -> Agreement:
-        saved = _decoded(text)
-        self._set_direction(saved.direction)
-        return self.rule.resumed(saved.agreement)
+        agreement, direction = decode_checkpoint(text)
+        self._set_direction(direction)
+        return self.rule.resumed(agreement)
 
     def _set_direction(self, direction: bytes | None) -> None:
         if self.diversity is not None:
@@ -157,16 +121,16 @@ class AutoLength(Piggyback):
     def _encoded(self) -> str:
         """Only a job that repeats bit for bit needs the direction. Others keep their gain for one more round."""
         direction = self.diversity.direction if self.diversity and self._has_fixed_rounds else None
-        return msgspec.json.encode(_Saved(4, self.agreement, direction or None)).decode()
+        return encode_checkpoint(self.agreement, direction)
 
     @property
     def is_at_first_round(self) -> bool:
         """Also after a restart, or a checkpoint without an agreement."""
-        return self.agreement.grid == self.rule.first().grid and self.job_step % self.agreement.after == 0
+        return self.agreement.grid == self.rule.first().grid and self.job_step % self.agreement.length_after == 0
 
     def assume(self, length: int) -> None:
         """Use this length until rounds are measured. All ranks call it just before the first round."""
-        self.agreement = self.agreement._replace(pivot=self.job_step, after=length)
+        self.agreement = replace(self.agreement, pivot=self.job_step, length_after=length)
         self.steps = length
 
     def user_state(self) -> dict[str, str]:
@@ -194,31 +158,35 @@ class AutoLength(Piggyback):
     @property
     def follows_diversity(self) -> bool:
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
-        return is_scaled and self.diversity is not None and bool(self.agreement.rule_version)
+        return (
+            is_scaled and self.diversity is not None and rule_of_version(self.agreement.rule_version).follows_diversity
+        )
 
     @property
     def may_raise_gain(self) -> bool:
-        return self.follows_diversity and self.agreement.rule_version >= GAIN_VERSION and not self.keeps_steps
+        return self.follows_diversity and rule_of_version(self.agreement.rule_version).has_gain and not self.keeps_steps
 
     def note_optimizer(self, rate: float, beta1: float) -> None:
         """Take the script's values in a step. Without them a warm-up could pass for a low rate, so none is raised."""
-        if 0 < rate < FIXED_POINT and self.may_raise_gain:
-            self._rate = int(np.float32(rate).view(np.int32))
+        if 0 < rate < _MAX_LEARNING_RATE and self.may_raise_gain:
+            self._learning_rate = float(rate)
         if 0 <= beta1 < 1:
-            self._beta1 = int(beta1 * FIXED_POINT)
+            self._beta1 = float(beta1)
 
     def start_division(self, machines: int, accumulation: int) -> None:
         """Fit the parts to the workers that begin or resume the job, before their first step."""
         current = self.agreement.division
         agreement = self.agreement.with_division(next_division(current, machines, accumulation))
         if agreement != self.agreement:
-            self.agreement = agreement._replace(parts_before=agreement.parts_after)
+            self.agreement = replace(agreement, parts_before=agreement.parts_after)
 
     def keep_parts(self) -> None:
         """Undo the last round's change of the parts, and of the length. That would shrink again in every round."""
         agreement = self.agreement
-        length = self.rule.allowed(agreement.after * agreement.parts_before / agreement.parts_after)
-        self.agreement = agreement._replace(parts_after=agreement.parts_before, after=length)
+        length = convert_steps(
+            agreement.length_after, from_parts=agreement.parts_after, to_parts=agreement.parts_before
+        )
+        self.agreement = replace(agreement, parts_after=agreement.parts_before, length_after=self.rule.allowed(length))
 
     def note_round(self, flight: Flight) -> None:
         self._flight = max(self._flight, flight)
@@ -237,19 +205,29 @@ class AutoLength(Piggyback):
         grid = self.agreement.grid
         parts = self.agreement.parts_at(self.job_step)
         pivot = grid.next_start(self.job_step)
-        agreement = self.agreement._replace(pivot=pivot, before=grid.length(self.job_step), after=grid.length(pivot))
-        agreement = agreement._replace(parts_before=parts)
+        agreement = replace(
+            self.agreement,
+            pivot=pivot,
+            length_before=grid.length(self.job_step),
+            length_after=grid.length(pivot),
+            parts_before=parts,
+        )
         if not agreement.split_at:
-            agreement = agreement._replace(fragment_seed=self.split.seed)
-        accumulation = self.accumulation if self.follows_diversity else 1
-        has_new_parts = parts != self.agreement.parts_at(grid.last_start(self.job_step) - 1)
+            agreement = replace(agreement, fragment_seed=self.split.seed)
         costs = Costs()
         if grid.last_start(self.job_step) == self.job_step:  # else it is the extra round of `finish`
             costs = self._measure()._replace(fragment_share=self.split.largest_share)
         if self.balancer is not None:
             costs = costs._replace(speed=self.balancer.speed)
-        self.own[self._rank] = _Row(agreement, accumulation, has_new_parts, self._rate, self._beta1, costs).cells()
-        self._rate = 0  # it may go on standby
+        report = WorkerReport(
+            accumulation=self.accumulation if self.follows_diversity else 1,
+            has_new_parts=parts != self.agreement.parts_at(grid.last_start(self.job_step) - 1),
+            learning_rate=self._learning_rate,
+            beta1=self._beta1,
+            costs=costs,
+        )
+        self.own[self._rank] = encode_row(agreement, report)
+        self._learning_rate = 0.0  # it may go on standby
         return self.own
 
     def _measure(self) -> Costs:
@@ -290,68 +268,53 @@ class AutoLength(Piggyback):
 
     def after_round(self) -> None:
         super().after_round()
-        rows = {rank: _Row.of(cells) for rank, cells in enumerate(self.result.tolist()) if any(cells)}
+        rows = {rank: decode_row(cells) for rank, cells in enumerate(self.result.tolist()) if any(cells)}
         if not rows:
             return
-        if self._has_loaded and not any(row.accumulation for row in rows.values()):
+
+        # The workers' agreements differ only if one has missed a table. The latest pivot sorts last, and no worker has
+        # passed it yet.
+        current = max((agreement for agreement, _ in rows.values()), key=Agreement.to_integers)
+        workers = {rank: report for rank, (_, report) in rows.items()}
+        self.accumulations = {rank: report.accumulation for rank, report in workers.items() if report.accumulation}
+        if self._has_loaded and not self.accumulations:
             # A loaded round pulls the initial table again, which would undo `start_division`.
-            rows = {0: _Row(self._loaded_decision or self.agreement)}
+            current = self._loaded_decision or self.agreement
+            workers = {0: NO_REPORT}
             self._loaded_decision = None
-        # They differ only if a worker has missed a table. No worker has passed the latest pivot.
-        self.agreement = sent = max(row.agreement for row in rows.values())
-        self.accumulations = {rank: row.accumulation for rank, row in rows.items() if row.accumulation}
-        if self.accumulations:
-            self._follow_updates(rows.values())
-            self._divide(min(self.accumulations.values()), has_changed=any(row.has_new_parts for row in rows.values()))
-        ratio = self.agreement.division.parts / self.rule.parts
-        self.costs = {rank: cost.in_steps_of(ratio) for rank, cost in self.costs.items()}  # until joiners have measured
-        self.rule = replace(self.rule, parts=self.agreement.division.parts)
-        costs = [row.costs.in_steps_of(self.rule.parts) for row in rows.values()]
-        self.steps = self.agreement.after
-        training = [cost for cost in costs if not cost.stands_by]
-        if training and all(cost.flight for cost in training):  # one that has just joined may be the straggler
-            self.costs = {rank: cost for rank, cost in zip(rows, costs, strict=True) if not cost.stands_by}
-            self.has_straggler = 2 * min(cost.speed for cost in costs) < max(cost.speed for cost in costs)
-            if self.balancer is not None and self.rule.pinned is None:
-                self.balancer.exchange = self.rule.overlapped_exchange(training)
-            self.agreement = self.rule.decide(self.agreement, costs)
-            self.steps = math.ceil(MARGIN * max(cost.longest_flight for cost in costs))
-        # A worker that misses this table, after a timeout, gets the next one within a third of the current length.
-        self.agreement = self.agreement._replace(after=max(self.agreement.after, self.rule.allowed(sent.after / 2)))
 
-    def _follow_updates(self, rows: Collection[_Row]) -> None:
-        """Set the next gain."""
-        agreement = self.agreement
-        if self.auto_scale is None or self.diversity is None or agreement.rule_version < GAIN_VERSION:
-            return
-        machines = self.auto_scale.machines
-        parts = agreement.parts_before / FIXED_POINT
-        diversity = self.diversity.value(machines)
-        cosine = self.diversity.cosine()
-        gain = agreement.gain / FIXED_POINT
-        rate, beta1 = max((row.rate, row.beta1 / FIXED_POINT) for row in rows)
-        if diversity is not None and cosine is not None:
-            applied = scaling_for(machines, agreement.before, diversity, parts, has_gained=bool(agreement.has_gained))
-            persists = persistence(cosine, beta1**applied.beta1_power, agreement.before)
-            gain = next_gain(gain, machines, parts, diversity, persists, may_raise=0 < rate <= agreement.rate)
-        elif diversity is not None:  # a short run cannot wait for a second round
-            gain = max(gain, next_gain(gain, machines, parts, diversity, persists=0, may_raise=False))
-        rounded = round(gain * FIXED_POINT)
-        has_gained = int(agreement.has_gained or rounded > FIXED_POINT)
-        self.agreement = agreement._replace(gain=rounded, rate=rate, has_gained=has_gained)
-        self.diversity.keep_direction()
+        reports = RoundReports(workers=workers, updates=self._update_statistics())
+        self.agreement = next_agreement(current, reports, self.rule)
 
-    def _divide(self, accumulation: int, has_changed: bool) -> None:
-        """Set the next parts, and a length that takes as much time with them."""
-        if self.auto_scale is None or self.diversity is None:
-            return
-        agreement = self.agreement
+        if self.diversity is not None and reports.updates and rule_of_version(current.rule_version).has_gain:
+            self.diversity.keep_direction()
+        self._adopt_costs(reports)
+
+    def _update_statistics(self) -> UpdateStatistics | None:
+        """Return the last round's number of machines, diversity and cosine, or None if they were not measured."""
+        if self.auto_scale is None or self.diversity is None or not self.accumulations:
+            return None
         machines = self.auto_scale.machines
-        diversity = self.diversity.value(machines)
-        if diversity is not None:
-            agreement = agreement._replace(diversity=round(diversity * FIXED_POINT))
-        diversity = None if has_changed else diversity
-        division = next_division(agreement.division, machines, accumulation, diversity, agreement.rule_version)
-        agreement = agreement.with_division(division)
-        length = agreement.after * agreement.parts_after / self.agreement.parts_after
-        self.agreement = agreement._replace(after=self.rule.allowed(length))
+        return UpdateStatistics(
+            machines=machines, diversity=self.diversity.value(machines), cosine=self.diversity.cosine()
+        )
+
+    def _adopt_costs(self, reports: RoundReports) -> None:
+        """Update the delay, the costs for the advice and the balancer's exchange time, after a new agreement."""
+        parts = self.agreement.parts_after
+        ratio = parts / self.rule.parts
+        self.rule = replace(self.rule, parts=parts)
+
+        # Until all workers have measured, as after a join, keep the earlier costs and use the longest delay.
+        costs = reports.costs_in_steps(parts)
+        if costs is None:
+            self.costs = {rank: cost.in_steps_of(ratio) for rank, cost in self.costs.items()}
+            self.steps = self.agreement.length_after
+            return
+
+        self.costs = {rank: cost for rank, cost in costs.items() if not cost.stands_by}
+        self.steps = math.ceil(MARGIN * max(cost.longest_flight for cost in costs.values()))
+        speeds = [cost.speed for cost in costs.values()]
+        self.has_straggler = 2 * min(speeds) < max(speeds)
+        if self.balancer is not None and self.rule.pinned is None:
+            self.balancer.exchange = self.rule.overlapped_exchange(list(self.costs.values()))

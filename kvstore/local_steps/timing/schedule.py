@@ -12,9 +12,10 @@ from contextlib import contextmanager
 from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.rule import Scaling
+from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.settings import Delay, Settings, check_delay
 from kvstore.local_steps.time_split import Flight, TimeSplit
-from kvstore.local_steps.timing.auto_length_rule import FIXED_POINT, LengthRule, longest_delay
+from kvstore.local_steps.timing.auto_length_rule import LengthRule, longest_delay
 from kvstore.local_steps.timing.balance import Balancer
 from kvstore.local_steps.timing.grid import Grid
 from kvstore.local_steps.timing.length_agreement import AutoLength
@@ -75,21 +76,26 @@ class Schedule:
 
     def parts_at(self, step: int) -> float:
         """Return into how many steps the script's accumulation is divided, for the step from this count."""
-        return self.auto.agreement.parts_at(step) / FIXED_POINT
+        return self.auto.agreement.parts_at(step)
 
     @property
     def scaling(self) -> Scaling:
-        if self.auto_scale is None:
+        if self.auto_scale is None or self.auto_scale.obstacle:
             return Scaling()
+
         agreement = self.auto.agreement
-        parts = self.parts_at(self.steps)
-        gain = agreement.gain / FIXED_POINT
-        has_gained = bool(agreement.has_gained)
-        return self.auto_scale.scaling(self.length, self._diversity, parts, agreement.rule_version, gain, has_gained)
+        return rule_of_version(agreement.rule_version).scaling_for(
+            machines=self.auto_scale.machines,
+            sync_every=self.length,
+            diversity=self._diversity,
+            parts=self.parts_at(self.steps),
+            gain=agreement.gain,
+            has_gained=agreement.has_gained,
+        )
 
     @property
     def _diversity(self) -> float | None:
-        return None if self.adaptive is None else self.adaptive.agreement.diversity / FIXED_POINT
+        return None if self.adaptive is None else self.adaptive.agreement.diversity
 
     @property
     def own_steps(self) -> int:
@@ -119,9 +125,15 @@ class Schedule:
         if not is_scaled and self.balancer is None:
             return None
         last = self.steps - 1
-        version = self.auto.agreement.rule_version
-        gain = self.auto.agreement.gain / FIXED_POINT
-        return Work(own_steps, self.grid.length(last), is_scaled, self._diversity, self.parts_at(last), version, gain)
+        return Work(
+            steps=own_steps,
+            length=self.grid.length(last),
+            is_scaled=is_scaled,
+            diversity=self._diversity,
+            parts=self.parts_at(last),
+            rule_version=self.auto.agreement.rule_version,
+            gain=self.auto.agreement.gain,
+        )
 
     @property
     def length_adapts(self) -> bool:

@@ -29,7 +29,7 @@ def harmful_links(rule: LengthRule, costs: Mapping[int, Costs]) -> SlowLinks | N
     load = Load.of(list(costs.values()))._replace(flight=max(transfers.values()))
     relative = Speeds.of([cost.speed or 1.0 for cost in costs.values()]).relative  # they are 0 without `balance`
     speeds = dict(zip(costs, relative, strict=True))
-    shortest = rule.first().after
+    shortest = rule.first().length_after
     best_worth = worth_of(sum(relative), rule.length_for(load) / shortest)
     best = None
 

@@ -1,5 +1,6 @@
 """The rule that divides the accumulation, the gradient diversity that it follows, and both in a simulated job."""
 
+from dataclasses import replace
 from itertools import groupby
 
 import numpy as np
@@ -9,6 +10,7 @@ from kvstore.local_steps.auto_scale.diversity import Diversity
 from kvstore.local_steps.auto_scale.division import Division, batches_per_step, next_division
 from kvstore.local_steps.auto_scale.machine_count import AutoScale
 from kvstore.local_steps.auto_scale.rule import scaling_for
+from kvstore.local_steps.auto_scale.versions import rule_of_version
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.time_split import Flight
 from kvstore.local_steps.timing.schedule import Schedule
@@ -40,10 +42,10 @@ def test_the_jobs_batch_stays_when_machines_come_or_go():
 
 
 def test_the_rule_of_release_0_8_does_not_lengthen_equal_updates():
-    assert scaling_for(8, 3, diversity=1, version=2)[1:] == (1, 1, 0)
-    assert scaling_for(8, 3, diversity=3, version=2)[1:] == pytest.approx((1.232, 2, 0.188), abs=1e-3)
-    assert scaling_for(8, 3, diversity=4.5, version=2) == scaling_for(8, 3)
-    assert scaling_for(3, 3, diversity=3, version=2) == scaling_for(3, 3)
+    assert rule_of_version(2).scaling_for(8, 3, diversity=1)[1:] == (1, 1, 0)
+    assert rule_of_version(2).scaling_for(8, 3, diversity=3)[1:] == pytest.approx((1.232, 2, 0.188), abs=1e-3)
+    assert rule_of_version(2).scaling_for(8, 3, diversity=4.5) == scaling_for(8, 3)
+    assert rule_of_version(2).scaling_for(3, 3, diversity=3) == scaling_for(3, 3)
 
 
 def test_divided_steps_trade_rate_for_momentum():
@@ -69,11 +71,12 @@ def test_the_diversity_takes_few_bytes_on_a_far_link():
 def test_a_job_of_release_0_7_keeps_its_rule():
     job = Job(8)
     for schedule in job.schedules:
-        schedule.auto.agreement = schedule.auto.agreement._replace(rule_version=1)
+        schedule.auto.agreement = replace(schedule.auto.agreement, rule_version=1)
     job.run(8, agree=True)
     assert schedule.scaling[1:] == pytest.approx((0.354, 8, 0.464), abs=1e-3)
     assert schedule.work(15).rule_version == 1
-    assert [next_division(Division(4, 8), 8, 8, one, version=1).parts for one in (6.2, 6.3)] == [4, 2]
+    threshold = rule_of_version(1).halve_parts_above
+    assert [next_division(Division(4, 8), 8, 8, one, threshold).parts for one in (6.2, 6.3)] == [4, 2]
 
 
 @pytest.mark.parametrize("shared", [0, 0.3, 1, 10])
@@ -192,6 +195,6 @@ def test_joiners_get_the_parts_and_raise_them():
 
 def test_keeping_the_parts_keeps_the_length_that_suits_them():
     auto = Schedule(Settings("auto"), 0, 2, 0.0).auto
-    auto.agreement = auto.agreement._replace(pivot=60, before=30, after=15, parts_before=2000, parts_after=1000)
+    auto.agreement = replace(auto.agreement, pivot=60, length_before=30, length_after=15, parts_before=2, parts_after=1)
     auto.keep_parts()
-    assert (auto.agreement.after, auto.agreement.division.parts) == (30, 2)
+    assert (auto.agreement.length_after, auto.agreement.division.parts) == (30, 2)

@@ -1,5 +1,7 @@
 """The gain of the learning rate, the cosine that it follows, and the warning of a job that falls short."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -129,7 +131,7 @@ def test_a_job_that_lacks_no_steps_is_not_raised():
 def test_a_job_of_release_0_8_is_not_raised():
     job = Job(8, 1)
     for schedule in job.schedules:
-        schedule.auto.agreement = schedule.auto.agreement._replace(rule_version=2)
+        schedule.auto.agreement = replace(schedule.auto.agreement, rule_version=2)
     assert factors(job, [1e-4] * 3) == [1, 1, 1]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -48,7 +49,7 @@ def test_nobody_waits_after_the_first_round(make_job: Any, settings: dict[str, A
 
 def test_a_step_that_reaches_the_split_begins_no_round_from_before_it():
     schedule = Schedule(Settings("auto", "auto", balance=True), 0, 2, 0.0)
-    schedule.auto.agreement = schedule.auto.agreement._replace(before=6, after=6, split_at=6)
+    schedule.auto.agreement = replace(schedule.auto.agreement, length_before=6, length_after=6, split_at=6)
     schedule.balancer.table[:] = 1, 6
     schedule.balancer.after_round()
     assert schedule.update_fragments()
@@ -57,11 +58,11 @@ def test_a_step_that_reaches_the_split_begins_no_round_from_before_it():
 
 def test_speeds_that_come_late_count_at_once() -> None:
     balancer = balance.Balancer(0, 2, TimeSplit(0.0))
-    assert balancer.next_step(0, Grid.regular(10)) == 1
+    assert balancer.next_step(0, Grid(0, 10, 10)) == 1
     balancer.table[:] = 20, 100
     balancer.after_round()  # two steps to a round
     for steps, following in ((1, 10), (5, 10), (9, 10), (10, 15)):
-        assert balancer.next_step(steps, Grid.regular(10)) == following
+        assert balancer.next_step(steps, Grid(0, 10, 10)) == following
 
 
 def test_steps_add_up_to_rounds_at_any_pace() -> None:
@@ -71,7 +72,7 @@ def test_steps_add_up_to_rounds_at_any_pace() -> None:
         balancer.after_round()
         steps, passed = 0, [0]
         while steps < 90:
-            steps = balancer.next_step(steps, Grid.regular(30))
+            steps = balancer.next_step(steps, Grid(0, 30, 30))
             passed.append(steps)
         assert {30, 60, 90} <= set(passed), "it meets the others at every round"
         assert len(passed) - 1 == 3 * max(round(30 * (speeds[0] or 5) / max(speeds)), 1)

@@ -1,0 +1,30 @@
+"""Chooses the sample of a model's weights from which the gradient diversity is measured. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from kvstore.shared_types import Key
+
+COORDINATES = 1024
+"""The number of sampled weights. They give the gradient diversity to within about 6 %."""
+
+
+def fixed_slices(sizes: Mapping[Key, int], step: int) -> Iterator[tuple[Key, slice]]:
+    """Yield evenly spaced slices of the flattened arrays, with up to `COORDINATES` elements in total.
+
+    The slices are the same at every `step`, so that successive rounds can be compared. `sizes` has each array's number
+    of elements.
+    """
+    # No array counts for more than the third largest. The two embeddings may hold most weights, and the rows of rare
+    # tokens move steadily at any learning rate.
+    most = max([COORDINATES, *sorted(sizes.values())[-3:][:1]])
+    total = max(sum(min(size, most) for size in sizes.values()), COORDINATES)
+
+    end = 0
+    for key, size in sizes.items():
+        start = end
+        end = end + min(size, most)
+        if count := end * COORDINATES // total - start * COORDINATES // total:
+            distance = (size // count - 1) | 1  # An odd stride does not stay within a few columns of a matrix.
+            yield key, slice(distance // 2, count * distance, distance)

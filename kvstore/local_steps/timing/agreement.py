@@ -1,0 +1,136 @@
+"""`Agreement`: the state that all workers share about the length of rounds, the accumulation and the learning rate."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Any
+
+import numpy as np
+
+from kvstore.local_steps.auto_scale.division import Division
+from kvstore.local_steps.timing.grid import Grid
+
+FIXED_POINT = 1000
+"""Tables and checkpoints hold integers, so fractions are stored in thousandths."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Agreement:
+    """The choices that a job has made for its rounds, and the history that the next choice depends on.
+
+    A choice takes effect at the step `pivot`, so lengths and parts have one value before it and one from there on.
+    Fractions are multiples of 1/1000 (see `quantize`), so a worker that reads them from a table has the same bits.
+
+    Checkpoints store the fields in this order. Earlier formats end sooner, and the defaults supply the rest.
+    """
+
+    pivot: int
+    """The step count at which a round begins, and from which the values named `_after` apply."""
+    length_before: int
+    length_after: int
+    """The number of steps in a round."""
+    split_at: int = 0
+    """The step from which the model is split into fragments, or 0 if it is whole."""
+
+    has_shrunk: bool = False
+    """Whether the last change of the length shortened the rounds."""
+    slack_rounds: int = 0
+    """The number of consecutive rounds in which a much shorter length would have sufficed."""
+    backoff: int = 1
+    """The `slack_rounds` after which rounds shrink. It quadruples whenever a shortening has to be undone."""
+
+    rule_version: int = 0
+    """The version of the scaling rule. A job keeps the version of the release that began it."""
+    diversity: float = 1.0
+    """The last measured gradient diversity. Updates count as equal at first, since a few long steps can ruin a run."""
+    parts_before: float = 1.0
+    parts_after: float = 1.0
+    """The number of optimizer steps into which each machine divides the script's gradient accumulation."""
+    max_parts: float = 1.0
+    """The largest number of parts that the job's machines and their accumulations allow."""
+    fragment_seed: int = 0
+    """The seed of the hash that assigns arrays to fragments."""
+
+    gain: float = 1.0
+    """The factor of the inner learning rate that follows the updates."""
+    learning_rate: float = 0.0
+    """The script's learning rate at the last round, rounded to float32, or 0 if it is unknown."""
+    has_gained: bool = False
+    """Whether the gain has ever been above 1."""
+
+    @property
+    def grid(self) -> Grid:
+        """The steps at which rounds begin."""
+        return Grid(self.pivot, self.length_before, self.length_after)
+
+    @property
+    def division(self) -> Division:
+        """The division of the accumulation from the pivot on."""
+        return Division(self.parts_after, self.max_parts)
+
+    def with_division(self, division: Division) -> Agreement:
+        """Return a copy that uses `division` from the pivot on."""
+        return replace(self, parts_after=quantize(division.parts), max_parts=quantize(division.most))
+
+    def parts_at(self, step: int) -> float:
+        """Return the number of parts for the step that follows the step count `step`."""
+        return self.parts_before if step < self.pivot else self.parts_after
+
+    def to_integers(self) -> list[int]:
+        """Return the fields as the integers that tables and checkpoints hold."""
+        return [_to_integer(field.name, getattr(self, field.name)) for field in fields(self)]
+
+    @classmethod
+    def from_integers(cls, integers: Sequence[int]) -> Agreement:
+        """Return the agreement that `to_integers` stored. Fields beyond the end of `integers` get their defaults."""
+        names = [field.name for field in fields(cls)]
+        return cls(**{name: _from_integer(name, integer) for name, integer in zip(names, integers, strict=False)})
+
+
+STORED_INTEGERS = len(fields(Agreement))
+"""The length of the list that `Agreement.to_integers` returns."""
+_FRACTIONS = frozenset({"diversity", "parts_before", "parts_after", "max_parts", "gain"})
+_FLAGS = frozenset({"has_shrunk", "has_gained"})
+
+
+def quantize(value: float) -> float:
+    """Round a fraction to the nearest thousandth."""
+    return _thousandths(value) / FIXED_POINT
+
+
+def convert_steps(steps: int, *, from_parts: float, to_parts: float) -> float:
+    """Return the number of steps with `to_parts` that take as long as `steps` steps with `from_parts`."""
+    # The ratio of integers is exact for equal parts. A result that is a hair too large would be rounded up.
+    return steps * _thousandths(to_parts) / _thousandths(from_parts)
+
+
+def float32_to_bits(value: float) -> int:
+    """Return the bits of `value` as a float32. For values that are not negative, these integers keep the order."""
+    return int(np.float32(value).view(np.int32))
+
+
+def float32_from_bits(bits: int) -> float:
+    """Return the float32 number whose bits are the integer `bits`."""
+    return float(np.int32(bits).view(np.float32))
+
+
+def _thousandths(value: float) -> int:
+    """Return `value` as a whole number of thousandths."""
+    return round(value * FIXED_POINT)
+
+
+def _to_integer(name: str, value: float) -> int:
+    """Return the stored form of the field `name`: float32 bits, thousandths, or the integer itself."""
+    if name == "learning_rate":
+        return float32_to_bits(value)
+    return _thousandths(value) if name in _FRACTIONS else int(value)
+
+
+def _from_integer(name: str, integer: int) -> Any:
+    """Return the value of the field `name` from its stored form. This is the inverse of `_to_integer`."""
+    if name == "learning_rate":
+        return float32_from_bits(integer)
+    if name in _FRACTIONS:
+        return integer / FIXED_POINT
+    return bool(integer) if name in _FLAGS else integer

@@ -1,0 +1,142 @@
+"""`next_agreement`: the one function that decides the gain, the parts and the length of rounds. Pure.
+
+Every worker calls it with the same agreement and the same reports, and so reaches the same decision. The formulas and a
+worked example are in `docs/project/rules.md`.
+
+A decision never moves the next round, for which a checkpoint may already be announced. Its length and parts apply to
+the round after that. Its gain applies at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from kvstore.local_steps.auto_scale.division import next_division
+from kvstore.local_steps.auto_scale.gain import next_gain, persistence
+from kvstore.local_steps.auto_scale.rule import scaling_for
+from kvstore.local_steps.auto_scale.versions import rule_of_version
+from kvstore.local_steps.timing.agreement import Agreement, convert_steps, quantize
+from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule
+
+USUAL_BETA1 = 0.9
+"""Adam's default beta1, which is assumed if a script does not show its optimizer."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerReport:
+    """The settings and costs that one worker sends with a round."""
+
+    accumulation: int = 1
+    """The batches of a step that the job may divide. It is 0 in the row that carries a checkpoint's agreement."""
+    has_new_parts: bool = False
+    """Whether the parts changed at this round, so that its updates were made with the previous parts."""
+    learning_rate: float = 0.0
+    """The script's learning rate in the round's last step, or 0 if it is unknown or must not be raised."""
+    beta1: float = USUAL_BETA1
+    """The script's beta1 for Adam in that step, before any scaling."""
+    costs: Costs = field(default_factory=Costs)
+    """In steps of the script's whole accumulation, so that they stay valid when the parts change."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class UpdateStatistics:
+    """The measurements of one round's pseudo-gradients, over all workers."""
+
+    machines: float
+    """N, the sum of the machines' speeds, with the fastest as 1."""
+    diversity: float | None = None
+    """G, from 1 for identical pseudo-gradients to N for orthogonal ones. None if no sampled weight has moved."""
+    cosine: float | None = None
+    """The cosine between the mean pseudo-gradients of this round and the last. None if the last is unknown."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundReports:
+    """Everything that a round tells the workers, from which they make the next decision."""
+
+    workers: Mapping[int, WorkerReport]
+    """By rank, for the workers that took part."""
+    updates: UpdateStatistics | None = None
+    """None if the job does not measure the gradient diversity."""
+
+    def costs_in_steps(self, parts: float) -> dict[int, Costs] | None:
+        """Return each rank's costs in steps with these `parts`, or None until every worker that trains has measured.
+
+        A decision has to wait for all of them, because a worker that has just joined may be the slowest.
+        """
+        costs = {rank: report.costs.in_steps_of(parts) for rank, report in self.workers.items()}
+        training = [cost for cost in costs.values() if not cost.stands_by]
+        return costs if training and all(cost.flight for cost in training) else None
+
+
+def next_agreement(current: Agreement, reports: RoundReports, rule: LengthRule) -> Agreement:
+    """Return the job's agreement after a round.
+
+    Args:
+        current: The agreement that the workers sent with the round. Its pivot is the start of the next round.
+        reports: The round's measurements.
+        rule: The job's settings that constrain the length: its delay, fragments and any fixed `sync_every`.
+    """
+    agreement = current
+
+    # 1. The gain follows the updates, and so do the parts.
+    if reports.updates is not None:
+        if rule_of_version(current.rule_version).has_gain:
+            agreement = _with_next_gain(agreement, reports, reports.updates)
+        agreement = _with_next_parts(agreement, reports, reports.updates)
+
+        # 2. More parts make steps shorter. The rounds get more steps, so that they last as long as before.
+        length = convert_steps(current.length_after, from_parts=current.parts_after, to_parts=agreement.parts_after)
+        agreement = replace(agreement, length_after=rule.allowed(length))
+
+    # 3. The length and the fragments follow the costs of a round, counted in the new steps.
+    rule = replace(rule, parts=agreement.parts_after)
+    costs = reports.costs_in_steps(agreement.parts_after)
+    if costs is not None:
+        agreement = rule.decide(agreement, list(costs.values()))
+
+    # 4. The length at most halves. A worker that misses this round's table, after a timeout, then gets the next table
+    # within a third of the length that it knows.
+    shortest = rule.allowed(current.length_after / 2)
+    return replace(agreement, length_after=max(agreement.length_after, shortest))
+
+
+def _with_next_gain(agreement: Agreement, reports: RoundReports, updates: UpdateStatistics) -> Agreement:
+    """Return `agreement` with the gain that the round's updates call for, and with the script's learning rate."""
+    machines = updates.machines
+    diversity = updates.diversity
+    parts = agreement.parts_before
+    learning_rate, beta1 = max((report.learning_rate, report.beta1) for report in reports.workers.values())
+
+    gain = agreement.gain
+    if diversity is not None and updates.cosine is not None:
+        applied = scaling_for(machines, agreement.length_before, diversity, parts, has_gained=agreement.has_gained)
+        persists = persistence(updates.cosine, beta1**applied.beta1_power, agreement.length_before)
+
+        # A rising learning rate is a warm-up, which must not be mistaken for a rate that is too low.
+        may_raise = 0 < learning_rate <= agreement.learning_rate
+        gain = next_gain(gain, machines, parts, diversity, persists, may_raise=may_raise)
+    elif diversity is not None:
+        # The persistence needs two rounds, and a short run cannot wait for the second one.
+        gain = max(gain, next_gain(gain, machines, parts, diversity, persists=0, may_raise=False))
+
+    gain = quantize(gain)
+    return replace(agreement, gain=gain, learning_rate=learning_rate, has_gained=agreement.has_gained or gain > 1)
+
+
+def _with_next_parts(agreement: Agreement, reports: RoundReports, updates: UpdateStatistics) -> Agreement:
+    """Return `agreement` with the round's diversity, and with the division of the accumulation that it calls for."""
+    if updates.diversity is not None:
+        agreement = replace(agreement, diversity=quantize(updates.diversity))
+
+    # Updates that were made with the previous parts would change the parts a second time for the same reason.
+    is_outdated = any(report.has_new_parts for report in reports.workers.values())
+    division = next_division(
+        agreement.division,
+        machines=updates.machines,
+        accumulation=min(report.accumulation for report in reports.workers.values() if report.accumulation),
+        diversity=None if is_outdated else updates.diversity,
+        halve_above=rule_of_version(agreement.rule_version).halve_parts_above,
+    )
+    return agreement.with_division(division)
