@@ -1,12 +1,16 @@
-"""`auto_scale`: scales a job to its machines. `outer/default_scaled_merge` is separate, and also works without it.
+"""`auto_scale`: adapts the learning rate, the momenta and the accumulation to the number of machines.
 
-| file | job |
+`timing/decision.py` applies these formulas after each round. `outer/default_scaled_merge` is separate, and also works
+without them.
+
+| file | purpose |
 |---|---|
 | `rule` | the factors for the learning rate, Adam's beta1 and the outer momentum |
+| `versions` | the rule that a job follows, by the release that began it |
 | `machine_count` | the piggyback that counts the machines by speed |
-| `diversity` | measures how much the updates differ between workers, and between rounds |
-| `gain` | the factor of the learning rate that follows those two |
-| `shortfall` | the warning of a job that cannot make up for its fewer steps |
+| `diversity`, `coordinates` | measures on a sample how much the updates differ between workers, and between rounds |
+| `gain` | the factor of the learning rate that follows these two measurements |
+| `shortfall` | the warning for a job that cannot compensate for taking fewer steps than one machine |
 | `division` | the rule that divides the gradient accumulation, for `divide_accumulation` |
-| `hint` | what a script that leaves that argument out would gain by it |
+| `hint` | tells the author of a script without that argument what it would gain |
 """

@@ -1,14 +1,14 @@
 """Measures the *gradient diversity* G of a round (Yin et al., arXiv 1706.05699). Pure.
 
-G is the mean squared norm of the workers' pseudo-gradients, divided by that of their mean. It is 1 if they are equal,
-and the number of workers if they are orthogonal. Each worker sends the same few coordinates of its pseudo-gradient,
-without the codec, so all workers derive one G from the round's table.
+G is the mean squared norm of the workers' pseudo-gradients, divided by the squared norm of their mean. It is 1 if they
+are equal, and the number of workers if they are orthogonal. Each worker sends the same few coordinates of its
+pseudo-gradient, uncompressed, so all workers derive the same G from the round's table.
 
-It is averaged over sections of the model. Otherwise one layer on which all workers agree would set it, such as the
+G is averaged over sections of the model. Otherwise one layer on which all workers agree would dominate it, such as the
 output embeddings of rare tokens.
 
 The same coordinates give the cosine between the mean pseudo-gradients of successive rounds. Each worker sends the
-projection of its own onto the last round's mean, so the cosine too follows from one table.
+projection of its pseudo-gradient onto the last round's mean, so the cosine too follows from a single table.
 """
 
 from __future__ import annotations
@@ -27,20 +27,28 @@ from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
 from kvstore.values.dtypes import NDArray
 
 SECTIONS = 16
+"""The number of equal groups into which the sampled coordinates are divided."""
 _FIXED_POINT = 2.0**40
+"""The factor that turns a coordinate into the table's integer."""
 _SIGNIFICANT_BITS = 6
-"""Of a section's largest coordinate. More would hardly change G, and far links compress the zeros that follow."""
+"""The bits that are kept of a section's largest coordinate.
+
+More would hardly change G, and far links compress the zeros that follow.
+"""
 _LARGEST = 2.0**10
-"""With it, the sum of thousands of workers fits the table's integers."""
+"""Coordinates are clipped to this magnitude, so that the sum of thousands of workers fits the table's integers."""
 _WIDTH = COORDINATES // SECTIONS
 _PROJECTION, _LACKS_DIRECTION, _NORMS = range(_WIDTH, _WIDTH + 3)
 
 
 class Diversity(Piggyback):
-    """The table has a row for each section: the sum of each coordinate, the sum of the projections, the number of
-    workers without a direction, and then the bits of each rank's squared norm.
+    """The piggyback that measures the gradient diversity, and the cosine between the updates of successive rounds.
 
-    `direction` has the last round's sums as int8, or is empty.
+    The table has a row for each section. A row holds the sum of each coordinate, the sum of the projections, the number
+    of workers without a direction, and then the float64 bits of each rank's squared norm.
+
+    Attributes:
+        direction: The last round's sums as int8, or empty if they are unknown.
     """
 
     def __init__(self, rank: int, workers: int) -> None:
@@ -51,7 +59,7 @@ class Diversity(Piggyback):
     def sample(
         self, gradients: Mapping[Key, PseudoGradient | DevicePseudoGradient], step: int, version: int = RULE_VERSION
     ) -> None:
-        """Take the coordinates for the round that begins at this step."""
+        """Fill this worker's table from a sample of its pseudo-gradients, for the round that begins at `step`."""
         sizes = {key: gradients[key].size for key in sorted(gradients, key=str)}
         slices = rule_of_version(version).sample_slices(sizes, step)
         parts = {key: gradients[key].elements(part) for key, part in slices}
@@ -59,26 +67,34 @@ class Diversity(Piggyback):
         self.set_coordinates(np.concatenate([np.zeros(0), *(on_host[key].astype(np.float64) for key in parts)]))
 
     def set_coordinates(self, values: NDArray) -> None:
+        """Fill this worker's table from its sampled `values`: their fixed-point form, norms and projections."""
+        # Convert to fixed point, and keep only the leading bits of each section.
         values = np.rint(np.nan_to_num(values).clip(-_LARGEST, _LARGEST) * _FIXED_POINT)
         sections = np.pad(values, (0, COORDINATES - len(values))).reshape(SECTIONS, -1)
         _, bits = np.frexp(np.abs(sections).max(axis=1, keepdims=True))
         unit = np.ldexp(1.0, np.maximum(bits - _SIGNIFICANT_BITS, 0))
         sections = np.rint(sections / unit) * unit
+
         self.own[:, :_WIDTH] = sections
         self.own[:, _NORMS + self._rank] = np.square(sections).sum(axis=1).view(np.int64)
+
+        # Project each section onto the last round's mean, if this worker knows it.
         direction = np.frombuffer(self.direction or bytes(COORDINATES), np.int8).reshape(SECTIONS, -1).astype(float)
         norms = np.sqrt(np.square(direction).sum(axis=1))
         self.own[:, _PROJECTION] = (sections * direction).sum(axis=1) / np.maximum(norms, 1)
         self.own[:, _LACKS_DIRECTION] = norms == 0
 
     def keep_direction(self) -> None:
-        """Compare the next round with the last one."""
+        """Store the completed round's summed coordinates as the `direction` with which the next round is compared."""
         sums = self.result[:, :_WIDTH]
         largest = np.maximum(np.abs(sums).max(axis=1, keepdims=True), 1)
         self.direction = np.rint(sums / largest * np.iinfo(np.int8).max).astype(np.int8).tobytes()
 
     def cosine(self) -> float | None:
-        """Return that between the last two rounds' means. None if a worker did not know the earlier one."""
+        """Return the cosine between the mean pseudo-gradients of the last two rounds, averaged over the sections.
+
+        The result is None if a worker did not know the earlier mean, or if no sampled weight has moved.
+        """
         by_section = [
             row[_PROJECTION] / math.sqrt(sum(cell * cell for cell in row[:_WIDTH]))
             for row in self.result.tolist()
@@ -87,7 +103,7 @@ class Diversity(Piggyback):
         return math.fsum(by_section) / len(by_section) if by_section else None
 
     def value(self, machines: float) -> float | None:
-        """Return G of the last round, which so many machines have trained. None if no sampled weight has moved."""
+        """Return the last round's diversity G, between 1 and `machines`, or None if no sampled weight has moved."""
         by_section = []
         for row in self.result:
             # Both sums are exact, so machines of any kind get the same result.

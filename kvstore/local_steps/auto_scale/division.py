@@ -12,23 +12,30 @@ import math
 from typing import NamedTuple
 
 AGREEING = 0.5
+"""The parts double if the `disagreement` is below this value."""
 ORTHOGONAL = 0.9
-"""The parts double below the first value of `disagreement`, and halve above the second."""
+"""The parts halve if the `disagreement` is above this value."""
 
 
 class Division(NamedTuple):
-    """The `parts` of an accumulation, and the `most` that the job's machines allow. Neither need be a whole number."""
+    """How many optimizer steps each machine takes for one gradient accumulation of the script.
+
+    Attributes:
+        parts: The current number of steps. It need not be a whole number.
+        most: The largest number that the job's machines and accumulations allow. It need not be whole either.
+    """
 
     parts: float = 1.0
     most: float = 1.0
 
 
 def disagreement(diversity: float, machines: float) -> float:
-    """Return 0 for equal updates, and 1 for orthogonal ones."""
+    """Rescale the gradient diversity of several machines to 0 for equal updates, and 1 for orthogonal ones."""
     return (diversity - 1) / (machines - 1)
 
 
 def batches_per_step(accumulation: int, parts: float) -> int:
+    """Return the whole number of batches, at least 1, in each of the `parts` of an accumulation."""
     return max(round(accumulation / parts), 1)
 
 
@@ -39,16 +46,31 @@ def next_division(
     diversity: float | None = None,
     halve_above: float = ORTHOGONAL,
 ) -> Division:
-    """`accumulation`: the smallest of any machine. `diversity`: that of a round with the current parts, if any."""
+    """Choose how many optimizer steps to take per accumulation in the next round.
+
+    The parts double while the machines' updates agree, and halve while they are nearly orthogonal. If the limit has
+    changed, they change in proportion instead.
+
+    Args:
+        current: The division so far.
+        machines: N, the sum of the machines' speeds.
+        accumulation: The smallest number of batches in the accumulation of any machine.
+        diversity: The gradient diversity of a round with the current parts, or None if there is none.
+        halve_above: The disagreement above which the parts halve.
+    """
     fewest_batches = math.ceil(accumulation / round(machines))
     most = accumulation / fewest_batches
+
     wanted = current.parts
-    if not math.isclose(most, current.most, rel_tol=0.01):  # machines have come or gone: keep the job's batch
+    if not math.isclose(most, current.most, rel_tol=0.01):
+        # Machines have come or gone. Keep the batch size of the job as a whole.
         wanted *= most / current.most
     elif diversity is not None and most > 1:
         if disagreement(diversity, machines) < AGREEING:
             wanted *= 2
         elif disagreement(diversity, machines) > halve_above:
             wanted /= 2
+
+    # A step has a whole number of batches.
     batches = min(max(batches_per_step(accumulation, wanted), fewest_batches), accumulation)
     return Division(accumulation / batches, most)

@@ -11,21 +11,29 @@ from kvstore.local_steps.settings import Settings
 
 
 class DivisionHint:
-    """It is silent in a job that would refuse the argument. `ends_by_data`: the job's length is given in epochs."""
+    """Suggests `divide_accumulation=True` once, to a job whose machines could then take more optimizer steps.
+
+    It is silent in a job that would refuse the argument. `ends_by_data` says that the job's length is given in epochs.
+    """
 
     def __init__(self, settings: Settings, ends_by_data: bool) -> None:
         self._is_due = replace(settings, divide_accumulation=True).follows_diversity
         self._ends_by_data = ends_by_data
 
     def take(self, accumulations: Collection[int], auto_scale: AutoScale | None) -> str | None:
-        """Return the hint, once. `accumulations`: those of the last round's workers, with 0 for one that opts out."""
+        """Return the hint the first time that dividing would give more than one part, and otherwise None.
+
+        `accumulations` has the batches per step of each worker in the last round, with 0 for a worker that opts out.
+        """
         fewest = min(accumulations, default=0)
         if not self._is_due or fewest < 2 or (auto_scale is not None and auto_scale.obstacle):
             return None
+
         machines = len(accumulations) if auto_scale is None else min(auto_scale.machines, len(accumulations))
         parts = next_division(Division(), machines, fewest).parts
         if parts == 1:
             return None
+
         self._is_due = False
         text = (
             f"with share_data(..., divide_accumulation=True), these {len(accumulations)} machines would take up to "
@@ -33,7 +41,7 @@ class DivisionHint:
             f"{batches_per_step(fewest, parts)} of {fewest} batches. The loop must then step after "
             "loader.accumulation_steps batches, as accelerator.accumulate does, and run until the loader ends. "
         )
-        if auto_scale is None:  # such a job has not looked at its optimizer
+        if auto_scale is None:  # Such a job has not looked at its optimizer.
             text += "This turns on auto_scale, which needs Adam or AdamW. "
         if not self._ends_by_data:
             text += "`steps` then stands for the data that one machine reads in so many steps. "

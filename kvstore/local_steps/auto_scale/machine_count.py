@@ -1,4 +1,4 @@
-"""One worker's part in `auto_scale`: it follows N from round to round, and reports marked changes. Pure."""
+"""Counts a job's machines by their speed from round to round, and reports large changes of the scaling. Pure."""
 
 from __future__ import annotations
 
@@ -10,19 +10,24 @@ from kvstore.values.dtypes import NDArray
 from kvstore.wording import setting
 
 MARKED_RATIO = 1.3
+"""The ratio by which the number of machines must change to be reported."""
 MARKED_MOMENTUM = 0.15
+"""The difference by which the outer momentum must change to be reported."""
 STEADY_ROUNDS = 2
-"""A change of N by that ratio, or of the momentum by that much, is reported once it has lasted so many rounds."""
+"""The number of rounds for which such a change must last before it is reported."""
 
 
 class AutoScale(Piggyback):
-    """The table has the steps that each rank took in the last round, so joins, leaves and stragglers all show in it.
+    """The piggyback that counts the job's machines by speed, for `auto_scale`.
+
+    The table has the steps that each rank took in the last round, so joins, departures and stragglers all show in it.
 
     Attributes:
-        machines: N, as of the last round.
-        outer_obstacle, inner_obstacle: why the outer or the inner optimizer cannot follow the rule, or None. Its parts
-            only work together, so either turns it off.
-        has_reported_division: whether the job has last said that it divides. If not, it says so once it does.
+        machines: N, the sum of the machines' speeds in the last round, with the fastest as 1.
+        outer_obstacle, inner_obstacle: The reason why the outer or the inner optimizer cannot follow the rule, or None.
+            The rule's parts work only together, so either reason turns it off.
+        has_reported_division: Whether the last report said that the job divides its accumulation. If not, another
+            report follows once it does.
     """
 
     def __init__(self, rank: int, slots: int, present: int, time: TimeSplit) -> None:
@@ -38,33 +43,43 @@ class AutoScale(Piggyback):
 
     @property
     def obstacle(self) -> str | None:
+        """The reason why `auto_scale` cannot apply, or None if it can."""
         return self.outer_obstacle or self.inner_obstacle
 
     def before_round(self) -> NDArray:
+        """Return the table with the number of steps that this worker has taken since the last round."""
         self.own[self._rank] = self._laps.take().own_steps
         return self.own
 
     def after_round(self) -> None:
+        """Update `machines` from the table, unless no worker has taken a step."""
         super().after_round()
         if self.result.any():
             self.machines = count_machines(self.result.ravel().tolist())
 
     def after_reset(self) -> None:
+        """Leave the discarded steps out of the next count."""
         self._laps.take()
 
     def take_report(
         self, sync_every: int, is_round: bool, accumulation: tuple[int, int] | None = None, may_raise: bool = False
     ) -> str | None:
-        """Return what the job applies, the first time and after a marked change. Call it in each step.
+        """Return a message with the job's scaling, the first time and after a large and lasting change. Otherwise None.
 
-        `accumulation`: the batches of a step and the script's, in a job that follows the gradient diversity.
-        `may_raise`: the job raises a low learning rate up to the `full_gain`.
+        Call this in each step.
+
+        Args:
+            sync_every: The current length of a round.
+            is_round: Whether a round has begun in this step.
+            accumulation: The batches of one step and of the script's whole accumulation, if the job follows the
+                gradient diversity. The message then gives only the upper bounds of the factors.
+            may_raise: Whether the job raises a low learning rate, up to `full_gain`.
         """
-        current = self.obstacle or scaling_for(
-            self.machines, sync_every if accumulation is None else 1
-        )  # then only the bounds
+        current = self.obstacle or scaling_for(self.machines, sync_every if accumulation is None else 1)
         if may_raise and isinstance(current, Scaling):
             current = current._replace(lr_factor=full_gain(self.machines, parts=1, diversity=1))
+
+        # The start of a division is always reported. Other changes must be large, and last for some rounds.
         divides = accumulation is not None and accumulation[0] < accumulation[1] and self.machines > 1
         if divides and not self.has_reported_division:
             self._reported = None
@@ -77,6 +92,8 @@ class AutoScale(Piggyback):
                 return None
         elif current == self._reported:
             return None
+
+        # A job that begins with one machine has nothing to report.
         begins_alone = self._reported is None and isinstance(current, Scaling) and current.machines == 1
         self._reported = current
         self._changed_rounds = 0
@@ -85,6 +102,7 @@ class AutoScale(Piggyback):
 
 
 def _differ_markedly(one: Scaling, other: Scaling) -> bool:
+    """Return whether two scalings differ enough to report: one machine or several, their number, or the momentum."""
     fewer, more = sorted((one.machines, other.machines))
     if fewer == 1 < more:
         return True
@@ -92,19 +110,23 @@ def _differ_markedly(one: Scaling, other: Scaling) -> bool:
 
 
 def _describe(scaling: Scaling | str, accumulation: tuple[int, int] | None) -> str:
+    """Return the message that explains a scaling to the user. A string is the reason why `auto_scale` is off."""
     if isinstance(scaling, str):
         return f"auto_scale is off, so added machines gain less: {scaling}"
     if scaling.machines == 1:
         return "auto_scale for 1 machine: the optimizer's settings apply unchanged"
+
     heading = f"auto_scale for {scaling.machines:.0f} machines, counted by speed"
     if scaling.machines < 1.5 or round(scaling.machines, 1) % 1:
         heading = f"auto_scale for unequal machines, together {scaling.machines:.3g} times as fast as the fastest"
+
     if accumulation is not None and accumulation[0] < accumulation[1]:
         return (
             f"{heading}: they divide the accumulation of {accumulation[1]} batches, and each takes an optimizer step "
             f"after {accumulation[0]}. That number, the learning rate and the momentum follow how much their updates "
             f"differ. Keep the settings that suit one machine, or set {setting('divide_accumulation', False)}"
         )
+
     bound = "" if accumulation is None else "up to "
     return (
         f"{heading}: learning rate {bound}x {scaling.lr_factor:.2f}, Adam's beta1 to the power {bound}"

@@ -1,12 +1,12 @@
-"""The rule of `auto_scale`, which scales a job to its machines. Pure.
+"""The factors by which `auto_scale` adapts a job's optimizers to its number of machines. Pure.
 
-N machines take 1/N of the steps each, so a round has to go up to N times as far as one machine would. The scaled merge
-gives up to sqrt(N). The inner learning rate and the outer momentum each add a factor of N^(1/4). Adam's beta1 is raised
-to the power N, so that it averages over as many of the job's samples as on one machine.
+N machines take 1/N of the steps each, so a round has to move the weights up to N times as far as one machine would. The
+scaled merge gives up to sqrt(N). The inner learning rate and the outer momentum each add a factor of N^(1/4). Adam's
+beta1 is raised to the power N, so that it averages over as many of the job's samples as on one machine.
 
 That holds for orthogonal updates. A job that measures the gradient `diversity` multiplies the learning rate by the
-`gain` instead, and its outer momentum lengthens the steps only while that is above 1. A job that takes more steps by a
-`division` into parts needs only N / parts for its factors, and has noisier steps.
+`gain` instead, and its outer momentum lengthens the steps only while the gain is above 1. A job that divides its
+accumulation into parts takes more and noisier steps, and needs only N / parts for its factors.
 
 N is the sum of the machines' speeds, with the fastest as 1. For N = 1 nothing changes.
 """
@@ -20,27 +20,48 @@ from typing import NamedTuple
 from kvstore.local_steps.auto_scale.gain import limited_gain
 
 SHORT_ROUND = 6
-"""In longer rounds the outer momentum decays per step as it does in these. A longer memory would overshoot."""
+"""The length, in undivided steps, beyond which the outer momentum is reduced.
+
+In longer rounds it decays per step as it does in rounds of this length, because a longer memory would overshoot.
+"""
 RATE_EXPONENT = 0.6
-"""This power of the parts divides the inner learning rate: about the square-root rule for Adam on a smaller batch."""
+"""The inner learning rate is divided by this power of the parts: about Adam's square-root rule for smaller batches."""
 MOMENTUM_EXPONENT = 0.5
 """The outer momentum lengthens a steady step by this power of the parts. Restoring its whole length overshoots."""
 FRESH_ROUND = 9
+"""The length, in steps, beyond which results are stale enough to tolerate less momentum."""
 LEAST_MOMENTUM_EXPONENT = 0.3
-"""Longer rounds than `FRESH_ROUND` have staler results, which bear less momentum. Their exponent falls to this one."""
+"""The lower limit of the momentum's exponent, which falls in rounds that are longer than `FRESH_ROUND`."""
 FIRST_BETA1_POWER = 4
-"""The limit until a job `has_gained`. Steps that overshoot need Adam's momentum to damp them. The limit never returns:
-a higher beta1 would keep the oscillation that is in the momentum by then."""
+"""The limit of beta1's power until the gain first exceeds 1.
+
+Steps that overshoot need Adam's momentum to damp them. The limit never returns, because a higher beta1 would preserve
+the oscillation that is in the momentum by then.
+"""
 
 
 class Scaling(NamedTuple):
-    """What `auto_scale` applies. The defaults change nothing.
+    """The adjustments that `auto_scale` makes to the optimizers. The defaults change nothing.
 
     Attributes:
-        machines: N, the sum of the machines' speeds.
-        lr_factor: multiplies the inner learning rate.
-        beta1_power: the power to which Adam's beta1 is raised.
-        outer_momentum: the Nesterov momentum of the outer optimizer, which the servers apply.
+        machines: N, the sum of the machines' speeds, with the fastest as 1. Default: 1.0.
+        lr_factor: The factor by which the inner learning rate is multiplied. Default: 1.0.
+        beta1_power: The power to which Adam's beta1 is raised. Default: 1.
+        outer_momentum: The Nesterov momentum of the outer optimizer, which the servers apply. Default: 0.0.
+
+    Example:
+        # gradkv launch -n 2 -- python example.py
+        import numpy as np
+        import kvstore
+
+        kv = kvstore.create("dist_sync")
+        local = kvstore.LocalSteps(kv, {"w": np.zeros(4, np.float32)}, sync_every=3, auto_scale=True)
+        weights = local.start
+        while local.steps < 6:
+            learning_rate = 0.1 * local.scaling.lr_factor  # 0.119 with two machines
+            weights["w"] -= learning_rate * (weights["w"] - 1)
+            weights = local.step(weights)
+        local.finish(weights)
     """
 
     machines: float = 1.0
@@ -91,7 +112,10 @@ def scaling_for(
 
 
 def count_machines(steps: Collection[int]) -> float:
-    """Return N, given the steps that each worker has taken in one round."""
+    """Return N, the sum of the workers' steps in one round divided by the fastest worker's.
+
+    If none stepped, count all.
+    """
     if not any(steps):
         return float(len(steps))
     return sum(steps) / max(steps)

@@ -1,4 +1,4 @@
-"""`Shortfall`: finds that a job cannot make up for taking fewer steps than one machine would. Pure."""
+"""`Shortfall`: detects that a job cannot compensate for taking fewer steps than one machine would. Pure."""
 
 from __future__ import annotations
 
@@ -8,38 +8,48 @@ from kvstore.local_steps.auto_scale.rule import RATE_EXPONENT, Scaling
 from kvstore.wording import setting
 
 ENOUGH = 0.75
-"""Jobs with a lower mean `reach` were worth as little as a quarter of their machines."""
+"""The mean `reach` below which a job warns. Such jobs were worth as little as a quarter of their machines."""
 
 
 def reach(scaling: Scaling, machines: float, parts: float, diversity: float) -> float:
-    """Return how far a round moves the weights, as a share of what one machine would on the same data."""
-    if round(machines) < max(2 * parts, 3):  # few steps are missing
+    """Estimate how far a round moves the weights, as a share from 0 to 1 of one machine's distance on the same data."""
+    if round(machines) < max(2 * parts, 3):  # Few steps are missing.
         return 1.0
     gain = scaling.lr_factor * math.pow(parts, RATE_EXPONENT)
     return min(gain * math.sqrt(diversity) / (1 - scaling.outer_momentum) / machines, 1.0)
 
 
 class Shortfall:
-    """`steps` counts those of the rounds that this worker has seen."""
+    """Sums over the rounds how far a job falls short of one machine's progress, and words the warning.
+
+    Attributes:
+        steps: The steps of the rounds that this worker has seen.
+    """
 
     def __init__(self) -> None:
         self.steps = 0
         self._lost_steps = 0.0
 
     def note_round(self, steps: int, reach: float) -> None:
+        """Count a round of `steps` steps, of which the share `1 - reach` is lost."""
         self.steps += steps
         self._lost_steps += steps * (1 - reach)
 
     def describe(self, remaining_steps: int, obstacle: str | None) -> str | None:
-        """Return a warning if the remaining steps cannot make up for it. `obstacle`: why `auto_scale` is off."""
+        """Return a warning if the mean reach cannot attain `ENOUGH` even in the remaining steps, and otherwise None.
+
+        `obstacle` is the reason why `auto_scale` is off, if it is. The remaining steps then cannot help.
+        """
         if self._lost_steps <= (1 - ENOUGH) * (self.steps + (0 if obstacle else remaining_steps)):
             return None
+
         remedy = (
             "Use fewer machines, or a smaller batch per device and more gradient accumulation, which the job can "
             f"divide among its machines with {setting('divide_accumulation', True)}"
         )
         if obstacle:
             remedy = f"Use fewer machines, or let auto_scale apply: {obstacle}"
+
         mean = 1 - self._lost_steps / self.steps
         return (
             "the model may be worse than one machine's on the same data: the job takes fewer optimizer steps, and "

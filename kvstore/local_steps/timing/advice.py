@@ -1,4 +1,4 @@
-"""What a job tells its user about its schedule. Pure."""
+"""Composes the hints and warnings about a job's rounds, scaling and slow workers. Pure."""
 
 from __future__ import annotations
 
@@ -19,29 +19,38 @@ from kvstore.local_steps.timing.slow_links import harmful_links
 from kvstore.wording import setting, settings
 
 HINT_SHARE = 0.1
+"""The share of the time that rounds may take from training before the user gets a hint."""
 HINT_AFTER_SECONDS = 30.0
-"""Shorter jobs have little to gain."""
+"""The training time before most hints are given. Shorter jobs have little to gain from them."""
 FEW_ROUNDS = 8
+"""A run with fewer rounds than this gains little from more machines."""
 LONG_ROUND = 20
-"""A run with few rounds of fewer steps is only a trial."""
+"""The length, in steps, from which few rounds deserve a warning. A run with a few shorter rounds is only a trial."""
 LONG_STANDBY = 8
-"""In rounds. A shorter standby may only last until the rounds have become longer."""
+"""The rounds on standby after which a worker says so. A shorter standby may end when the rounds become longer."""
 STRAGGLER_SPEED = 0.7
-"""Relative to the fastest worker."""
+"""The speed, relative to the fastest worker, up to which a worker counts as a straggler."""
 HARMLESS_LENGTH = 6
-"""In longer rounds, added machines are worth markedly less."""
+"""The longest round, in steps, in which added machines keep most of their worth."""
 STEADY_ROUNDS = 5
-"""The first choice rests on the first rounds, which are slow. One that has lasted so many rounds is worth pinning."""
+"""The rounds for which a choice must last to be worth pinning. The first choice rests on the slow first rounds."""
 
 
 class Advisor:
-    """`last_step`: where the run will end, if the script has said so."""
+    """Watches a worker's `Schedule`, and returns the text of each hint or warning when it is due.
+
+    Most methods return a text only once, and None otherwise. The caller logs it.
+
+    Attributes:
+        last_step: The step at which the run will end, if the script has said so.
+    """
 
     def __init__(self, schedule: Schedule, given: Settings) -> None:
         self.last_step: int | None = None
         self._schedule = schedule
         self._given = given
         self._choices: deque[tuple[int, int]] = deque(maxlen=STEADY_ROUNDS)
+
         self._has_reported_pin = self._has_reported_long_exchange = False
         self._hint = BlockingHint()
         self._reported_lengths: set[int] = set()
@@ -56,26 +65,37 @@ class Advisor:
         self._rounds_as_one = 0
 
     def after_round(self, workers: int) -> str | None:
-        """Return what is due after a round of fragment 0, in a job that has so many workers now."""
+        """Return the one warning that is due after a round of fragment 0, or None.
+
+        It may be about a slow exchange, blocking rounds, too few rounds, a straggler, or steps that fall short.
+        `workers` is the current number of workers.
+        """
         schedule = self._schedule
         text = None
         self._note_reach()
+
         if not schedule.length_adapts:
             if schedule.delay_adapts and schedule.max_delay:
                 text = self._long_exchange(schedule.auto)
             elif schedule.max_delay == 0 and schedule.length > 1:
                 text = self._hint.after_round(schedule.time)
+
         if text is None and self.last_step is not None:
             text = self.too_few_rounds(self.last_step, workers)
         return text or self._held_by_straggler() or self._early_shortfall()
 
     def pinning_settings(self, is_last_chance: bool = False) -> str | None:
-        """Return, once, the settings that fix what "auto" has chosen. Call it after each round of fragment 0."""
+        """Return, once, a message with the settings that would fix the choices of "auto", to repeat the run exactly.
+
+        Call this after each round of fragment 0. It returns None until the choices have been steady, unless
+        `is_last_chance` is set.
+        """
         schedule = self._schedule
         auto = self._schedule.auto
         given = self._given
         if self._has_reported_pin or not (schedule.length_adapts or (schedule.delay_adapts and schedule.max_delay)):
             return None
+
         length = auto.agreement.length_after
         fragments = max(schedule.fragments, auto.fragments_at(auto.agreement.pivot))
         if auto.costs:
@@ -83,6 +103,7 @@ class Advisor:
         if not is_last_chance and self._choices.count((length, fragments)) < STEADY_ROUNDS:
             return None
         self._has_reported_pin = True
+
         pins: dict[str, object] = {"sync_every": length, "delay": schedule.delay_at(auto.agreement.pivot + length)}
         if fragments > 1:
             pins["fragments"] = fragments
@@ -93,39 +114,53 @@ class Advisor:
         elif schedule.auto_scale is not None and not schedule.auto_scale.obstacle:
             pins["auto_scale"] = "diversity" if schedule.adaptive else True
         elif replace(given, sync_every=length).outer.params["momentum"] != given.outer.params["momentum"]:
-            pins["outer_momentum"] = 0  # a long fixed round would turn it on
+            pins["outer_momentum"] = 0  # A long fixed round would turn it on.
+
         return f"'auto' depends on timing, so runs can differ. To repeat a run bit for bit, set {settings(**pins)}"
 
     def scaling(self) -> str | None:
-        """Return what `auto_scale` applies, if that is due. Call it in each step."""
+        """Return a description of the factors of `auto_scale` if they are new or have changed much.
+
+        Call it each step.
+        """
         schedule = self._schedule
         if schedule.auto_scale is None:
             return None
+
         accumulation = None
         if schedule.adaptive is not None:
             whole = schedule.adaptive.accumulation
-            # A division that ends with this round is no news.
+
+            # A division that ends with this round is not worth reporting.
             parts = schedule.parts_at(schedule.steps) if schedule.auto.agreement.max_parts > 1 else 1
             accumulation = batches_per_step(whole, parts), whole
+
         return schedule.auto_scale.take_report(
             schedule.length, schedule.is_at_round, accumulation, schedule.auto.may_raise_gain
         )
 
     def division_obstacle(self) -> str | None:
-        """Return which workers keep the job from dividing its accumulation, if that is new. Call it after a round."""
+        """Return a warning that names the workers that limit the division of the accumulation, if that is new.
+
+        Call this after a round.
+        """
         accumulations = self._schedule.auto.accumulations
         auto_scale = self._schedule.auto_scale
         if auto_scale is None or not accumulations:
             return None
+
         fewest = min(accumulations.values())
         most = max(accumulations.values())
         if fewest == most or fewest >= max(round(auto_scale.machines), 2):
             return self._too_slow_to_divide(auto_scale, list(accumulations)) if fewest > 1 else None
+
+        # Report each limiting worker once. A worker with a single batch may return, and end a division a second time.
         limits = {(rank, batches) for rank, batches in accumulations.items() if batches == fewest}
-        is_news = fewest == 1 and auto_scale.has_reported_division  # such a worker may come a second time
+        is_news = fewest == 1 and auto_scale.has_reported_division
         if limits <= self._reported_limits and not is_news:
             return None
         self._reported_limits |= limits
+
         workers = f"worker {listed_ranks(sorted(rank for rank, _ in limits))}"
         remedy = "Use a smaller batch per device and more gradient accumulation there"
         if fewest > 1:
@@ -133,6 +168,7 @@ class Advisor:
                 f"the job divides its accumulation into at most {fewest} parts, because a step has only {fewest} "
                 f"batches on {workers}. {remedy}"
             )
+
         auto_scale.has_reported_division = False
         return (
             f"the job cannot divide its accumulation of {most} batches, so added machines gain less: on {workers}, a "
@@ -140,13 +176,18 @@ class Advisor:
         )
 
     def _too_slow_to_divide(self, auto_scale: AutoScale, ranks: list[int]) -> str | None:
-        """Once, and not at first: a worker that has just joined has few steps too."""
+        """Return, once, a warning that the other workers are too slow for the job to divide its accumulation.
+
+        The job must have counted as one machine for `STEADY_ROUNDS` rounds, since a new joiner has few steps too.
+        """
         if self._rounds_as_one == STEADY_ROUNDS:
             return None
+
         counts_as_one = len(ranks) > 1 and round(auto_scale.machines) == 1
         self._rounds_as_one = self._rounds_as_one + 1 if counts_as_one else 0
         if self._rounds_as_one < STEADY_ROUNDS:
             return None
+
         auto_scale.has_reported_division = False
         ranks.remove(max(ranks, key=lambda rank: int(auto_scale.result[rank, 0])))
         return (
@@ -155,12 +196,13 @@ class Advisor:
         )
 
     def standby(self, rank: int) -> str | None:
-        """Return, once, that this worker does not train."""
+        """Return, once, a warning that this worker has been on standby for many rounds."""
         balancer = self._schedule.balancer
         if self._has_reported_standby or balancer is None or balancer.standby_rounds < LONG_STANDBY:
             return None
         if self._schedule.own_steps:
             return None
+
         self._has_reported_standby = True
         return (
             f"worker {rank} is on standby: at {100 * balancer.relative_speed:.2g} % of the fastest machine's speed, "
@@ -169,7 +211,7 @@ class Advisor:
         )
 
     def server_link_suffices(self) -> bool:
-        """Whether a faster link at the servers would gain little."""
+        """Return whether a faster link at the servers would gain little."""
         auto = self._schedule.auto
         time = self._schedule.time
         if not self._schedule.length_adapts:
@@ -177,19 +219,25 @@ class Advisor:
         if not auto.costs:
             return True
         if self._reported_links & auto.costs.keys() or harmful_links(auto.rule, auto.costs):
-            return True  # a worker's own link or CPU is the limit
+            return True  # A worker's own link or CPU is the limit.
+
         load = Load.of(list(auto.costs.values()))
         load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
         length = min(auto.agreement.length_after, auto.rule.length_for(load))
         return length <= HARMLESS_LENGTH or auto.rule.is_cpu_bound(load)
 
     def slow_link(self, rank: int, speaker: int) -> str | None:
-        """Return, once, that a worker's link or CPU harms the job. That worker says so, and the `speaker`."""
+        """Return, once, a warning that a worker's slow link or overloaded CPU makes all rounds longer.
+
+        Only the slow worker itself and the rank `speaker`, which logs for the job, get the text. `rank` is the
+        caller's.
+        """
         auto = self._schedule.auto
         if not self._schedule.length_adapts or not auto.costs:
             return None
         if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
             return None
+
         slow = harmful_links(auto.rule, auto.costs)
         if slow is None or slow.length_without >= auto.agreement.length_after:
             return None
@@ -214,16 +262,18 @@ class Advisor:
         )
 
     def too_few_rounds(self, steps: int, workers: int) -> str | None:
-        """Return, once, that a run of so many steps gains little from its workers."""
+        """Return, once, a warning that a run of `steps` steps has too few rounds to gain from its workers."""
         length = self._schedule.grid.after
         has_few_rounds = min(length, steps) >= LONG_ROUND and steps < FEW_ROUNDS * length
         if self._has_reported_few_rounds or workers < 2 or not has_few_rounds:
             return None
+
         remedy = f"Use {setting('sync_every', 'auto')} or a smaller number, or train longer"
         if self._schedule.length_adapts:
             if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
-                return None  # a tiny model's rounds have many steps on any link
+                return None  # A tiny model's rounds have many steps on any link.
             remedy = "Train longer, or shorten the rounds by a faster link or fewer trained parameters, as with LoRA"
+
         self._has_reported_few_rounds = True
         return (
             f"this run has too few rounds for more machines to pay: {workers} workers take {steps} steps each, and "
@@ -231,12 +281,15 @@ class Advisor:
         )
 
     def _held_by_straggler(self) -> str | None:
+        """Return, once, a hint to set `balance=True`, if the job waits for a slow worker that may not skip steps."""
         balancer = self._schedule.balancer
         if self._has_reported_held or balancer is None or balancer.held_speeds is None:
             return None
+
         slowest = min(balancer.held_speeds.present)
         if slowest > STRAGGLER_SPEED or self._schedule.time.training_seconds < HINT_AFTER_SECONDS * slowest:
             return None
+
         self._has_reported_held = True
         return (
             f"the job waits for worker {balancer.held_speeds.relative.index(slowest)}, which has {100 * slowest:.0f} % "
@@ -245,6 +298,7 @@ class Advisor:
         )
 
     def _note_reach(self) -> None:
+        """Record how far this round moves the weights compared with one machine, for the warning of `shortfall`."""
         schedule = self._schedule
         auto = self._schedule.adaptive
         if schedule.auto_scale is not None:
@@ -254,16 +308,20 @@ class Advisor:
             self._shortfall.note_round(schedule.length, reach(schedule.scaling, machines, parts, diversity))
 
     def shortfall(self, remaining_steps: int = 0) -> str | None:
-        """Return a warning if the job cannot make up for its fewer steps."""
+        """Return a warning if the job cannot compensate for taking fewer steps than one machine would, or else None."""
         schedule = self._schedule
         if schedule.auto_scale is None or schedule.time.training_seconds < HINT_AFTER_SECONDS:
             return None
         return self._shortfall.describe(remaining_steps, schedule.auto_scale.obstacle)
 
     def _early_shortfall(self) -> str | None:
-        """Once. A run whose end is unknown is taken to go on for a few more rounds."""
+        """Return the warning of `shortfall` once, as soon as the remaining steps can no longer close the gap.
+
+        A run whose end is unknown is assumed to continue for a few more rounds.
+        """
         if self._has_reported_shortfall:
             return None
+
         schedule = self._schedule
         end = self.last_step or schedule.steps + 2 * FEW_ROUNDS * schedule.length
         text = self.shortfall(max(end - schedule.grid.next_start(schedule.steps), 0))
@@ -271,13 +329,15 @@ class Advisor:
         return text
 
     def _long_exchange(self, auto: AutoLength) -> str | None:
-        """Return, once, that the link is too slow to hide the rounds of a fixed length."""
+        """Return, once, a warning that exchanges outlast the delay that a fixed `sync_every` allows."""
         durations = [math.ceil(cost.flight) for cost in auto.costs.values()]
         longest = self._schedule.max_delay
         will_split = auto.agreement.split_at > auto.job_step
+
         # A straggler makes the others' rounds long, but not its own. A slow link makes all of them long.
         if self._has_reported_long_exchange or will_split or min(durations, default=0) <= longest:
             return None
+
         self._has_reported_long_exchange = True
         return (
             f"a round takes as long as {max(durations)} steps, and delay='auto' overlaps at most {longest} of them "
@@ -286,18 +346,25 @@ class Advisor:
         )
 
     def chosen_length(self, workers: int) -> str | None:
-        """Report the first choice for several workers, and later ones that differ threefold from every earlier one."""
+        """Return a message with the length that `sync_every="auto"` chose and the reason, or None if it is not news.
+
+        The first choice for several workers is reported, and a later one if it differs threefold from every earlier
+        one.
+        """
         auto = self._schedule.auto
         if not self._schedule.length_adapts or workers < 2 or not auto.costs:
             return None
+
         length = auto.agreement.length_after
         if any(reported / 3 < length < 3 * reported for reported in self._reported_lengths):
             return None
         self._reported_lengths.add(length)
+
         fastest = min(auto.costs.values())
         load = Load.of(list(auto.costs.values()))
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
+
         reason = f"an exchange takes {fastest.flight_seconds:.2f} s"
         if auto.rule.is_cpu_bound(load):
             reason = f"their CPU work takes {load.overhead + load.background:.1f} steps"
@@ -315,16 +382,19 @@ class BlockingHint:
         self._is_given = False
 
     def after_round(self, time: TimeSplit) -> str | None:
-        """Return the hint if it is due."""
-        if self._after_first_round is None:  # that round also waits for workers that started later
+        """Return the hint once rounds have blocked training for over `HINT_SHARE` of the time, and otherwise None."""
+        # Leave out the first round, which also waits for workers that started later.
+        if self._after_first_round is None:
             self._after_first_round = time.training_seconds, time.blocked_seconds
             return None
+
         self._rounds += 1
         training = time.training_seconds - self._after_first_round[0]
         blocked = time.blocked_seconds - self._after_first_round[1]
         total = training + blocked
         if self._is_given or self._rounds < 2 or total < HINT_AFTER_SECONDS or blocked <= HINT_SHARE * total:
             return None
+
         self._is_given = True
         return (
             f"rounds have blocked training for {100 * blocked / total:.0f} % of the time: {setting('delay', 'auto')} "

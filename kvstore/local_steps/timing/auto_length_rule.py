@@ -1,4 +1,7 @@
-"""The rule for the rounds' length: the shortest that takes little time from training, or a pinned one. Pure."""
+"""The rule that chooses the length of rounds: the shortest that takes little time from training. Pure.
+
+A fixed `sync_every` is a special case of the same rule, in which only that length is allowed.
+"""
 
 from __future__ import annotations
 
@@ -13,59 +16,67 @@ from kvstore.local_steps.timing.agreement import Agreement
 from kvstore.local_steps.timing.speeds import Speeds, round_for_stragglers
 
 STALENESS_DIVISOR = 3
-"""A result that is a third of `sync_every` late costs little accuracy, and one that is a whole round late much."""
+"""The delay is at most the round's length divided by this number. A split model has this many fragments.
+
+A result that is a third of `sync_every` late costs little accuracy. One that is a whole round late costs much.
+"""
 LEAST_SECONDS_TO_SPLIT = 2.0
-"""Each fragment pays for round trips and TCP's slow start again, so a split has to hide at least this long."""
+"""The seconds per exchange that a split must hide, since each fragment pays for round trips and TCP's slow start."""
 BLOCKED_SHARE = 0.09
-"""The most of the time for which rounds may block training."""
+"""The largest share of the time for which rounds may block training."""
 LOST_SHARE = 0.18
-"""The same together with background work. That is a difference of step times, whose noise must not lengthen rounds."""
+"""The largest share of the time that rounds may cost, including their background work.
+
+That work is measured as a difference of step times, whose noise must not lengthen the rounds.
+"""
 LONGEST_WAIT = 0.3
-"""In steps. Waiting so long for each result costs less than the next longer round would."""
+"""The wait for each result, in steps, that is tolerated because it costs less than the next longer round would."""
 HEADROOM = 1.25
 """A new length is this many times the shortest possible one, so that jitter does not change it again."""
 TIGHT_LENGTH = 9
-"""The longest round without that headroom, in steps of the script's whole accumulation."""
+"""The longest round that gets no headroom, in steps of the script's whole accumulation."""
 WORTH_SHRINKING = 0.7
-"""Rounds become shorter only if this share of their length would do."""
+"""Rounds become shorter only if this share of their length would suffice."""
 SECONDS_PER_PARAMETER = 70e-9
-"""What the first exchanges are assumed to take. Much of it is CPU time, which a faster link needs too."""
+"""The assumed time of an exchange before any is measured. Much of it is CPU time, which a fast link needs too."""
 LINK_SECONDS_PER_PARAMETER = 28e-9
-"""What each remote worker adds to an exchange, if the first machine has 100 Mbit/s."""
+"""The time that each remote worker adds to an exchange, if the first machine's link has 100 Mbit/s."""
 
 
 class Costs(NamedTuple):
-    """What a round costs one worker, in steps. The times are 0 until it has measured two rounds."""
+    """The times that a round costs one worker, in steps. They are 0 until the worker has measured two rounds."""
 
     flight: float = 0.0
-    """From the push to the result, for the slowest fragment. It includes the wait for stragglers."""
+    """The time from the push to the result, for the slowest fragment. It includes the wait for stragglers."""
     transfer: float = 0.0
-    """The part of `flight` in which this worker sent or received. It is the recent maximum: rounds shrink by it."""
+    """The part of `flight` in which this worker sent or received. It is the recent maximum, which limits shrinking."""
     overhead: float = 0.0
-    """The training thread's own work, such as copies of the weights and of the optimizer's state."""
+    """The work of the training thread itself, such as copying the weights and the optimizer's state."""
     flight_seconds: float = 0.0
+    """`flight` in seconds."""
     longest_flight: float = 0.0
+    """The maximum of `flight` over the recent rounds."""
     speed: float = 0.0
-    """Its entry in the table of `balance`, or 0."""
+    """The worker's entry in the table of `balance`, or 0 if the job does not balance."""
     stands_by: float = 0.0
-    """1 if it has taken no step, by which it could measure the times."""
+    """1 if the worker is on standby, and so has taken no step in which it could measure the times."""
     background: float = 0.0
-    """How much longer its steps took during the exchange, whose encoding and merging compete for the CPU."""
+    """The time by which steps were slower during the exchange, whose encoding and merging compete for the CPU."""
     upload: float = 0.0
-    """The part of `flight` until the servers had its push."""
+    """The part of `flight` until the servers had this worker's push."""
     fragment_share: float = 0.0
     """The share of the model that the largest fragment of a split would have, or 0 if that is unknown."""
     has_faster_link: float = 0.0
-    """1 if its link, at its best recent rate, explains little of its transfer. Only the advice reads it."""
+    """1 if the link, at its best recent rate, explains little of the transfer time. Only the advice reads this."""
 
     def in_steps_of(self, parts: float) -> Costs:
-        """Return these costs in steps that are so many times shorter."""
+        """Return these costs counted in steps that are `parts` times shorter."""
         times = ("flight", "transfer", "overhead", "longest_flight", "background", "upload")
         return self._replace(**{name: parts * getattr(self, name) for name in times})
 
 
 class Load(NamedTuple):
-    """What a round costs the job, in steps. The fields are those of `Costs`."""
+    """The times that a round costs the job as a whole, in steps. The fields have the meanings of those in `Costs`."""
 
     flight: float = 0.0
     overhead: float = 0.0
@@ -73,6 +84,7 @@ class Load(NamedTuple):
 
     @classmethod
     def of(cls, costs: Sequence[Costs]) -> Load:
+        """Combine the workers' costs: the shortest flight, the longest overhead and the median background work."""
         # The last worker to push waits for nobody. Longer rounds would not hide the others' wait for that straggler.
         flight = min(cost.flight for cost in costs)
         return cls(flight, max(cost.overhead for cost in costs), median_high(cost.background for cost in costs))
@@ -84,15 +96,20 @@ def longest_delay(length: int) -> int:
 
 
 def assumed_transfer(parameters: int, workers: int) -> float:
-    """Return the seconds for which an exchange occupies the first machine's link, if that is an ordinary one."""
+    """Return the seconds for which an exchange occupies the first machine's link, assuming 100 Mbit/s."""
     return LINK_SECONDS_PER_PARAMETER * parameters * (workers - 1)
 
 
 @dataclass(frozen=True)
 class LengthRule:
-    """`overlaps`: rounds have a delay. `fragments`: their number, unless the rule splits the model.
+    """Chooses the length of a job's rounds from their costs, within the job's settings.
 
-    `parts`: so many steps divide the script's accumulation. `pinned`: a fixed `sync_every`, the only allowed length.
+    Attributes:
+        overlaps: Whether rounds have a delay, so that training continues during an exchange.
+        fragments: The number of fragments, unless this rule splits the model.
+        may_split: Whether this rule may split the model into fragments.
+        parts: The number of steps into which the script's accumulation is divided.
+        pinned: A fixed `sync_every`, which is then the only allowed length.
     """
 
     overlaps: bool = True
@@ -102,42 +119,56 @@ class LengthRule:
     pinned: int | None = None
 
     def first(self) -> Agreement:
-        """The first round is as early as it can be, because speeds and costs are unknown until then."""
+        """Return a new job's agreement.
+
+        Its rounds are as short as allowed, since speeds and costs are still unknown.
+        """
         length = self.allowed(1)
         return Agreement(pivot=0, length_before=length, length_after=length, rule_version=RULE_VERSION)
 
     def estimate(self, parameters: int, step_seconds: float, workers: int = 2) -> int:
-        """Return the length for a model of this size, before any exchange."""
+        """Return the length of a round for a model of this size, from assumed instead of measured costs."""
         seconds = max(SECONDS_PER_PARAMETER * parameters, assumed_transfer(parameters, workers))
         return self.length_for(Load(flight=seconds / self.fragments / step_seconds))
 
     def length_for(self, load: Load) -> int:
-        """Return the length that a job without stragglers chooses."""
+        """Return the length, with headroom, that a job without stragglers chooses for this load."""
         return self._with_headroom(self._needed(load, self.fragments))
 
     def decide(self, current: Agreement, costs: Sequence[Costs]) -> Agreement:
-        """Return the agreement after a round in which the workers have reported these costs."""
+        """Return `current` with the length and the split that the workers' reported costs call for.
+
+        Rounds grow at once if they are too short. They shrink only if a much shorter length would have sufficed for
+        `backoff` rounds in a row. With a pinned length, only the split can change.
+        """
         speeds = [cost.speed for cost in costs]
         costs = [cost for cost in costs if not cost.stands_by]
         load = Load.of(costs)
         if self.pinned is not None:
             return replace(current, split_at=current.pivot) if self._needs_split(current, min(costs)) else current
+
+        # Find the length that the link and the CPU need, and lengthen it if that lets a straggler take part.
         fragments = STALENESS_DIVISOR if current.split_at else self.fragments
         needed = self._needed(load, fragments)
         balanced = Speeds.of(speeds, self.overlapped_exchange(costs), fragments)
         for_stragglers = round_for_stragglers(balanced, needed, self._with_headroom)
+
+        # Split the model if that hides much of the exchange, and allows much shorter rounds.
         if self.may_split and not current.split_at and for_stragglers == needed:
             share = max(1 / STALENESS_DIVISOR, *(cost.fragment_share for cost in costs))
             saved_seconds = (1 - share) * min(cost.flight_seconds for cost in costs)
             length = self._with_headroom(self._needed(load._replace(flight=share * load.flight), STALENESS_DIVISOR))
             if saved_seconds >= LEAST_SECONDS_TO_SPLIT and length <= WORTH_SHRINKING * self._with_headroom(needed):
                 return replace(current, split_at=current.pivot, length_after=length, has_shrunk=False, slack_rounds=0)
+
+        # Lengthen rounds that are too short. If this undoes a shortening, wait longer before the next one.
         if for_stragglers > current.length_after:
             length = self._with_headroom(for_stragglers)
             backoff = 4 * current.backoff if current.has_shrunk else current.backoff
             return replace(current, length_after=length, has_shrunk=False, slack_rounds=0, backoff=backoff)
 
-        # While rounds are hidden, the last worker to push may be the one with the best link. So all links count here.
+        # Consider shorter rounds. While rounds are hidden, the last worker to push may be the one with the best link,
+        # so all links count here.
         transfer = max(load.flight, *(cost.transfer for cost in costs))
         enough = self._with_headroom(max(self._needed(load._replace(flight=transfer), fragments), for_stragglers))
         if enough > WORTH_SHRINKING * current.length_after:
@@ -147,29 +178,34 @@ class LengthRule:
         return replace(current, length_after=enough, has_shrunk=True, slack_rounds=0)
 
     def _needs_split(self, current: Agreement, fastest: Costs) -> bool:
-        """Only fragments can hide an exchange that outlasts the delay of a pinned length."""
+        """Return whether a job with a pinned length should split its model, since an exchange outlasts the delay.
+
+        Only fragments can hide such an exchange. The delay must also last at least `LEAST_SECONDS_TO_SPLIT`.
+        """
         delay = longest_delay(current.length_after)
         would_help = delay < fastest.flight <= delay * fastest.flight_seconds / LEAST_SECONDS_TO_SPLIT
         return self.may_split and not current.split_at and would_help and current.length_after >= 2 * STALENESS_DIVISOR
 
     def overlapped_exchange(self, costs: Sequence[Costs]) -> float:
-        """Return `Speeds.exchange`."""
+        """Return the steps for which an exchange overlaps with training: the shortest flight, or 0 without a delay."""
         return min(cost.flight for cost in costs) if self.overlaps else 0.0
 
     def is_too_long(self, length: int, load: Load) -> bool:
-        """Whether the link and the CPU would allow much shorter rounds."""
+        """Return whether the link and the CPU would allow rounds that are much shorter than `length`."""
         return self.length_for(load) <= WORTH_SHRINKING * length
 
     def is_cpu_bound(self, load: Load) -> bool:
+        """Return whether the CPU work of a round alone needs longer rounds than its exchange alone does."""
         return self.length_for(load._replace(flight=0.0)) > self.length_for(Load(load.flight))
 
     def _needed(self, load: Load, fragments: int) -> float:
-        """Return the shortest round that hides the exchange, and keeps the blocked and the lost share of the time."""
+        """Return the shortest round, in steps, that hides the exchange and limits the blocked and lost time."""
         exchanges = fragments * load.flight
         overlapped_share = min(fragments / STALENESS_DIVISOR, 1.0) if self.overlaps else 0.0
 
         def shortest(work: float, share: float) -> float:
-            # Training also waits for that part of the exchanges which the delay does not cover.
+            """Return the shortest round of which `work` steps, plus any wait for the result, take at most `share`."""
+            # Training also waits for the part of the exchanges that the delay does not cover.
             allowance = share / (1 - share)
             return max(work / allowance, (work + exchanges) / (allowance + overlapped_share))
 
@@ -180,17 +216,23 @@ class LengthRule:
         )
 
     def _with_headroom(self, needed: float) -> int:
-        """Short rounds get none, since the next longer length would be up to twice theirs."""
+        """Return an allowed length of at least `needed` steps, with `HEADROOM` against jitter.
+
+        Short rounds get no headroom, since the next allowed length would be up to twice as long.
+        """
         shortest = self.allowed(needed)
         return shortest if shortest <= TIGHT_LENGTH * self.parts else self.allowed(HEADROOM * needed)
 
     def allowed(self, steps: float) -> int:
-        """Round up to a length of which the longest delay is a whole number of steps."""
+        """Round `steps` up to a multiple of 3, so that the longest delay is whole steps.
+
+        A pinned length overrides it.
+        """
         steps = max(steps, self.fragments)
         return self.pinned or STALENESS_DIVISOR * math.ceil(steps / STALENESS_DIVISOR)
 
     def resumed(self, saved: Agreement) -> Agreement:
-        """Return a checkpoint's agreement for a job whose settings may differ."""
+        """Return a checkpoint's agreement, adapted to the length and the fragments that this job's settings allow."""
         if self.pinned is not None and (
             saved.pivot % self.pinned or {saved.length_before, saved.length_after} != {self.pinned}
         ):

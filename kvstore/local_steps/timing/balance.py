@@ -1,17 +1,18 @@
 """Straggler balancing: slower workers take fewer steps per round, so that all reach the round at the same time. Pure.
 
 Each worker measures its speed, and sends it with every round. The fastest takes `sync_every` steps until the next
-round, and a worker of half its speed half as many (`speeds`). The step count is that of the fastest worker: each step
-of a worker of half its speed advances it by two.
+round, and a worker of half its speed half as many (`speeds`). The step count is the fastest worker's: each step of a
+worker of half its speed advances it by two.
 
 A worker that is too slow for even one step is on *standby*. It counts idle steps, so it keeps the global weights and
 takes part in checkpoints. It trains again once the rounds are long enough, or the faster workers have left.
 
-A new worker may only be compiling, which takes steps, not time. The others wait for each of those steps, so its
-*warm-up*, in which it does not go on standby, is limited.
+A new worker may be slow only because it is compiling, which ends after a number of steps and not after a time. So it
+has a *warm-up*, in which it does not go on standby. The warm-up is limited, because the others wait for each of its
+steps.
 
-A script may act at any step count, so by default a worker skips none until it is told that it may. Until all have been
-told, the job is *held*: all workers count as equally fast.
+A script may act at any step count, so by default a worker skips no count until its script allows that. Until all
+scripts have, the job is *held*: all workers count as equally fast.
 """
 
 from __future__ import annotations
@@ -32,34 +33,36 @@ SPEEDS = "LocalSteps: speeds"
 SPEED_SCALE = 1e6
 """Speeds are multiplied by this and sent as integers, which pass through any optimizer and compression unchanged."""
 RECENT_ROUNDS = 5
-"""A worker's speed is the median of so many rounds, which ignores one with an evaluation or a checkpoint."""
+"""A worker's speed is the median of this many rounds, which ignores a round with an evaluation or a checkpoint."""
 STANDBY_STEPS = 50
-"""After the time of so many of its own steps, a worker on standby takes one to measure its speed. The others wait."""
+"""After the time of this many of its own steps, a worker on standby takes one to measure its speed. The others wait."""
 WARM_UP_STEPS = 4
-"""The warm-up has at least so many steps."""
+"""The minimum number of steps in the warm-up."""
 WARM_UP_SHARE = 0.05
 """The warm-up continues while its steps have taken less than this share of the job's remaining time."""
 SPEED_JUMP = 3
 """A step or round that is this many times faster than the worker's measured speed shows that speed to be outdated."""
 WARM_UP_ROUNDS = 20
-"""The warm-up ends after so many measured rounds in any case."""
+"""The maximum number of measured rounds in the warm-up."""
 
 
 class Balancer(Piggyback):
-    """Sets one worker's steps per round. The table has each rank's steps per 1e6 seconds, or 0.
+    """The piggyback that exchanges the workers' speeds, and sets this worker's number of steps per round.
 
-    Its key is in checkpoints under `balance=True`, so its shape cannot change. `held` is a second table.
+    The table has each rank's steps per 1e6 seconds, or 0. Its key is in checkpoints under `balance=True`, so its shape
+    cannot change. That is why `held` is a second table.
 
     Attributes:
-        may_skip: whether this worker's script allows it to skip step counts.
-        held: whether any worker's script does not. The owner sends it too, and before this table.
-        held_speeds: the measured speeds while the job is held, or else None.
-        allows_standby: whether the caller counts idle steps while `own_steps` is 0. Otherwise that is at least 1.
-        exchange, fragments: as in `Speeds`. The owner keeps them up to date, and `job_step` at the step count.
-        end, ends_epoch, intervals: no worker skips the job's last step, the end of an epoch, or a multiple of an
-            interval. These are the *common steps*, at which scripts evaluate and save.
-        intervals_at: that of the `Plan`, for the intervals below 1, which are shares of the job.
-        standby_rounds: for how many rounds in a row this worker has taken no step.
+        may_skip: Whether this worker's script allows it to skip step counts.
+        held: A flag for whether any worker's script does not allow that. The owner sends it before this table.
+        held_speeds: The measured speeds while the job is held, and otherwise None.
+        allows_standby: Whether the caller counts idle steps while `own_steps` is 0. If not, that is at least 1.
+        exchange, fragments: The values for `Speeds`. The owner keeps them and `job_step` up to date.
+        end, ends_epoch, intervals: The job's last step, a test for the end of an epoch, and the script's intervals.
+            They give the *common steps*, at which scripts evaluate and save, and which no worker skips.
+        intervals_at: Counts the intervals that have passed at a step, for an interval below 1, which is a share of the
+            job. It comes from the data plan.
+        standby_rounds: The number of consecutive rounds in which this worker has taken no step.
     """
 
     def __init__(self, rank: int, workers: int, time: TimeSplit, key: str | None = SPEEDS) -> None:
@@ -70,12 +73,14 @@ class Balancer(Piggyback):
         self.allows_standby = False
         self.exchange = 0.0
         self.fragments = 1
+
         self.intervals: set[float] = set()
         self.intervals_at: Callable[[int, float], int] = lambda step, share: 0
         self.ends_epoch: Callable[[int], bool] = lambda step: False
         self.end: int | None = None
         self.job_step = 0
         self.standby_rounds = 0
+
         self._rank = rank
         self._speed = 0
         self._kept_seconds = 0.0
@@ -84,7 +89,9 @@ class Balancer(Piggyback):
         self._measured_laps = 0
         self._step_seconds = 0.0
         self._recent: deque[float] = deque(maxlen=RECENT_ROUNDS)
-        self._missing_laps = 2  # the first may include a compilation, so it alone puts no worker on standby
+
+        # The first round may include a compilation, so it alone puts no worker on standby.
+        self._missing_laps = 2
         self._idle_steps = 0
         self._speeds = Speeds((1.0,) * workers)
         self._fewest_steps = 1
@@ -92,6 +99,7 @@ class Balancer(Piggyback):
 
     @property
     def may_skip(self) -> bool:
+        """Whether this worker's script allows it to skip step counts."""
         return not self.held.own[0]
 
     @may_skip.setter
@@ -100,15 +108,19 @@ class Balancer(Piggyback):
 
     @property
     def speed(self) -> int:
-        """This worker's, for the length of the rounds. 0 while the job is held."""
+        """This worker's steps per 1e6 seconds, for choosing the length of rounds. It is 0 while the job is held."""
         return self._speed if self.may_skip and self.held_speeds is None else 0
 
     @property
     def relative_speed(self) -> float:
+        """This worker's speed as a fraction of the fastest worker's."""
         return self._speeds.relative[self._rank]
 
     def fastest_pace(self, own_pace: float) -> float:
-        """Return the fastest worker's steps per second, given this worker's in the last round."""
+        """Return the fastest worker's steps per second, estimated from this worker's in the last round.
+
+        If the estimate is far above every reported speed, the relative speed is outdated, and a measured one is used.
+        """
         pace = own_pace / self.relative_speed
         reported = float(self.result.max()) / SPEED_SCALE
         return pace if pace <= SPEED_JUMP * reported else max(own_pace, reported)
@@ -118,24 +130,30 @@ class Balancer(Piggyback):
         return max(steps_per_round(self._speeds, length)[self._rank], self._fewest_steps)
 
     def next_step(self, steps: int, grid: Grid) -> int:
-        """Return the step count after one more step of this worker."""
+        """Return the step count after one more step of this worker. A slow worker skips counts, but no common step."""
         start = grid.last_start(steps)
         length = grid.length(steps)
-        own = self.own_steps(length) or length  # idle steps count one by one
-        taken = -(-(steps - start) * own // length)  # this worker's steps in this round, rounded up
+        own = self.own_steps(length) or length  # Idle steps count one by one.
+        taken = -(-(steps - start) * own // length)  # This worker's steps in this round, rounded up.
         following = start + min(taken + 1, own) * length // own
         return next(filter(self.is_common_step, range(steps + 1, following)), following)
 
     def is_common_step(self, step: int) -> bool:
+        """Return whether every worker must reach this step count: the end of the job, of an epoch or of an interval."""
         return step == self.end or self.ends_epoch(step) or any(self._ends(one, step) for one in self.intervals)
 
     def _ends(self, interval: float, step: int) -> bool:
+        """Return whether `step` ends an `interval`, which is a number of steps or, below 1, a share of the job."""
         if interval < 1:
             return self.intervals_at(step, interval) > self.intervals_at(step - 1, interval)
         return step % interval == 0
 
     def after_catch_up(self, keeps_step: bool = False, parts: float = 1.0) -> None:
-        """Do not count the time so far, in which this worker was starting or stalled, unless its step counts."""
+        """Restart the speed measurement after this worker has joined or caught up with the job.
+
+        The time so far, in which it was starting or stalled, counts only with `keeps_step`. A worker without any
+        measurement estimates its speed from that time.
+        """
         lap = self._laps.take()
         self._kept_seconds = lap.training_seconds if keeps_step else 0.0
         if self.allows_standby and not self._recent:
@@ -144,7 +162,7 @@ class Balancer(Piggyback):
             self.after_round()
 
     def before_round(self) -> NDArray:
-        """Send this worker's speed, and start a new measurement."""
+        """Measure this worker's speed in the round that has just ended, and return the table with its entry."""
         lap = self._laps.take()
         if lap.own_steps:
             self._note_speed(lap.undivided_steps, lap.training_seconds + self._kept_seconds)
@@ -154,25 +172,32 @@ class Balancer(Piggyback):
             self._idle_steps = self.standby_rounds = 0
         elif lap.steps:
             self._note_standby(lap.steps)
+
         self.own[self._rank] = self._speed
         return self.own
 
     def after_round(self) -> None:
-        """Set this worker's steps per round, with immediate effect."""
+        """Read all workers' speeds from the table, and set this worker's steps per round with immediate effect."""
         super().after_round()
         speeds = self.result.ravel().tolist()
         # This worker's entry is 0 if the round has completed without it.
         speeds[self._rank] = self._speed or speeds[self._rank] or max(*speeds, 1)
+
+        # While the job is held, all workers that are present count as equally fast.
         self.held_speeds = None
         if not self.may_skip or self.held.result.any():
             self.held_speeds = Speeds.of(speeds)
             speeds = [min(speed, 1) for speed in speeds]
+
         self._previous = self._speeds, self._fewest_steps
-        fragments = self.fragments if self.allows_standby else 1  # without standby, some are late in any case
+
+        # Without standby, some fragments are late in any case.
+        fragments = self.fragments if self.allows_standby else 1
         self._speeds = Speeds.of(speeds, self.exchange, fragments)
         self._fewest_steps = 0 if self.allows_standby and not (self._missing_laps or self._is_warming_up()) else 1
 
     def _is_warming_up(self) -> bool:
+        """Return whether this worker is new enough that its measured speed must not put it on standby yet."""
         if self._measured_laps >= WARM_UP_ROUNDS:
             return False
         affordable_steps = WARM_UP_SHARE * ((self.end or 0) - self.job_step) * self.relative_speed
@@ -180,22 +205,30 @@ class Balancer(Piggyback):
         return has_been_faster or self._time.own_steps < max(WARM_UP_STEPS, affordable_steps)
 
     def keep_previous_steps(self) -> None:
-        """Undo the last `after_round`, because the job's last step was planned with the steps before it."""
+        """Restore the steps per round from before the last `after_round`, with which the job's end was planned."""
         self._speeds, self._fewest_steps = self._previous
 
     def _note_speed(self, steps: float, seconds: float) -> None:
+        """Add a measurement of `steps` in `seconds`, and set the speed to the median of the recent ones.
+
+        During the warm-up, a much higher speed discards the earlier measurements.
+        """
         speed = steps / max(seconds, 1e-6)
         if self._measured_laps < WARM_UP_ROUNDS and speed > SPEED_JUMP * max(self._recent, default=0.0):
             self._recent.clear()
+
         self._recent.append(speed)
         self._missing_laps = max(self._missing_laps - 1, 0)
         self._speed = math.ceil(SPEED_SCALE * median_high(self._recent))
 
     def _note_standby(self, length: int) -> None:
+        """Count a round of `length` steps on standby, and schedule a trial step once enough time has passed."""
         self.standby_rounds += 1
         self._idle_steps += length
+
+        # All workers on standby share the time that the job spends on trial steps.
         by_rank = zip(self._speeds.relative, steps_per_round(self._speeds, length), strict=True)
-        on_standby = sum(1 for speed, steps in by_rank if speed and not steps)  # they share the time for measuring
+        on_standby = sum(1 for speed, steps in by_rank if speed and not steps)
         if on_standby and self._idle_steps * self.relative_speed >= STANDBY_STEPS * on_standby:
             self._recent.clear()
             self._missing_laps = 1

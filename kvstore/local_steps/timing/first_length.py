@@ -9,9 +9,9 @@ from kvstore.local_steps.timing.schedule import Schedule
 from kvstore.store import KVStore
 
 LARGE_MODEL = 20_000_000
-"""In parameters. A smaller one loses too little in its first rounds to be worth a collective."""
+"""The number of parameters from which the length is estimated. Smaller models lose too little to need a collective."""
 LONGEST_ESTIMATE = 99
-"""In steps. A step looks far too short if the host has only queued its kernels."""
+"""The limit of the estimated length, in steps. A step looks far too short if the host has only queued its kernels."""
 
 
 def agree_on_first_length(
@@ -22,17 +22,25 @@ def agree_on_first_length(
     round_deadline: float | None,
     clock: Callable[[], float],
 ) -> None:
-    """Lengthen a large model's rounds before the first one. They would block training until they are measured."""
+    """Agree with all workers on a longer length for a large model's first rounds, estimated from its size.
+
+    Short rounds would block training until their costs are measured. This is a collective. It does nothing for a small
+    model, for a fixed length, or after the first round.
+    """
     auto = schedule.auto
     parameters = kv.timings.parameters or parameters
     if not (schedule.length_adapts and auto.is_at_first_round) or parameters < LARGE_MODEL:
         return
+
     rule = replace(auto.rule, parts=schedule.parts_at(schedule.steps))
     length = rule.estimate(parameters, schedule.time.shortest_step, len(kv.workers))
     length = min(length, auto.rule.allowed(LONGEST_ESTIMATE))
-    if last_step is not None:  # the plan of the data counts on a result before the end
+    if last_step is not None:  # The data plan needs a result before the end.
         length = min(length, auto.rule.allowed((last_step - schedule.steps) / 4))
+
     with schedule.time.waiting(clock):
         lengths = kv.group_at_round(round_deadline).all_gather(length, "the length of the first rounds", int)
-    auto.assume(min(lengths.values()))  # a straggler's, which is not balanced before the first result
+
+    # Take the slowest worker's length, since speeds are not balanced before the first result.
+    auto.assume(min(lengths.values()))
     kv.checkpoints.user_state.update(auto.user_state())

@@ -1,4 +1,4 @@
-"""The steps at which rounds begin. Pure."""
+"""`Grid`: the step counts at which rounds begin. Pure."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ from typing import NamedTuple
 
 
 class Grid(NamedTuple):
-    """A round begins at the step `pivot`. Rounds have `before` steps up to there, and `after` steps from there on."""
+    """The step counts at which rounds begin, with at most one change of their length.
+
+    A round begins at the step count `pivot`. Rounds have `before` steps up to there, and `after` steps from there on.
+    """
 
     pivot: int
     before: int
     after: int
 
     def length(self, step: int) -> int:
-        """Return the steps from `last_start` to `next_start`."""
+        """Return the number of steps in the round that contains the step count `step`."""
         return self.before if step < self.pivot else self.after
 
     def last_start(self, step: int) -> int:

@@ -44,31 +44,39 @@ from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import SCHEDULE
 
 MARGIN = 1.5
-"""Rounds vary with packet loss, and waiting for one costs more than a few steps of staleness."""
+"""The delay is this many times the longest recent exchange.
+
+Exchanges vary with packet loss, and waiting for one costs more than a few steps of staleness.
+"""
 _RECENT_ROUNDS = 3
+"""The number of rounds from which a worker's typical costs are computed."""
 _MIN_LINK_SHARE = 0.5
-"""A link is to blame for a transfer's time if, even at its best recent rate, it needs most of that time."""
+"""A link is blamed for a transfer's time if it needs this share of that time even at its best recent rate."""
 _MAX_LEARNING_RATE = 1000
 """A learning rate from this value on is treated as unknown."""
 
 
 class AutoLength(Piggyback):
-    """Measures one worker's rounds, and follows the agreement. The owner keeps `job_step` at the step count.
+    """The piggyback that measures what rounds cost one worker, and keeps its copy of the job's `Agreement`.
 
     Attributes:
-        steps: the delay that the slowest link needs. The owner limits it.
-        costs: those of the last decision, by rank that trains; empty before the first.
-        has_straggler: whether a worker had less than half of the highest speed then.
-        balancer, auto_scale, diversity: piggybacks that have to precede this one, if the job has them.
-        accumulation: the batches of this worker's step, if the job may divide them. Otherwise 1.
-        accumulations: that number of each worker in the last round, by rank.
-        keeps_steps: the job takes the script's number of steps on any number of machines, so it lacks none.
-        split: how this worker would split its arrays into fragments.
+        agreement: The current length of rounds, parts and gain.
+        job_step: The job's step count, which the owner keeps up to date.
+        steps: The delay, in steps, that the slowest link needs. The owner limits it.
+        costs: The costs behind the last decision, for each rank that trains. Empty before the first decision.
+        has_straggler: Whether a worker had less than half of the highest speed at that decision.
+        balancer, auto_scale, diversity: The piggybacks that have to be updated before this one, if the job has them.
+        accumulation: The number of batches in this worker's step, if the job may divide them, and otherwise 1.
+        accumulations: The `accumulation` of each worker in the last round, by rank.
+        keeps_steps: Whether the job takes the script's number of steps on any number of machines. It then has no
+            missing steps to compensate for.
+        split: How this worker would split its arrays into fragments.
     """
 
     def __init__(self, rule: LengthRule, rank: int, workers: int, time: TimeSplit) -> None:
         self.agreement = rule.first()
         super().__init__("length", (workers, len(encode_row(self.agreement))))
+
         self.may_split = rule.may_split
         self.job_step = 0
         self.costs: dict[int, Costs] = {}
@@ -76,12 +84,14 @@ class AutoLength(Piggyback):
         self.rule = rule
         self.has_straggler = False
         self.balancer: Balancer | None = None
+
         self.auto_scale: AutoScale | None = None
         self.diversity: Diversity | None = None
         self.accumulation = 1
         self.accumulations: dict[int, int] = {}
         self.keeps_steps = False
         self.split = Split()
+
         self._learning_rate = 0.0
         self._beta1 = USUAL_BETA1
         self._rank = rank
@@ -91,72 +101,97 @@ class AutoLength(Piggyback):
         self._backgrounds: deque[float] = deque(maxlen=_RECENT_ROUNDS)
         self._has_loaded = False
         self._loaded_decision: Agreement | None = None
-        """What the round has decided that was in flight when the loaded state was saved."""
+        """The agreement that resulted from the round that was in flight when the loaded state was saved."""
 
     @property
     def is_saved(self) -> bool:
-        """Whether checkpoints hold the agreement. A fixed length without the diversity has nothing to continue."""
+        """Whether checkpoints hold the agreement. With a fixed length and no diversity, there is nothing to save."""
         return self.rule.pinned is None or self.diversity is not None
 
     def initial_table(self, kv: KVStore) -> NDArray:
-        """A checkpoint's agreement goes through the servers, so that workers without that checkpoint get it too."""
+        """Return the table that starts the job, with the checkpoint's agreement if there is one, or else the first one.
+
+        The agreement goes through the servers, so that workers without that checkpoint get it too.
+        """
         agreement = self.rule.first()
         self._set_direction(None)
         if self.is_saved and (text := kv.checkpoints.library_state.round_length):
             agreement = self._restore(text)
         self._has_loaded = False
+
         table = np.zeros_like(self.table)
         table[0] = encode_row(agreement)
         return table
 
     def _restore(self, text: str) -> Agreement:
+        """Restore the direction from a checkpoint's text, and return its agreement, adapted to this job's settings."""
         agreement, direction = decode_checkpoint(text)
         self._set_direction(direction)
         return self.rule.resumed(agreement)
 
     def _set_direction(self, direction: bytes | None) -> None:
+        """Set the mean update with which the next round's is compared, or forget it if `direction` is None."""
         if self.diversity is not None:
             self.diversity.direction = direction or b""
 
     def _encoded(self) -> str:
-        """Only a job that repeats bit for bit needs the direction. Others keep their gain for one more round."""
+        """Return the text that a checkpoint holds for the current agreement.
+
+        It includes the direction of the last update only in a job with fixed rounds, which repeats bit for bit. Other
+        jobs keep their gain for one more round after a resume.
+        """
         direction = self.diversity.direction if self.diversity and self._has_fixed_rounds else None
         return encode_checkpoint(self.agreement, direction)
 
     @property
     def is_at_first_round(self) -> bool:
-        """Also after a restart, or a checkpoint without an agreement."""
+        """Whether a round is due and no length has been chosen yet.
+
+        That holds at the start of a job, after a restart, and after a checkpoint without an agreement.
+        """
         return self.agreement.grid == self.rule.first().grid and self.job_step % self.agreement.length_after == 0
 
     def assume(self, length: int) -> None:
-        """Use this length until rounds are measured. All ranks call it just before the first round."""
+        """Use rounds of `length` steps until their costs are measured.
+
+        All ranks call this just before the first round.
+        """
         self.agreement = replace(self.agreement, pivot=self.job_step, length_after=length)
         self.steps = length
 
     def user_state(self) -> dict[str, str]:
+        """Return the agreement as an entry for the store's checkpoints, or nothing if it need not be saved."""
         return {SCHEDULE: self._encoded()} if self.is_saved else {}
 
     def state(self, round_arrived: bool) -> str | None:
-        """The user state lacks the decision of a round in flight, which a pinned job needs to repeat bit for bit."""
+        """Return the checkpoint text of the agreement that the round in flight will produce, or None.
+
+        `user_state` lacks that decision. Only a job with fixed rounds needs it, to repeat bit for bit.
+        """
         if not (round_arrived and self._has_fixed_rounds) or self.auto_scale is None or self.diversity is None:
             return None
+
+        # Process the arrived tables on copies, so that this worker's own state does not advance early.
         later = copy.copy(self)
-        later.auto_scale, later.diversity = copy.copy(self.auto_scale), copy.copy(self.diversity)
+        later.auto_scale = copy.copy(self.auto_scale)
+        later.diversity = copy.copy(self.diversity)
         for piggyback in (later.auto_scale, later.diversity, later):
             piggyback.after_round()
         return later._encoded()
 
     def load_state(self, state: str | None) -> None:
+        """Continue from a result of `state`. Its agreement takes effect when the loaded round completes."""
         self._has_loaded = True
         self._loaded_decision = self._restore(state) if state and self._has_fixed_rounds else None
 
     @property
     def _has_fixed_rounds(self) -> bool:
-        """Only then is it harmless if another worker lacks its `state`."""
+        """Whether neither the length nor the fragments can change. Only then may another worker lack its `state`."""
         return self.rule.pinned is not None and not self.rule.may_split
 
     @property
     def follows_diversity(self) -> bool:
+        """Whether `auto_scale` is active and adapts its factors and the parts to the measured gradient diversity."""
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
         return (
             is_scaled and self.diversity is not None and rule_of_version(self.agreement.rule_version).follows_diversity
@@ -164,10 +199,16 @@ class AutoLength(Piggyback):
 
     @property
     def may_raise_gain(self) -> bool:
+        """Whether the job may raise a learning rate that it finds too low."""
         return self.follows_diversity and rule_of_version(self.agreement.rule_version).has_gain and not self.keeps_steps
 
     def note_optimizer(self, rate: float, beta1: float) -> None:
-        """Take the script's values in a step. Without them a warm-up could pass for a low rate, so none is raised."""
+        """Record the script's learning rate and beta1 in this step, for the next report.
+
+        Implausible values are ignored.
+
+        Without a reported rate the gain is never raised, because a warm-up could pass for a low rate.
+        """
         if 0 < rate < _MAX_LEARNING_RATE and self.may_raise_gain:
             self._learning_rate = float(rate)
         if 0 <= beta1 < 1:
@@ -181,7 +222,10 @@ class AutoLength(Piggyback):
             self.agreement = replace(agreement, parts_before=agreement.parts_after)
 
     def keep_parts(self) -> None:
-        """Undo the last round's change of the parts, and of the length. That would shrink again in every round."""
+        """Undo the last decision's change of the parts, and convert the length back to match.
+
+        If only the parts were restored, the length would shrink again in every round.
+        """
         agreement = self.agreement
         length = convert_steps(
             agreement.length_after, from_parts=agreement.parts_after, to_parts=agreement.parts_before
@@ -189,19 +233,23 @@ class AutoLength(Piggyback):
         self.agreement = replace(agreement, parts_after=agreement.parts_before, length_after=self.rule.allowed(length))
 
     def note_round(self, flight: Flight) -> None:
+        """Record the times of a completed exchange. Of several fragments' exchanges, the longest counts."""
         self._flight = max(self._flight, flight)
 
     def forget_rounds(self) -> None:
-        """The number of fragments has changed, so earlier rounds say nothing about the link."""
-        self._set_direction(None)  # it has other coordinates
+        """Discard the measurements of earlier rounds, after the number of fragments has changed."""
+        self._set_direction(None)  # The first fragment now has other coordinates.
         self._recent.clear()
         self.costs = {}
         self._flight = Flight()
 
     def fragments_at(self, step: int) -> int:
+        """Return the model's agreed number of fragments at this step count: 3 after a split, and otherwise 1."""
         return STALENESS_DIVISOR if 0 < self.agreement.split_at <= step else 1
 
     def before_round(self) -> NDArray:
+        """Return the table with this worker's row: the agreement, moved on to the next round, and its report."""
+        # Move the pivot to the start of the next round. The decision applies from there on.
         grid = self.agreement.grid
         parts = self.agreement.parts_at(self.job_step)
         pivot = grid.next_start(self.job_step)
@@ -214,11 +262,14 @@ class AutoLength(Piggyback):
         )
         if not agreement.split_at:
             agreement = replace(agreement, fragment_seed=self.split.seed)
+
+        # The extra round of `finish` is off the grid, and says nothing about the costs of a regular round.
         costs = Costs()
-        if grid.last_start(self.job_step) == self.job_step:  # else it is the extra round of `finish`
+        if grid.last_start(self.job_step) == self.job_step:
             costs = self._measure()._replace(fragment_share=self.split.largest_share)
         if self.balancer is not None:
             costs = costs._replace(speed=self.balancer.speed)
+
         report = WorkerReport(
             accumulation=self.accumulation if self.follows_diversity else 1,
             has_new_parts=parts != self.agreement.parts_at(grid.last_start(self.job_step) - 1),
@@ -227,23 +278,32 @@ class AutoLength(Piggyback):
             costs=costs,
         )
         self.own[self._rank] = encode_row(agreement, report)
-        self._learning_rate = 0.0  # it may go on standby
+        self._learning_rate = 0.0  # The worker may go on standby, and must not repeat a stale rate.
         return self.own
 
     def _measure(self) -> Costs:
+        """Measure the round that has just ended, and return this worker's typical costs over the recent rounds.
+
+        The costs are in undivided steps of the fastest worker. They are all 0 until two rounds have been measured, and
+        on standby.
+        """
         lap = self._laps.take()
         flight = self._flight
         self._flight = Flight()
+
         if not lap.own_steps:
-            # The others' recent flights include their wait for this worker, so no decision may rest on those.
+            # The others' recent exchanges include their wait for this worker, so no decision may rest on those.
             is_settled = self.balancer is None or self.balancer.standby_rounds >= _RECENT_ROUNDS
             return Costs(stands_by=is_settled)
+
+        # Convert seconds to steps, at the pace that training has without the exchange's background work.
         if flight.seconds and lap.training_seconds > 0:
             self._backgrounds.append(lap.background_seconds)
-            background = min(self._backgrounds)  # steps vary for other reasons too
+            background = min(self._backgrounds)  # Steps also vary for other reasons.
             pace = lap.undivided_steps / max(lap.training_seconds - background, 1e-9)
-            if self.balancer is not None:  # steps are those of the fastest worker
+            if self.balancer is not None:
                 pace = self.balancer.fastest_pace(pace)
+
             transfer = flight.seconds - flight.idle_seconds
             overhead = lap.blocked_seconds - lap.waited_seconds
             costs = Costs(
@@ -256,8 +316,11 @@ class AutoLength(Piggyback):
                 has_faster_link=flight.link_seconds < _MIN_LINK_SHARE * transfer,
             )
             self._recent.append(costs)
-        if len(self._recent) < 2:  # the first round is slower: it opens connections and loads kernels
+
+        # The first round is slower than later ones, because it opens connections and loads kernels.
+        if len(self._recent) < 2:
             return Costs()
+
         # The median ignores a single round that met an evaluation, a checkpoint or an outage.
         typical = Costs._make(median_low(values) for values in zip(*self._recent, strict=True))
         return typical._replace(
@@ -267,6 +330,7 @@ class AutoLength(Piggyback):
         )
 
     def after_round(self) -> None:
+        """Read all workers' rows from the completed round's table, and advance to the next agreement."""
         super().after_round()
         rows = {rank: decode_row(cells) for rank, cells in enumerate(self.result.tolist()) if any(cells)}
         if not rows:

@@ -1,4 +1,4 @@
-"""`Reports`: logs what the `Advisor` finds, and passes a worker's figures on to the dashboard."""
+"""`Reports`: logs the hints and warnings of the `Advisor`, and passes a worker's figures to the dashboard."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ log = logging.getLogger("kvstore")
 
 
 class Reports:
+    """Logs one worker's advice about its schedule, and publishes its timing figures for the dashboard."""
+
     def __init__(self, kv: KVStore, schedule: Schedule, settings: Settings) -> None:
         self._kv = kv
         self._schedule = schedule
@@ -22,30 +24,40 @@ class Reports:
         self._laps: LapTimer | None = None
 
     def after_step(self) -> None:
+        """Log the factors of `auto_scale` if they are new, or a warning if it cannot apply."""
         auto_scale = self._schedule.auto_scale
         self.tell(self._advisor.scaling(), is_routine=auto_scale is not None and not auto_scale.obstacle)
 
     def after_round(self, last_step: int | None) -> None:
+        """Publish this worker's timing figures, and log the hints and warnings that are due after a round."""
         kv = self._kv
         schedule = self._schedule
         advisor = self._advisor
         advisor.last_step = last_step
+
         self._count_overhead()
         kv.participation.takes_fewer_steps = schedule.own_steps < schedule.length
         kv.participation.straggler_seconds = schedule.time.straggler_seconds
         kv.participation.server_link_suffices = advisor.server_link_suffices()
+
         self.tell(advisor.chosen_length(len(kv.workers)), is_routine=True)
         self.tell(advisor.after_round(len(kv.workers)))
         self.tell(advisor.division_obstacle())
-        if len(kv.workers) > 1:  # one machine's choice would not suit the job once others have joined
+        if len(kv.workers) > 1:  # One machine's choice would not suit the job once others have joined.
             self.tell(advisor.pinning_settings(), is_routine=True)
+
+        # These warnings are also logged by the worker that they concern.
         if slow_link := advisor.slow_link(kv.rank, speaker=kv.workers[0]):
             log.warning("%s", slow_link)
         if standby := advisor.standby(kv.rank):
             log.warning("%s", standby)
 
     def _count_overhead(self) -> None:
-        """From the first round on, since the set-up blocks too. The scheduler compares it with real time."""
+        """Add the time since the last call that rounds blocked training, apart from waits, to the dashboard's figure.
+
+        Counting starts at the first round, since the set-up blocks too. The scheduler compares the figure with real
+        time, so modelled times are not counted.
+        """
         self._laps = self._laps or LapTimer(self._schedule.time)
         lap = self._laps.take()
         timings = self._kv.timings
@@ -53,12 +65,16 @@ class Reports:
             self._kv.participation.overhead_seconds += (lap.blocked_seconds - lap.waited_seconds) / timings.scale
 
     def after_finish(self, workers: int, last_step: int | None) -> None:
+        """Publish any warning of a worse model for the launcher's summary, and log the last advice of the run."""
         self._kv.participation.shortfall = self._advisor.shortfall() or ""
         self.tell(self._advisor.too_few_rounds(last_step or self._schedule.steps, workers))
         self.tell(self._advisor.pinning_settings(is_last_chance=True), is_routine=True)
 
     def tell(self, advice: str | None, is_routine: bool = False) -> None:
-        """One worker speaks for the job."""
+        """Log `advice` on the job's first worker only, as information if `is_routine` and otherwise as a warning.
+
+        A job with a single worker slot logs nothing.
+        """
         if advice and self._kv.num_workers > 1 and self._kv.rank == self._kv.workers[0]:
             say = inform if is_routine else log.warning
             say("%s", advice)

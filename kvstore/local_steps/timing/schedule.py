@@ -1,6 +1,6 @@
 """`Schedule`: the steps at which one worker's rounds begin and end. Pure.
 
-It owns the step count, and the rounds' length, delay, balance, parts and fragments. Those that adapt follow its
+It owns the step count, and the rounds' length, delay, balance, parts and fragments. The values that adapt follow its
 `piggybacks`, which the caller sends with the rounds of fragment 0.
 """
 
@@ -24,17 +24,18 @@ from kvstore.validation import wrong_parameter
 from kvstore.values.work import Work
 
 AUTO_PERIOD = 6
-"""The plans in checkpoints depend on it."""
+"""The `period` under `sync_every="auto"`, in steps. The data plans in checkpoints depend on this value."""
 
 
 class Schedule:
-    """Decides which rounds begin and end in each step.
+    """Counts one worker's steps, and decides which rounds begin and end in each step.
 
     Attributes:
-        fragments: their current number.
-        auto: holds the rounds' length and parts, also fixed ones.
-        period: the steps over which a plan counts throughput: a fixed `sync_every`, or about `AUTO_PERIOD`.
-        is_idle: whether the steps that are counted now are ones that only other workers train.
+        steps: The job's step count. Under `balance`, one step of a slow worker advances it by several.
+        fragments: The current number of fragments.
+        auto: The piggyback that holds the rounds' length and parts, even if they are fixed.
+        period: The steps over which a data plan counts throughput: a fixed `sync_every`, or about `AUTO_PERIOD`.
+        is_idle: Whether the steps that are being counted are ones that only other workers train.
     """
 
     def __init__(self, settings: Settings, rank: int, workers: int, now: float) -> None:
@@ -46,40 +47,48 @@ class Schedule:
         self.auto_scale: AutoScale | None = None
         self.diversity: Diversity | None = None
         self._delay = settings.delay
+
         pinned = None if settings.sync_every == "auto" else settings.sync_every
         rule = LengthRule(settings.delay != 0, self.fragments, settings.may_split, pinned=pinned)
         self.auto = AutoLength(rule, rank, workers, self.time)
         self.period = rule.allowed(AUTO_PERIOD)
         self._is_timed = self.length_adapts or (self.delay_adapts and self.max_delay > 0)
+
         if settings.balance:
             self.balance_by(Balancer(rank, workers, self.time))
 
     def balance_by(self, balancer: Balancer) -> None:
+        """Let `balancer` set this worker's steps per round from now on."""
         self.balancer = self.auto.balancer = balancer
         balancer.fragments = self.fragments
 
     def scale_by(self, auto_scale: AutoScale, diversity: Diversity | None) -> None:
+        """Turn on `auto_scale` with these piggybacks.
+
+        Without `diversity`, it depends on the number of machines alone.
+        """
         self.auto_scale = self.auto.auto_scale = auto_scale
         self.diversity = self.auto.diversity = diversity
 
     @property
     def piggybacks(self) -> list[Piggyback]:
-        """The tables that the rounds have to carry. Each reads the earlier ones."""
+        """The tables that the rounds have to carry, in order. Each may read the results of the earlier ones."""
         auto = self.auto if self._is_timed or self.diversity else None
         tables = self.balancer and self.balancer.held, self.balancer, self.auto_scale, self.diversity, auto
         return [table for table in tables if table is not None]
 
     @property
     def adaptive(self) -> AutoLength | None:
-        """`auto`, if the job's scaling and parts follow the gradient diversity."""
+        """The piggyback `auto` if the job's scaling and parts follow the gradient diversity, and otherwise None."""
         return self.auto if self.auto.follows_diversity else None
 
     def parts_at(self, step: int) -> float:
-        """Return into how many steps the script's accumulation is divided, for the step from this count."""
+        """Return the number of parts into which the accumulation is divided, for the step after this step count."""
         return self.auto.agreement.parts_at(step)
 
     @property
     def scaling(self) -> Scaling:
+        """The factors of `auto_scale` for the next step. They change nothing if it is off or cannot apply."""
         if self.auto_scale is None or self.auto_scale.obstacle:
             return Scaling()
 
@@ -95,6 +104,7 @@ class Schedule:
 
     @property
     def _diversity(self) -> float | None:
+        """The agreed gradient diversity, or None if the job does not follow it."""
         return None if self.adaptive is None else self.adaptive.agreement.diversity
 
     @property
@@ -112,6 +122,7 @@ class Schedule:
 
     @contextmanager
     def idling(self) -> Iterator[None]:
+        """Count the steps within this context as idle ones, which only other workers train."""
         was_idle = self.is_idle
         self.is_idle = True
         try:
@@ -120,10 +131,14 @@ class Schedule:
             self.is_idle = was_idle
 
     def work(self, own_steps: int) -> Work | None:
-        """Describe a pseudo-gradient of so many steps that is pushed now. With None, all workers count equally."""
+        """Return the description that the servers get with a pseudo-gradient of `own_steps` steps that is pushed now.
+
+        It is None without `auto_scale` and `balance`, and then all workers count equally.
+        """
         is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
         if not is_scaled and self.balancer is None:
             return None
+
         last = self.steps - 1
         return Work(
             steps=own_steps,
@@ -137,19 +152,22 @@ class Schedule:
 
     @property
     def length_adapts(self) -> bool:
+        """Whether the job chooses the length of its rounds, as under `sync_every="auto"`."""
         return self.auto.rule.pinned is None
 
     @property
     def delay_adapts(self) -> bool:
+        """Whether the job chooses its delay, as under `delay="auto"`."""
         return self._delay == "auto"
 
     @property
     def grid(self) -> Grid:
-        """The rounds of fragment 0. The next one is certain; later ones may still move."""
+        """The steps at which the rounds of fragment 0 begin. The next one is certain, but later ones may still move."""
         return self.auto.agreement.grid
 
     @property
     def length(self) -> int:
+        """The number of steps in the current round."""
         return self.grid.length(self.steps)
 
     @property
@@ -159,16 +177,19 @@ class Schedule:
 
     @property
     def max_delay(self) -> int:
+        """The longest delay, in steps, that the current round may have."""
         return self.max_delay_at(self.steps)
 
     def max_delay_at(self, step: int) -> int:
-        """Return the longest delay of the last round up to this step.
+        """Return the longest delay, in steps, of the last round that begins at or before `step`.
 
-        The preceding round's length limits it too. So it never exceeds what the plan of the data has counted on.
-        The first round is exempt, since it comes early also where the exchange needs many steps.
+        A fixed delay is returned as it is. Otherwise it is a third of the shorter of this round and the preceding one,
+        so it never exceeds what the data plan has assumed. The first round is exempt from the second limit, since it
+        comes early even if the exchange needs many steps.
         """
         if self._delay != "auto":
             return self._delay
+
         grid = self.grid
         start = grid.last_start(step)
         preceding = grid.length(start - 1)
@@ -177,17 +198,20 @@ class Schedule:
         return longest_delay(length if is_first else min(preceding, length))
 
     def delay_at(self, step: int) -> int:
+        """Return the delay, in steps, of the round at `step`: the fixed one, or what the link needs up to the limit."""
         longest = self.max_delay_at(step)
         return min(self.auto.steps, longest) if self.delay_adapts else longest
 
     def set_delay(self, delay: Delay) -> None:
-        """Use a fixed delay from now on. Raises ParameterError."""
+        """Use a fixed delay from now on. Raise `ParameterError` if it is invalid, or if the length is not fixed."""
         if delay == self._delay:
             return
+
         checked = check_delay(delay, self.length)
         if self.length_adapts or checked == "auto":
             allowed = "a number of steps, with a fixed sync_every; pass anything else to the constructor"
             raise wrong_parameter("LocalSteps", "delay", delay, allowed)
+
         self._delay = checked
         self.auto.may_split = False
 
@@ -203,6 +227,7 @@ class Schedule:
         return self.balancer.next_step(steps, self.grid)
 
     def count_step(self) -> None:
+        """Advance the step count by one step of this worker, and count the step for the time measurements."""
         steps = self.next_step(self.steps)
         self.time.steps += steps - self.steps
         if not self.is_idle:
@@ -210,13 +235,14 @@ class Schedule:
         self.move_to(steps)
 
     def move_to(self, steps: int) -> None:
+        """Set the step count, here and in the piggybacks that follow it."""
         self.steps = self.auto.job_step = steps
         if self.balancer is not None:
             self.balancer.job_step = steps
 
     def common_step(self) -> int:
-        """Return the first step count, from this one on, that all workers have. With `balance` they skip some."""
-        if self.balancer is None or self.balancer.end is not None:  # none skips the end of the job
+        """Return the first step count, from the current one on, that no worker skips under `balance`."""
+        if self.balancer is None or self.balancer.end is not None:  # No worker skips the end of the job.
             return self.steps
         return self.grid.next_start(self.steps - 1)
 
@@ -225,6 +251,7 @@ class Schedule:
         grid = self.grid
 
         def within_round_of(step: int) -> int:
+            """Return the step count at which the fragment's round begins, within fragment 0's round around `step`."""
             return grid.last_start(step) + fragment * grid.length(step) // self.fragments
 
         start = within_round_of(step)
@@ -234,26 +261,32 @@ class Schedule:
         """Return whether a round of this fragment begins in the next step, and whether one ends in it."""
         step = self.next_step(self.steps)
         start = self.last_start(fragment, step)
-        starts = start > self.steps  # with `balance`, a step may pass the count at which a round begins
+
+        # With `balance`, a step may pass over the count at which a round begins.
+        starts = start > self.steps
         if fragment and self.auto.may_split and self.auto.fragments_at(start) == 1:
-            starts = False  # a straggler's step reaches the split from a count at which this fragment did not exist
+            # A straggler's step can reach the split from a count at which this fragment did not exist.
+            starts = False
         if not (starts or is_pending):
             return False, False
+
         # With `balance`, a slow worker may have no step between the end of the delay and the next round.
         is_last_chance = self.last_start(fragment, self.next_step(step)) > start
         return starts, is_last_chance or step >= start + self.delay_at(step)
 
     def note_round(self, flight: Flight) -> None:
+        """Record the times of a completed exchange, for the statistics and for the choice of the length."""
         self.time.note_round(flight)
         self.auto.note_round(flight)
 
     def update_fragments(self) -> bool:
-        """Set `fragments` for the next step, and return whether it has changed."""
+        """Set `fragments` to the agreed number for the next step, and return whether it has changed."""
         if not self.auto.may_split:
             return False
         count = self.auto.fragments_at(self.next_step(self.steps))
         if count == self.fragments:
             return False
+
         self.fragments = count
         if self.balancer is not None:
             self.balancer.fragments = count

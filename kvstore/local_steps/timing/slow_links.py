@@ -9,11 +9,11 @@ from kvstore.local_steps.timing.auto_length_rule import Costs, LengthRule, Load
 from kvstore.local_steps.timing.speeds import Speeds, worth_of
 
 FAR_SLOWER = 2.5
-"""Workers that share the first machine's link differ by less than this."""
+"""The ratio of times from which a worker counts as slow. Workers that share the first machine's link differ by less."""
 
 
 class SlowLinks(NamedTuple):
-    """Workers with slow exchanges, and the length of a round without them."""
+    """The workers with slow exchanges, and the length, in steps, that rounds would have without them."""
 
     ranks: list[int]
     length_without: int
@@ -22,17 +22,19 @@ class SlowLinks(NamedTuple):
 
 
 def harmful_links(rule: LengthRule, costs: Mapping[int, Costs]) -> SlowLinks | None:
-    """Return the workers that the job is better off without, if there are any."""
+    """Return the workers whose slow exchanges cost the job more than their steps add, or None if there are none."""
     # All workers get their results only as fast as the slowest one uploads. A slow download delays only its own.
     uploads = {rank: cost.upload for rank, cost in costs.items()}
     transfers = {rank: min(cost.transfer, cost.flight) for rank, cost in costs.items()}
     load = Load.of(list(costs.values()))._replace(flight=max(transfers.values()))
-    relative = Speeds.of([cost.speed or 1.0 for cost in costs.values()]).relative  # they are 0 without `balance`
+    relative = Speeds.of([cost.speed or 1.0 for cost in costs.values()]).relative  # The speeds are 0 without `balance`.
     speeds = dict(zip(costs, relative, strict=True))
+
     shortest = rule.first().length_after
     best_worth = worth_of(sum(relative), rule.length_for(load) / shortest)
     best = None
 
+    # Try leaving out the slowest one, two, or more workers, wherever the times have a wide gap.
     for times in uploads, transfers:
         ranks = sorted(times, key=times.__getitem__)
         for count in range(1, len(ranks)):
@@ -43,6 +45,7 @@ def harmful_links(rule: LengthRule, costs: Mapping[int, Costs]) -> SlowLinks | N
             explains_the_flight = 2 * times[slow[-1]] >= load.flight
             if slow_time < FAR_SLOWER * kept_time or not explains_the_flight:
                 continue
+
             length = rule.length_for(load._replace(flight=kept_time))
             worth = worth_of(sum(speeds[rank] for rank in kept), length / shortest)
             if worth > best_worth:

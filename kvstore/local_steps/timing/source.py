@@ -13,11 +13,17 @@ from kvstore.timings import Timings
 from kvstore.values.dtypes import NDArray
 
 _TICKS = 2.0**20
-"""Per second, in the table. Sums of such fractions are exact, so an exchange of 2 steps is not rounded up to more."""
+"""The table's resolution, in ticks per second.
+
+Sums of such binary fractions are exact, so an exchange of 2 steps is not rounded up to more.
+"""
 
 
 class Stopwatch:
-    """Measures how long an exchange takes, although its result is only read some steps later. Or a `model` says it."""
+    """Measures how long one exchange takes, although its result is read only some steps later.
+
+    Measured times are multiplied by `scale`. With a `model`, the times come from calling it instead.
+    """
 
     def __init__(self, scale: float = 1.0, model: Callable[[], Flight] | None = None) -> None:
         self._scale = scale
@@ -27,23 +33,27 @@ class Stopwatch:
         self._flight: Flight | None = None
 
     def start(self, handle: Handle) -> None:
+        """Start timing the exchange of `handle`. The stopwatch stops when the handle completes."""
         self._started = time.monotonic()
         self._handle = handle
         handle.add_done_callback(lambda _: self._stop(handle.idle_seconds))
 
     def _stop(self, idle_seconds: float = 0.0) -> None:
-        if (handle := self._handle) is not None:  # a round from a checkpoint was never started
+        """Record the exchange's times up to now, if it was started."""
+        if (handle := self._handle) is not None:  # A round from a checkpoint was never started.
             seconds = time.monotonic() - self._started, idle_seconds, handle.push_seconds, handle._link_seconds
             self._flight = Flight(*(self._scale * one for one in seconds))
 
     def flight(self) -> Flight:
-        """Call it once the result has arrived."""
-        if self._flight is None:  # a wait can return before the handle's callbacks have run
+        """Return the times of the exchange. Call this once its result has arrived."""
+        if self._flight is None:  # A wait can return before the handle's callbacks have run.
             self._stop()
         return self._model() if self._model else self._flight or Flight()
 
 
 class MeasuredTimes:
+    """The source of times that reads the real clock, multiplied by the job's `timings.scale`."""
+
     def __init__(self, timings: Timings) -> None:
         self._timings = timings
 
@@ -51,17 +61,18 @@ class MeasuredTimes:
         return self._timings.scale * time.monotonic()
 
     def note_step(self, step: int, parts: float) -> None:
-        """The worker has trained from this step count, on one of so many parts of its accumulation."""
+        """Note a training step from this step count, on one of `parts` parts. Only modelled clocks react to it."""
 
     def stopwatch(self, step: int, share: float) -> Stopwatch:
-        """Return one for an exchange of this share of the model, which begins now."""
+        """Return a stopwatch for an exchange that begins now, and that covers `share` of the model."""
         return Stopwatch(self._timings.scale)
 
 
 class ModelledTimes(MeasuredTimes, Piggyback):
-    """Only steps and exchanges advance this clock. The table says when each rank's upload has ended.
+    """A simulated clock that advances by the step and exchange times of the job's `timings`.
 
-    A result comes after the last upload, so a worker waits for stragglers as it would in real time.
+    It is also a piggyback, whose table says when each rank's upload has ended. A result comes after the last upload, so
+    a worker waits for stragglers as it would in real time.
     """
 
     def __init__(self, timings: Timings, rank: int, workers: int) -> None:
@@ -75,35 +86,42 @@ class ModelledTimes(MeasuredTimes, Piggyback):
         return self._now
 
     def _seconds(self, name: str, step: int, share: float) -> float:
+        """Return `share` of the modelled time `name` for this rank at this step, rounded to whole ticks."""
         return round(share * self._timings.seconds(name, self._rank, step) * _TICKS) / _TICKS
 
     def note_step(self, step: int, parts: float) -> None:
+        """Advance the clock by the modelled time of one step on one of `parts` parts, with seeded jitter."""
         jitter = self._random.uniform(-self._timings.jitter, self._timings.jitter)
         self._now += self._seconds("step", step, (1 + jitter) / parts)
 
     def stopwatch(self, step: int, share: float) -> Stopwatch:
+        """Advance the clock by a round's overhead, and return a stopwatch that models the exchange from there."""
         self._now += self._seconds("overhead", step, share)
         began = self._now
         one_way = self._seconds("exchange", step, share / 2) + self._seconds("latency", step, 1 / 2)
         self._own_upload = uploaded = began + one_way
 
         def arrive() -> Flight:
+            """Advance the clock to the result's arrival, after the last upload, and return the exchange's times."""
             idle_seconds = max(self._last_upload - uploaded, 0.0)
             self._now = max(self._now, uploaded + idle_seconds + one_way)
-            seconds = max(2 * one_way + idle_seconds, 1 / _TICKS)  # 0 means unmeasured
+            seconds = max(2 * one_way + idle_seconds, 1 / _TICKS)  # 0 would mean unmeasured.
             return Flight(seconds, idle_seconds, push_seconds=one_way, link_seconds=2 * one_way)
 
         return Stopwatch(model=arrive)
 
     def before_round(self) -> NDArray:
+        """Return the table with the time at which this rank's upload ends."""
         self.own[self._rank] = round(self._own_upload * _TICKS)
         return self.own
 
     def after_round(self) -> None:
+        """Read when the last rank's upload ended, and advance the clock to at least that time."""
         super().after_round()
         self._last_upload = float(self.result.max()) / _TICKS
-        self._now = max(self._now, self._last_upload)  # so a joiner does not seem to be ahead of all others
+        self._now = max(self._now, self._last_upload)  # Otherwise a joiner would seem to be ahead of all others.
 
 
 def source_for(timings: Timings, rank: int, workers: int) -> MeasuredTimes:
+    """Return the real clock, or a modelled one if `timings` gives the time of a step."""
     return MeasuredTimes(timings) if timings.step is None else ModelledTimes(timings, rank, workers)
