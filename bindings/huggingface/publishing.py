@@ -1,4 +1,4 @@
-"""What leaves a job whose workers each have a Trainer, and so each have a process zero: uploads and trackers' runs."""
+"""Keeps Hub uploads and trackers' runs apart in a job where each worker has a Trainer, and so its own process zero."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ from kvstore.launchers.process_group import rank_and_size
 from kvstore.launchers.slurm import Slurm
 
 _RUN_IDS = ("WANDB_RUN_ID", "WANDB_NAME")
-"""Tools export them from their configuration, which is the same on all machines."""
+"""The variables that identify a W&B run. Tools export them from their configuration, the same on all machines."""
 
 _would_publish = False
 """Whether a Trainer of this process was configured with `push_to_hub`."""
 
 
 def own_worker() -> int:
-    """The launcher has assigned it, so it is known before the Trainer connects to the job. 0 without a launcher."""
+    """Return this process's worker number as the launcher has assigned it, or 0 without a launcher.
+
+    It is known before the Trainer connects to the job.
+    """
     if worker := os.environ.get(ENVIRONMENT["worker_id"]):
         return int(worker)
     # Each task of srun is a worker with its own Trainer, unless the tasks form a process group.
@@ -29,21 +32,29 @@ def own_worker() -> int:
 
 
 def install() -> None:
-    """Keep other workers than the first from the Hub even in the Trainer's constructor, so they need no token."""
+    """Keep all Trainers away from the Hub, on every worker but the first.
+
+    This takes effect even in the Trainer's constructor, so those workers need no token.
+    """
     if own_worker():
         internals.keep_all_trainers_from_hub(_instead_of_repository)
 
 
 def _instead_of_repository(trainer: Any) -> None:
+    """Replace the creation of a Hub repository: record that the Trainer would upload, and turn that off."""
     global _would_publish
     _would_publish = True
-    trainer.args.push_to_hub = False  # scripts read it, and would report an upload
+    trainer.args.push_to_hub = False  # Scripts read this, and would report an upload.
 
 
 def prepare(trainer: Any) -> None:
-    """Leave the uploads and the run's name to worker 0. A second call changes nothing more."""
+    """On workers other than 0, turn off the Trainer's uploads, and append '-worker-N' to its run name and W&B IDs.
+
+    A second call changes nothing more.
+    """
     if not own_worker():
         return
+
     internals.keep_from_hub(trainer)
     # The trackers stay, because tools and scripts log to the run that they have opened.
     args = trainer.args
@@ -55,10 +66,13 @@ def prepare(trainer: Any) -> None:
 
 
 def own_subdirectory() -> str:
-    """Name this worker's part of a shared output directory. Uploads skip names that begin with an underscore."""
+    """Return the name of this worker's subdirectory of a shared output directory: 'worker-N'.
+
+    With `push_to_hub` the name begins with an underscore, so that uploads skip it.
+    """
     return f"{'_' if _would_publish else ''}worker-{own_worker()}"
 
 
 def configured_output_dir(args: Any) -> str:
-    """Leave out `own_subdirectory`, which may go to another worker at each start."""
+    """Return `args.output_dir` without `own_subdirectory`, which may belong to another worker at each start."""
     return str(Path(args.output_dir)).removesuffix(f"/{own_subdirectory()}")

@@ -22,13 +22,13 @@ from kvstore.checkpoint.versions import versions
 log = logging.getLogger("kvstore")
 
 _STATE = "trainer_state.json"
-"""The Trainer writes this file last."""
+"""The file that the Trainer writes last in a checkpoint."""
 _WEIGHTS = (
     *("model.safetensors", "pytorch_model.bin", "model.safetensors.index.json", "pytorch_model.bin.index.json"),
     *("adapter_model.safetensors", "adapter_model.bin", "*/adapter_model.safetensors", "*/adapter_model.bin"),
     "pytorch_model_fsdp*",
 )
-"""The Trainer needs a file that matches one of these patterns."""
+"""The patterns of weight files. The Trainer needs a file that matches one of them."""
 _OPTIONAL = ("config.json", "optimizer.pt", "optimizer.bin", "scheduler.pt", "scaler.pt", "rng_state*.pth")
 """The Trainer resumes without these files, but not with a truncated one."""
 _PICKLE_START = b"\x80"
@@ -38,10 +38,14 @@ _PICKLE_START = b"\x80"
 def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[], bool]) -> Any:
     """Return the checkpoint that the Trainer should resume from, or None if it should load none.
 
-    `requested` is the script's `resume_from_checkpoint`: a path, or True for the latest checkpoint.
+    If the latest checkpoint is incomplete, an earlier complete one is chosen. If there is none, the worker takes the
+    job's state where that is possible.
 
-    `job_has_state` says whether this worker can continue without any checkpoint of its own. It joins the job, so it is
-    called only if the answer matters.
+    Args:
+        trainer: The Trainer whose output directory is searched.
+        requested: The script's `resume_from_checkpoint`: a path, or True for the latest checkpoint.
+        job_has_state: Returns whether this worker can continue without any checkpoint of its own. It joins the job, so
+            it is called only if the answer matters.
     """
     saved = _checkpoints_in(Path(trainer.args.output_dir))
     directory = next(iter(saved), None) if requested is True else Path(requested)
@@ -68,7 +72,7 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
 
     if own_worker() or job_has_state():
         outcome = "this machine takes the job's state"
-    elif is_latest and not _is_intact(directory / _STATE):  # the machine was lost within its first save
+    elif is_latest and not _is_intact(directory / _STATE):  # The machine was lost during its first save.
         outcome = "training starts from step 0: neither this machine nor the job has an earlier checkpoint"
     else:
         log.warning("%s is incomplete (%s), and the job has no checkpoint: name another one", directory, flaw)
@@ -78,13 +82,13 @@ def checkpoint_to_resume(trainer: Any, requested: Any, job_has_state: Callable[[
 
 
 def _checkpoints_in(output_dir: Path) -> list[Path]:
-    """Return the directories among which `get_last_checkpoint` chooses, the latest first."""
+    """Return the 'checkpoint-N' directories among which `get_last_checkpoint` chooses, the latest first."""
     steps = {path: path.name.removeprefix("checkpoint-") for path in output_dir.glob("checkpoint-*/")}
     return sorted((path for path in steps if steps[path].isdecimal()), key=lambda path: -int(steps[path]))
 
 
 def _find_flaw(trainer: Any, directory: Path) -> str | None:
-    """Return why the checkpoint cannot be loaded, or None. Files that nobody reads on resuming do not count."""
+    """Return why the checkpoint cannot be loaded, or None. Files that are not read on resuming do not count."""
     weights = [file for pattern in _WEIGHTS for file in directory.glob(pattern)]
     others = [file for pattern in _OPTIONAL for file in directory.glob(pattern)]
     for file in (directory / _STATE, *weights, *others):
@@ -103,8 +107,8 @@ def _find_flaw(trainer: Any, directory: Path) -> str | None:
 
 
 def _is_intact(file: Path) -> bool:
-    """Return whether a file exists and has its end. That of an index also needs its shards. No tensor is read."""
-    from safetensors import SafetensorError, safe_open  # transformers depends on it
+    """Return whether a file exists and is not truncated. An index also needs its shards. No tensor is read."""
+    from safetensors import SafetensorError, safe_open  # The transformers package depends on it.
 
     try:
         if file.suffix == ".json":
@@ -113,7 +117,7 @@ def _is_intact(file: Path) -> bool:
         if file.suffix == ".safetensors":
             with safe_open(file, framework="pt"):
                 return True
-        if file.is_dir():  # the shards of FSDP2, whose index is written last
+        if file.is_dir():  # These are FSDP2's shards, whose index is written last.
             return (file / ".metadata").exists()
         with file.open("rb") as content:
             return content.read(1) == _PICKLE_START or zipfile.is_zipfile(content)

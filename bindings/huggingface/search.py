@@ -31,16 +31,23 @@ _OTHER_WAYS = 'Use backend="optuna", or launch each trial as a job of its own'
 
 
 def refuse_ray_tune() -> None:
-    """Raise ConfigError if the job begins with several workers. This process must not join, since it does not train."""
+    """Raise ConfigError if the job starts with several workers, each of which would choose its own trials.
+
+    This reads only the environment: this process does not train, so it must not join the job.
+    """
     config = read_config(os.environ, ())
     if (config.initial_workers or config.num_workers or 1) > 1:
         raise ConfigError(f"with Ray Tune, each worker of the job would choose its own trials. {_OTHER_WAYS}")
 
 
 def check_trials_of_sweep(patches: Patches, trainer: Any, store: KVStore | None) -> None:
-    """Have each trial of W&B raise ConfigError before it trains, unless all workers have it, as in a grid."""
+    """Patch the Trainer so that a W&B trial raises ConfigError before training, unless all workers have the same.
+
+    A grid sweep, for example, can give all workers the same trial.
+    """
 
     def train(method: Callable[..., Any], *args: Any, trial: Mapping[str, Any], **kwargs: Any) -> Any:
+        """Check that all workers have the same trial parameters, and then run the trial."""
         own = {name: value for name, value in trial.items() if not name.startswith("_")}
         trials = {} if store is None else store.group.all_gather(own, "the next trial")
         if any(other != trials[min(trials)] for other in trials.values()):
@@ -57,18 +64,20 @@ class OptunaSearch:
     """
 
     def __init__(self, patches: Patches, trainer: Any, store: KVStore | None, options: dict[str, Any]) -> None:
-        """Patch the Trainer, and edit `options`, which are the keyword arguments of the search for Optuna.
+        """Patch the Trainer, and edit `options`, the search's keyword arguments for Optuna.
 
-        `store` is None unless this process has a study, and other workers may have theirs.
+        `store` is None unless this process has a study and other workers may have theirs. With a store, the sampler is
+        wrapped, and this object takes over the timeout.
 
         Raises:
-            ConfigError: this worker cannot have the same trials as the job.
+            ConfigError: This worker cannot have the same trials as the job.
         """
         self._trainer = trainer
         self._store = store
-        self._optuna = importlib.import_module("optuna")  # the script itself need not import it
+        self._optuna = importlib.import_module("optuna")  # The script itself need not import it.
         self._deadline = math.inf
         self._is_pruned = False
+
         internals.around_trial(patches, trainer, self._run_trial)
         internals.after_report_to_search(patches, trainer, self._stop_if_pruned)
         if store is None:
@@ -82,27 +91,33 @@ class OptunaSearch:
             self._deadline = time.monotonic() + timeout
 
     def first_workers_best(self, best: Any) -> Any:
-        """Return the first worker's `BestRun`, or its list of them. A study in a storage may have other trials too."""
+        """Return the first worker's `BestRun`, or its list of them, given this worker's own `best`.
+
+        They may differ, because a study in a storage may have other trials too.
+        """
         if self._store is None:
             return best
         runs = best if isinstance(best, list) else [best]
         own = json.dumps([run[:3] for run in runs], default=lambda value: type(value).__name__)
         first = self._first_workers(own, "the best trial")
-        if first == own:  # its categories need not fit JSON
+        if first == own:  # Keep the original, whose categories need not fit JSON.
             return best
 
         shared = [type(runs[0])(*fields) for fields in json.loads(first)]
         return shared if isinstance(best, list) else shared[0]
 
     def _first_workers(self, value: Any, topic: str) -> Any:
-        """Return the first worker's value. All workers call it, and never while one of them trains."""
+        """Return the first worker's `value`. All workers must call this, and never while one of them trains."""
         if self._store is None:
             return value
-        texts = self._store.group.all_gather(json.dumps(value), topic, str)  # unlike msgspec, json keeps NaN
+        texts = self._store.group.all_gather(json.dumps(value), topic, str)  # Unlike msgspec, json keeps NaN.
         return json.loads(texts[texts.root])
 
     def _run_trial(self, train: Callable[..., Any], *args: Any, trial: Any, **kwargs: Any) -> Any:
-        """Train, and end the trial as the first worker does. Raises `optuna.TrialPruned`."""
+        """Train one trial, and then adopt the first worker's objective and its decisions on pruning and the timeout.
+
+        Raises `optuna.TrialPruned` if the first worker has pruned the trial.
+        """
         trainer = self._trainer
         self._is_pruned = False
         with Patches() as patches:
@@ -118,6 +133,7 @@ class OptunaSearch:
         own = [np.asarray(trainer.objective, float).tolist(), self._is_pruned, time.monotonic() >= self._deadline]
         objective, is_pruned, is_overdue = self._first_workers(own, "the result of the trial")
         internals.set_objective(trainer, objective)
+
         if is_overdue:
             trial.study.stop()
         if is_pruned:
@@ -125,22 +141,30 @@ class OptunaSearch:
         return output
 
     def _defer_pruning(self, should_prune: Callable[[], bool]) -> bool:
-        """Note the pruner's verdict, and keep the Trainer from leaving its loop while the other workers train on.
+        """Record the pruner's verdict on the first worker, and return False, so that the Trainer stays in its loop.
 
-        Workers evaluate at different times, and one that waited for the others here could hold up their rounds.
+        The other workers are still training. They evaluate at different times, so a worker that waited for the others
+        here could hold up their rounds.
         """
         is_first = self._store is None or self._store.rank == 0
         self._is_pruned |= bool(should_prune()) and is_first
         return False
 
     def _stop_if_pruned(self) -> None:
-        """End a pruned trial as early stopping ends a run. The other workers follow after their next round."""
+        """Stop training if the trial is pruned, as early stopping does.
+
+        The other workers follow after their next round.
+        """
         if internals.holds_in_any_process(self._trainer, self._is_pruned):
             internals.stop_training(self._trainer)
 
 
 def _check_search(store: KVStore, options: Mapping[str, Any]) -> None:
-    """Raise ConfigError for a search with Optuna that the first worker's answers cannot make right."""
+    """Raise ConfigError if taking the first worker's answers cannot keep this Optuna search correct.
+
+    That is the case for a worker that joins late, for a job that resumes without a sampler of the script's, and for
+    parallel trials.
+    """
     if store.replaces:
         raise ConfigError(
             f"worker {store.rank} has joined the running job, so it lacks the earlier trials of its hyperparameter "
@@ -153,6 +177,7 @@ def _check_search(store: KVStore, options: Mapping[str, Any]) -> None:
             "this search would continue the job's checkpoint with other hyperparameters: choose an empty "
             "--checkpoint-dir. A study with storage, study_name and load_if_exists then still has its finished trials"
         )
+
     if options.get("n_jobs", 1) != 1:
         raise ConfigError(f"n_jobs is {options['n_jobs']}, but a job trains one trial at a time: leave it out")
 
@@ -174,19 +199,24 @@ class _SharedSampler:
         return getattr(self._sampler, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Give a saved or copied study the plain sampler."""
+        """Pickle or copy as the plain sampler, so that a saved study does not contain this wrapper."""
         return copy.copy, (self._sampler,)
 
     def infer_relative_search_space(self, study: Any, trial: Any) -> dict[str, Any]:
+        """Return an empty space, so that Optuna asks for every parameter through `sample_independent`."""
         return {}
 
     def sample_relative(self, study: Any, trial: Any, search_space: Mapping[str, Any]) -> dict[str, Any]:
-        """Optuna calls it once in each trial, before the first `sample_independent`."""
+        """Store the wrapped sampler's joint proposal for `sample_independent`, and return no parameters.
+
+        Optuna calls this once in each trial, before the first `sample_independent`.
+        """
         self._joint_space = self._sampler.infer_relative_search_space(study, trial)
         self._joint_values = self._sampler.sample_relative(study, trial, self._joint_space)
         return {}
 
     def sample_independent(self, study: Any, trial: Any, name: str, distribution: Any) -> Any:
+        """Propose a value for one parameter, and return the first worker's proposal. This is a collective."""
         if name in self._joint_values and self._joint_space.get(name) == distribution:
             proposal = self._joint_values[name]
         else:

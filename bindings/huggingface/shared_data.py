@@ -28,25 +28,37 @@ from kvstore.errors import ConfigError
 from kvstore.wording import remedy
 
 _OVERLAPPING_EPOCHS = 3
+"""The number of epochs whose sample orders are cached."""
 
 
 class SharedData:
-    """One call of `train`. It is also the Trainer's loader.
+    """Adapts one call of `Trainer.train` to the job's shared data. It also serves as the Trainer's loader.
 
-    The Trainer is patched from the constructor until `before_callbacks`, which has to precede `start`.
+    The Trainer is patched from the constructor until `before_callbacks`, which must be called before `start`.
     """
 
     loader: SharedLoader
 
     def __init__(self, trainer: Any, of_run: Patches, divides: bool | None) -> None:
-        """Call it before the training loop. Raises ConfigError or ParameterError if the data cannot be shared."""
+        """Patch the Trainer to use this object as its loader. Call this before the training loop.
+
+        Args:
+            trainer: The Trainer whose `train` is about to run.
+            of_run: Collects the patches that last for the whole run.
+            divides: The setting `divide_accumulation`.
+
+        Raises:
+            ConfigError, ParameterError: The data cannot be shared.
+        """
         args = trainer.args
         require_version("transformers", "4.56.2", "shared data")
         check_shared_data(trainer.accelerator)
+
         self._trainer = trainer
         self._of_run = of_run
         self._divides = divides
         self._accumulation: JobAccumulation | None = None
+
         self._steps: int | None = None
         self._epochs: float | None = None
         if args.max_steps > 0:
@@ -56,42 +68,59 @@ class SharedData:
             _check_own_scheduler(trainer)
         if self._epochs is not None or divides:
             _check_single_scheduler(trainer)
+
         self._completed_epochs = 0
         self._has_prompts = False
         """Whether a batch holds the prompts of a whole step. The trainer then gets it once for each backward pass."""
+
         self._patches = Patches()
         internals.around_train_loader(self._patches, trainer, self._replace_loader)
-        internals.override_arguments(self._patches, trainer, ignore_data_skip=True)  # the job knows the position
+
+        # The job knows the position in the data.
+        internals.override_arguments(self._patches, trainer, ignore_data_skip=True)
         internals.replace_log_lines(self._patches, self._log_lines)
 
     def __iter__(self) -> Iterator[Any]:
+        """Iterate over the shared loader's batches. A batch of prompts is repeated for each accumulation step."""
         repeats = self._trainer.args.gradient_accumulation_steps if self._has_prompts else 1
         return (batch for batch in self.loader.batches() for _ in range(repeats))
 
     @property
     def _batches_per_step(self) -> int:
+        """The number of the loader's batches in one optimizer step."""
         return 1 if self._has_prompts else int(self._trainer.args.gradient_accumulation_steps)
 
     def before_callbacks(self) -> None:
-        """The Trainer has set up its loop. Trackers are about to record its arguments, so it gets the user's back."""
+        """Undo the patches for the Trainer's setup, and give its state a provisional length of the run.
+
+        Call this once the Trainer has set up its loop. Trackers are about to record its arguments, so they must be the
+        user's again.
+        """
         args = self._trainer.args
         state = self._trainer.state
         longest = args.max_steps
         self.close()
+
         if self._epochs is not None:
             internals.keep_epoch_length(self._of_run, self._trainer, longest)
         if self._epochs is not None and isinstance(getattr(self._original, "dataset", None), Sized):
             # Until the job is known, callbacks see the length of the run without other workers.
             per_epoch = math.ceil(len(self._original) / (args.world_size * self._batches_per_step))
-            state.max_steps, state.num_train_epochs = math.ceil(self._epochs * per_epoch), math.ceil(self._epochs)
+            state.max_steps = math.ceil(self._epochs * per_epoch)
+            state.num_train_epochs = math.ceil(self._epochs)
             state.compute_steps(args, state.max_steps)
 
     def start(self, cycle: LocalTraining) -> None:
-        """Divide the data. Raises as `LocalSteps.share_data`."""
+        """Create `loader`, which divides the Trainer's dataset among the job's workers.
+
+        Where the Trainer would shuffle with a seed, the job uses the same order. Raises the errors of
+        `LocalSteps.share_data`.
+        """
         args = self._trainer.args
         seed = args.seed
         if args.data_seed is not None:
             seed = args.data_seed
+
         divides = self._divides if self._has_prompts else may_divide(self._trainer, self._original, self._divides)
         self.loader = cycle.share_data(
             self._original,
@@ -103,6 +132,7 @@ class SharedData:
         )
         explain_step_limit(cycle, args.max_steps, divides is not False and not _is_layer_wise(self._trainer))
         self.dataset = self.loader.dataset
+
         sampler = self._original.sampler
         is_plain = type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(self.dataset)
         if is_plain and not self._has_prompts and self._trainer.accelerator.use_seedable_sampler:
@@ -110,41 +140,57 @@ class SharedData:
             self.loader.set_framework_order(lru_cache(_OVERLAPPING_EPOCHS)(order))
 
     def start_schedule(self, cycle: LocalTraining) -> None:
-        """Give the Trainer the job's schedule. Call it after a checkpoint has been restored."""
+        """Make the Trainer's scheduler, intervals and accumulation follow the job's progress.
+
+        Call this after any checkpoint has been restored.
+        """
         trainer = self._trainer
         state = self._trainer.state
         if self.loader.divides_accumulation and not self._has_prompts:
             self._accumulation = JobAccumulation(self._of_run, trainer, lambda: self.loader.accumulation_steps)
-        # So `warmup_steps` counts one machine's steps in a job that divides them. Otherwise it counts optimizer steps,
-        # for as long as the job has the workers that began it.
+
+        # With this length, `warmup_steps` counts one machine's steps in a job that divides them. Otherwise it counts
+        # optimizer steps, for as long as the job has the workers that began it.
         steps = self._steps or self.loader.initial_steps
+
         if self._epochs is not None:
             internals.replace_scheduler(trainer, steps)
         cycle.register([trainer.lr_scheduler])
         if is_schedule(trainer.lr_scheduler):
             cycle.handle.schedules.drive(trainer.lr_scheduler, self.loader.position_in(steps))
+
         state.compute_steps(trainer.args, steps)
         self._completed_epochs = math.floor(self.loader.epoch)
         self.update(trainer.control)
 
     def end_step(self, event: Callable[..., Any], args: Any, state: Any, control: Any, **others: Any) -> Any:
-        """Run `on_step_end`. The Trainer has just derived the epoch from a length that this loader lacks."""
+        """Correct `state.epoch`, and then run the callbacks' `on_step_end`.
+
+        The Trainer has just derived the epoch from a length that this loader lacks.
+        """
         state.epoch = self.loader.epoch_at(state.global_step)
         return event(args, state, control, **others)
 
     def update(self, control: Any) -> None:
-        """Copy the job's progress into the Trainer's state, after a step."""
+        """Copy the job's epoch and total steps into the Trainer's state, and end the Trainer's epoch with the job's.
+
+        Call this after each step.
+        """
         state = self._trainer.state
         state.epoch = self.loader.epoch
         state.max_steps = self.loader.total_steps
         state.num_train_epochs = max(math.ceil(self._epochs or state.epoch), 1)
         internals.set_progress_bar_total(self._trainer, state.max_steps)
+
         if math.floor(state.epoch) > self._completed_epochs:
             self._completed_epochs = math.floor(state.epoch)
             control.should_epoch_stop = True
 
     def correct_summary(self, logs: dict[str, Any]) -> None:
-        """The Trainer derives its number of samples from the `max_steps` that it was given in place of epochs."""
+        """Recompute `train_samples_per_second` in the final logs, if the run's length is given in epochs.
+
+        The Trainer derives its number of samples from the `max_steps` that it was given in place of epochs.
+        """
         if self.loader.ends_by_data and "train_steps_per_second" in logs:
             args = self._trainer.args
             batches = self._trainer.args.gradient_accumulation_steps
@@ -154,10 +200,11 @@ class SharedData:
             logs["train_samples_per_second"] = round(logs["train_steps_per_second"] * per_step, 3)
 
     def close(self) -> None:
+        """Undo the patches of the constructor."""
         self._patches.close()
 
     def _log_lines(self) -> dict[str, str]:
-        """The Trainer derives these from the length that its loader lacks."""
+        """Return new values for the Trainer's opening log lines, which it derives from the loader's length."""
         dataset = getattr(getattr(self, "_original", None), "dataset", None)
         lines = {"Num Epochs": "" if self._epochs is None else f"{self._epochs:g}", "Num update steps per epoch": ""}
         if self._epochs is not None:
@@ -167,14 +214,20 @@ class SharedData:
         return lines
 
     def _replace_loader(self, get_train_dataloader: Callable[[], Any]) -> SharedData:
+        """Build and keep the Trainer's own unprepared loader, and return this object in its place.
+
+        A run of epochs also gets a temporary `max_steps`.
+        """
         trainer = self._trainer
         loader = unprepared_loader(trainer.accelerator, get_train_dataloader)
         if (prompts := prompt_loader(loader, trainer.args)) is not None:
             loader = prompts
             self._has_prompts = True
         self._original = _with_its_batches(loader, trainer)
+
         if self._epochs is not None:
-            # Without a length the Trainer needs `max_steps`, and ends an epoch after so many. None is that long.
+            # Without a length, the Trainer needs `max_steps`, and ends an epoch after that many steps. Choose a value
+            # that no epoch reaches.
             longest = 1
             if isinstance(getattr(self._original, "dataset", None), Sized):
                 longest = 2 * math.ceil(self._epochs) * len(self._original) + 1
@@ -183,18 +236,23 @@ class SharedData:
 
 
 def _with_its_batches(loader: Any, trainer: Any) -> Any:
-    """`share_data` shuffles a loader without a sampler. But a Trainer has a fixed order only where it needs one."""
+    """Return the loader, with an explicit batch sampler if it reads in sequence, so that its order is kept.
+
+    `share_data` shuffles a loader without a sampler, but a Trainer has a fixed order only where it needs one.
+    """
     if not isinstance(loader, DataLoader):
-        return loader  # `share_data` says what is wrong
+        return loader  # `share_data` will report what is wrong.
+
     internals.keep_all_packed_batches(loader)
     if loader.batch_size is not None and isinstance(loader.sampler, SequentialSampler):
-        if getattr(trainer, "calculate_KL", False):  # KTO has paired each sample with its neighbor in the batch
+        if getattr(trainer, "calculate_KL", False):  # KTO has paired each sample with its neighbor in the batch.
             return loader_like(loader, batch_sampler=loader.batch_sampler)
         return loader_like(loader, batch_sampler=InOrder(loader.sampler, loader.batch_size, loader.drop_last))
     return loader
 
 
 def _check_own_scheduler(trainer: Any) -> None:
+    """Raise ConfigError if the script has passed a step-based scheduler, which cannot end with the job's epochs."""
     if internals.has_own_scheduler(trainer) and is_schedule(trainer.lr_scheduler):
         raise ConfigError(
             "with shared data the number of steps in num_train_epochs depends on the workers, so the scheduler "
@@ -206,10 +264,12 @@ def _check_own_scheduler(trainer: Any) -> None:
 
 
 def _is_layer_wise(trainer: Any) -> bool:
+    """Return whether the Trainer uses a layer-wise optimizer, which consists of several optimizers."""
     return bool(internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"))
 
 
 def _check_single_scheduler(trainer: Any) -> None:
+    """Raise ConfigError for a layer-wise optimizer, whose schedule cannot follow the job."""
     if _is_layer_wise(trainer):
         raise ConfigError(
             "with shared data the schedule of a layer-wise optimizer cannot follow num_train_epochs: set max_steps, "

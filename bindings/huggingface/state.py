@@ -1,4 +1,4 @@
-"""The Trainer's part of `FrameworkState`: what it would write to trainer_state.json and scaler.pt."""
+"""The Trainer's part of `FrameworkState`: the state that it would write to trainer_state.json and scaler.pt."""
 
 from __future__ import annotations
 
@@ -27,8 +27,11 @@ _OF_THIS_RUN = frozenset(
 
 
 def own_counters(trainer: Any, of_others: Mapping[str, float]) -> dict[str, float]:
-    """Return the fields of the state that count this worker's work. At the end they include that `of_others`."""
-    pending_flos = trainer.current_flos * trainer.args.world_size  # the Trainer adds them at its next log
+    """Return this worker's own counts of floating-point operations and input tokens.
+
+    At the end of training, the Trainer's state includes the other workers' counts, `of_others`, which are subtracted.
+    """
+    pending_flos = trainer.current_flos * trainer.args.world_size  # The Trainer adds them at its next log.
     counters = {
         "total_flos": float(trainer.state.total_flos + pending_flos),
         "num_input_tokens_seen": int(trainer.state.num_input_tokens_seen),
@@ -37,9 +40,14 @@ def own_counters(trainer: Any, of_others: Mapping[str, float]) -> dict[str, floa
 
 
 def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> dict[str, Any]:
+    """Return the Trainer's state, its stateful callbacks' attributes and its scaler's state, by part name.
+
+    The counters cover only this worker's work. See `own_counters` for `of_others`.
+    """
     fields = {name: value for name, value in vars(trainer.state).items() if name not in _OF_THIS_RUN}
     fields |= own_counters(trainer, of_others or {})
-    # The history of logs grows to many thousands of numbers, and is copied in every round.
+
+    # Encode the fields as bytes: the log history grows to many thousands of numbers, and is copied in every round.
     parts: dict[str, Any] = {"state": msgspec.msgpack.encode(fields, enc_hook=_plain)}
     for name, callback in _stateful_callbacks(trainer).items():
         parts[name] = callback.state().get("attributes", {})
@@ -49,7 +57,10 @@ def save_state(trainer: Any, of_others: Mapping[str, float] | None = None) -> di
 
 
 def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
-    """The callbacks keep their identity and the arguments that the script has given them."""
+    """Restore the Trainer's state, stateful callbacks and scaler from a result of `save_state`.
+
+    The callbacks keep their identity, and the arguments that the script has given them.
+    """
     state = trainer.state
     if "state" in parts:
         restore_trainer_state(trainer, msgspec.msgpack.decode(parts["state"]))
@@ -61,7 +72,10 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
 
 
 def _forget_missing_best(state: Any) -> None:
-    """The Trainer may have deleted it for a better model, in the steps that are about to be repeated."""
+    """Clear the state's best checkpoint and metric, with a message, if that directory is not on this machine.
+
+    The Trainer may have deleted it for a better model, in the steps that are about to be repeated.
+    """
     if state.best_model_checkpoint is not None and not Path(state.best_model_checkpoint).is_dir():
         if own_worker():
             inform("the best model so far is on another machine; the job's first worker chooses the final one")
@@ -72,6 +86,7 @@ def _forget_missing_best(state: Any) -> None:
 
 
 def _stateful_callbacks(trainer: Any) -> dict[str, Any]:
+    """Return the Trainer's `ExportableState` callbacks, keyed by class name and index within that class."""
     named: dict[str, Any] = {}
     for callback in callbacks_of(trainer, sys.modules["transformers.trainer_callback"].ExportableState):
         earlier = sum(type(other) is type(callback) for other in named.values())
@@ -80,4 +95,5 @@ def _stateful_callbacks(trainer: Any) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
+    """Convert a value that msgpack cannot encode: an array or tensor to a list or number, anything else to text."""
     return value.tolist() if hasattr(value, "tolist") else str(value)

@@ -14,30 +14,36 @@ from kvstore.bindings.huggingface.skipped_steps import SkippedSteps
 
 
 class StepFlow:
-    """The Trainer's `DefaultFlowCallback` still decides, but on the job's step and progress.
+    """Makes the Trainer log, evaluate, save and stop by the job's step and progress instead of its own.
 
-    In a job of so many epochs, an interval that is a share of the run is no fixed number of steps. Nor is any
-    interval in a job that divides its accumulation, where it counts the steps of one machine.
+    The Trainer's `DefaultFlowCallback` still decides. In a job whose length is given in epochs, an interval that is a
+    fraction of the run is not a fixed number of steps. Nor is any interval in a job that divides its accumulation,
+    where the interval counts the steps of one machine.
     """
 
     def __init__(self, run: TrainerRun, cycle: LocalTraining, data: SharedData | None, callback: Any) -> None:
+        """Allow this worker to skip steps, and register the Trainer's intervals with the job."""
         self._run = run
         self._cycle = cycle
         self._local = cycle.local
         self._data = data
         self._skipped = SkippedSteps(run, data, callback)
         self._own_step: int = run.trainer.state.global_step + 1
-        """The count that the current step would reach if none were skipped."""
+        """The `global_step` that the current step would reach if no steps were skipped."""
+
         cycle.handle.allow_skipping()
         self._counters: dict[str, Callable[[], int]] = {}
-        """For each interval that is a share, such as 'eval_steps'."""
+        """For each interval that is a fraction of the run, such as 'eval_steps', a function that counts its ends so
+        far.
+        """
+
         args = run.trainer.args
         state = run.trainer.state
         for kind in ("logging", "eval", "save"):
             name = f"{kind}_steps"
             if getattr(args, f"{kind}_strategy") != "steps" or not getattr(state, name):
                 continue
-            is_common = kind != "logging"  # a log is not worth the job's wait for a straggler's step
+            is_common = kind != "logging"  # A log is not worth making the job wait for a straggler's step.
             if data is not None and data.loader.ends_by_data and 0 < getattr(args, name) < 1:
                 self._counters[name] = data.loader.count_intervals(getattr(args, name), is_common)
             elif data is not None and data.loader.divides_accumulation:
@@ -45,15 +51,20 @@ class StepFlow:
                 self._counters[name] = data.loader.count_intervals(share, is_common)
             elif is_common:
                 cycle.handle.visit_multiples(int(getattr(state, name)))
+
         self._counts = {name: count() for name, count in self._counters.items()}
         run.show_default_flow(self._state_before_round)
 
     def before_step(self) -> None:
+        """Send the callbacks the events of the steps that this worker skips before the one it is about to train."""
         self._own_step = self._run.trainer.state.global_step + 1
         self._skipped.before_training(until=self._cycle.handle.next_step - 1)
 
     def after_step(self, control: Any) -> None:
-        """The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step."""
+        """Move the Trainer to the job's step, and update `control` with any log, evaluation, save or stop that is due.
+
+        The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step.
+        """
         args = self._run.trainer.args
         state = self._run.trainer.state
         before = self._own_step, state.max_steps
@@ -61,25 +72,32 @@ class StepFlow:
         logs_by_steps = args.logging_strategy == "steps" and "logging_steps" not in self._counters
         if logs_by_steps and any(step % state.logging_steps == 0 for step in skipped):
             control.should_log = True
+
         if not self._cycle.has_caught_up:
             self._skipped.within_step_end(until=self._local.steps)
         self._skipped.pass_on_requests(control)
         self._run.skip_to(self._local.steps)
+
         if self._data is not None:
             self._data.update(control)
+
+        # Let the default flow decide again if an interval has ended, or if the step count or the last step has moved.
         due = {name: count() for name, count in self._counters.items() if count() > self._counts[name]}
         self._counts |= due
         if due or (state.global_step, state.max_steps) != before:
             repeat_default_flow(args, self._state_with(due), control)
 
     def _state_before_round(self) -> Any:
-        """A straggler may be about to reach the last step, and to learn there that the job ends later."""
+        """Return a copy of the Trainer's state for the default flow, at the step that it would reach without skipping.
+
+        A straggler may be about to reach the last step, only to learn there that the job ends later.
+        """
         state = self._state_with()
         state.global_step = self._own_step
         return state
 
     def _state_with(self, due: Container[str] = ()) -> Any:
-        """Return a copy of the Trainer's state in which, of the shares, exactly these end at the current step."""
+        """Return a copy of the Trainer's state in which, of the fractional intervals, only those in `due` end now."""
         state = copy.copy(self._run.trainer.state)
         vars(state).update({name: 1 if name in due else sys.maxsize for name in self._counters})
         return state

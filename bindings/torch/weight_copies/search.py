@@ -15,10 +15,11 @@ from torch import Tensor
 ORIGIN = "x0"
 """MADGRAD's initial weights, to which it adds all its updates. It moves with the weights, but never equals them."""
 _SLOW_WEIGHTS = frozenset({"slow_buffer", "lookahead_slow_buff", "slow_params", "cached_params"})
-"""Those of the common implementations of Lookahead."""
+"""The names of the slow weights in the common implementations of Lookahead."""
 
 
 def held_by(optimizer: Any) -> list[Tensor]:
+    """Return the parameters of all of the optimizer's groups, in order."""
     return [tensor for group in optimizer.param_groups for tensor in group["params"]]
 
 
@@ -31,7 +32,7 @@ def states_of(optimizer: Any, parameters: Parameters) -> Iterator[tuple[str, Map
 
 
 def can_be_copy(value: object, parameter: Tensor) -> bool:
-    """Whether it is a floating-point tensor with one element for each that this process has of the parameter."""
+    """Return whether `value` is a floating-point tensor with the shape of this process's part of `parameter`."""
     if not isinstance(value, Tensor) or not has_elements(value):
         return False
     stored = as_stored(value)
@@ -39,14 +40,20 @@ def can_be_copy(value: object, parameter: Tensor) -> bool:
 
 
 def is_wider(value: object, parameter: Tensor) -> bool:
-    """Whether it can be a master of the parameter. Subclasses, such as quantized moments, only pretend their dtype."""
+    """Return whether `value` could be a master of `parameter`: a plain tensor of its shape, in a wider dtype.
+
+    Subclasses, such as quantized moments, do not count, because their dtype is only nominal.
+    """
     if not isinstance(value, Tensor) or value.element_size() <= parameter.element_size():
         return False
     return can_be_copy(value, parameter) and type(as_stored(value)) is Tensor
 
 
 def is_plain(optimizer: Any, parameters: Parameters) -> bool:
-    """Whether it is of torch.optim, and so has no copies. Wider state shows that the script swaps masters in for it."""
+    """Return whether the optimizer is from torch.optim and has no state wider than its parameters, so no copies.
+
+    Wider state shows that the script swaps master weights in for the step.
+    """
     if not type(optimizer).__module__.startswith("torch.optim."):
         return False
     for name, state in states_of(optimizer, parameters):
@@ -56,17 +63,24 @@ def is_plain(optimizer: Any, parameters: Parameters) -> bool:
 
 
 def is_in_eval_mode(optimizer: Any) -> bool:
-    """Schedule-Free's optimizers begin in that mode too, but without state they leave the weights alone."""
+    """Return whether this is a Schedule-Free optimizer that has put its evaluation weights into the model.
+
+    Such optimizers also begin in eval mode, but do not change the weights while they have no state.
+    """
     is_off = any(group.get("train_mode") is False for group in optimizer.param_groups)
     return is_off and _is_schedule_free(optimizer) and any(optimizer.state.values())
 
 
 def _is_schedule_free(optimizer: Any) -> bool:
+    """Return whether the optimizer is a Schedule-Free one, judging by the setting `weight_sum`."""
     return any("weight_sum" in group for group in optimizer.param_groups)
 
 
 class Search:
-    """Compares tensors with the present weights, and with `earlier` ones, of which it gets the checksums by name."""
+    """One search for weight copies, which compares tensors with the model's weights by checksum.
+
+    A tensor may match the current weights or the `earlier` ones, whose checksums are given by parameter name.
+    """
 
     def __init__(self, parameters: Parameters, earlier: Mapping[str, int]) -> None:
         self._parameters = parameters
@@ -74,28 +88,32 @@ class Search:
         self._checksums: dict[str, int] = {}
 
     def entries(self, optimizer: Any, known: set[str]) -> tuple[set[str], set[str]]:
-        """Return the state's entries that are copies, and those whose values differ. `known` ones are not read.
+        """Return the names of the state entries that are copies, and those of wider entries whose values differ.
 
-        A master is wider than its parameter, and rounds to it. Most elements decide for all, since a moment may equal
-        one small parameter by chance, and the script may have clipped another.
+        Entries are recognized by well-known names, or as masters: wider than their parameter, and rounding to it. The
+        majority of elements decides for all parameters, since a moment may equal one small parameter by chance, and the
+        script may have clipped another. The values of `known` entries are not read.
         """
         found: set[str] = set()
         is_schedule_free = _is_schedule_free(optimizer)
         candidates = []
         for name, state in states_of(optimizer, self._parameters):
             found |= _SLOW_WEIGHTS & state.keys()
-            if is_schedule_free:  # its reference implementations keep all three sequences
+            if is_schedule_free:  # Its reference implementations keep all three sequences.
                 found |= {"x", "y", "z"} & state.keys()
-            if "grad_sum_sq" in state:  # MADGRAD has the first, and its mirror-descent variant the second
+            if "grad_sum_sq" in state:  # MADGRAD has the first, and its mirror-descent variant the second.
                 found |= {ORIGIN, "z"} & state.keys()
+
             parameter = self._parameters.tensors[name]
             for entry, value in state.items():
                 if entry not in known and entry != "step" and is_wider(value, parameter):
                     candidates.append((name, entry, value))
-        # Zeros say nothing: a new moment equals a new bias.
+
+        # Zeros prove nothing, because a new moment equals a new bias.
         is_nonzero = dict(on_host(enumerate(as_stored(value).any() for _, _, value in candidates)))
         candidates = [candidate for index, candidate in enumerate(candidates) if is_nonzero[index]]
         matches = self.matches([(value, [name]) for name, _, value in candidates])
+
         wider: Counter[str] = Counter()
         equal: Counter[str] = Counter()
         for (_, entry, value), names in zip(candidates, matches, strict=True):
@@ -105,31 +123,35 @@ class Search:
         return found, wider.keys() - found
 
     def masters(self, optimizer: Any) -> dict[str, Tensor]:
-        """Return the optimizer's own parameters that are masters of the model's, by the names of those.
+        """Return the optimizer's own parameters that are masters of the model's, by the model parameter's name.
 
-        Groups may reorder them, so values decide, and among equal ones the order.
+        Groups may reorder them, so they are paired by value, and equal ones by order. Return {} unless most elements
+        can be paired.
         """
         trained = self._parameters.tensors
         of_model = {*self._parameters.names, *map(id, (self._parameters.frozen | self._parameters.excluded).values())}
         own = [tensor for tensor in held_by(optimizer) if id(tensor) not in of_model]
         if not own:
             return {}
+
         by_shape: dict[torch.Size, list[str]] = defaultdict(list)
         for name, parameter in trained.items():
             by_shape[parameter.shape].append(name)
         candidates = [(one, [name for name in by_shape[one.shape] if is_wider(one, trained[name])]) for one in own]
+
         masters: dict[str, Tensor] = {}
         for tensor, names in zip(own, self.matches(candidates), strict=True):
             match = next((name for name in names if name not in masters), None)
             if match is not None:
                 masters[match] = tensor
-        # Another network's constant vectors, such as those of a new LayerNorm, match too.
+
+        # Require a majority, because another network's constant vectors, such as those of a new LayerNorm, match too.
         paired = sum(tensor.numel() for tensor in masters.values())
         possible = min(sum(tensor.numel() for tensor in tensors) for tensors in (own, trained.values()))
         return masters if 2 * paired > possible else {}
 
     def matches(self, candidates: Sequence[tuple[Tensor, list[str]]]) -> list[list[str]]:
-        """Take pairs of a tensor and names of parameters. Return for each the names of those that it rounds to."""
+        """For each pair of a tensor and parameter names, return the names of the parameters that it rounds to."""
         needed = dict.fromkeys(name for _, names in candidates for name in names)
         parameters = {name: as_stored(self._parameters.tensors[name]) for name in needed}
         unread = [name for name in parameters if name not in self._checksums]

@@ -1,7 +1,8 @@
-"""Notices that the step after the first round has undone it, as an optimizer with unknown copies does.
+"""Detects that the step after the first round has undone that round, as an optimizer with unknown copies does.
 
 With such a copy, training continues as if the round had not happened. An ordinary update also returns to the earlier
-weights if it reaches this worker's optimum in one step, or projects onto a constraint. Both are told apart here.
+weights if it reaches this worker's optimum in one step, or projects onto a constraint. This module rules out both
+cases.
 """
 
 from __future__ import annotations
@@ -16,84 +17,105 @@ from kvstore.values.buckets import on_host
 from torch import Tensor
 
 SAMPLE = 2048
-"""The most elements that are read of each parameter."""
+"""The maximum number of elements that are read from each parameter."""
 FEWEST_ELEMENTS = 32
-"""A round that has moved fewer says nothing, since a step may reverse them by chance."""
+"""A round must have moved this many sampled elements to be judged. A step may reverse fewer by chance."""
 SHORTEST_ROUND = 3
-"""In steps. With fewer, one ordinary step may be as large as a round's change."""
+"""The minimum length of a checked round, in steps. With fewer, one ordinary step may be as large as its change."""
 FEWEST_STEPS = 4
-"""Before the round that is checked, so that the progress until then can exceed `GRADUAL`."""
+"""The minimum number of steps before the checked round, so that the progress until then can exceed `GRADUAL`."""
 KEPT = 0.3
-"""A round is undone if the next step leaves less than this share of its change."""
+"""A round counts as undone only if the next step leaves less than this fraction of its change."""
 REMAINING = 0.9
-"""The weights must also be this much nearer to where they would be without the round. An oscillation keeps nothing of
-the change on average, but does not get nearer."""
+"""The distance to the weights without the round must also shrink below this fraction of the round's change.
+
+An oscillation keeps none of the change on average, but does not get nearer.
+"""
 GRADUAL = 2.5
-"""Updates that go most of the way back in one step would also have made their progress in fewer steps than this."""
+"""The progress before the round must exceed this many early steps.
+
+Updates that go most of the way back in one step would also have made their progress in fewer steps than this.
+"""
 
 Sample = dict[str, Tensor]
 
 
 class Evidence(NamedTuple):
-    """Sums of squares over the elements that a round has moved. Those of several processes add up."""
+    """Sums of squares, over the sampled elements that a round has moved, that show whether it was undone.
+
+    `elements` counts those elements. The values of several processes can be added up.
+    """
 
     elements: float = 0.0
     change: float = 0.0
-    """By the round."""
+    """The change that the round made."""
     from_before: float = 0.0
     """The distance of the next step's result from the weights before the round."""
     from_extrapolated: float = 0.0
-    """The same from those weights plus the step before, which momentum would repeat."""
+    """Its distance from the weights before the round plus the previous step, which momentum would repeat."""
     early_step: float = 0.0
+    """The change from the first sample to the second."""
     progress: float = 0.0
-    """From the start of `early_step` until the round."""
+    """The change from the start of `early_step` until the round."""
     step: float = 0.0
-    """The one after the round."""
+    """The step after the round."""
 
     @property
     def is_enough(self) -> bool:
+        """Whether the round has moved enough sampled elements to be judged."""
         return self.elements >= FEWEST_ELEMENTS
 
     @property
     def is_undone(self) -> bool:
+        """Whether the step after the round has reversed most of its change, although training moves gradually."""
         if not self.is_enough or self.progress <= GRADUAL**2 * self.early_step:
             return False
-        kept = (self.from_before + self.change - self.step) / (2 * self.change)  # a projection, by the law of cosines
+        kept = (self.from_before + self.change - self.step) / (2 * self.change)  # A projection, by the law of cosines.
         remaining = min(self.from_before, self.from_extrapolated)
         return kept < KEPT and remaining < REMAINING**2 * self.change
 
 
 def sample(tensors: Mapping[str, Tensor]) -> Sample:
-    """Return evenly spaced elements of each tensor."""
+    """Return a copy of up to `SAMPLE` evenly spaced elements of each tensor, in float32 or float64."""
     samples = {}
     for name, tensor in tensors.items():
         flat = as_stored(tensor).reshape(-1)
-        stride = max(1, math.ceil(len(flat) / SAMPLE)) | 1  # an even one would meet only a few columns
+        stride = max(1, math.ceil(len(flat) / SAMPLE)) | 1  # An even stride would meet only a few columns.
         samples[name] = flat[::stride].to(torch.float64 if flat.dtype == torch.float64 else torch.float32, copy=True)
     return samples
 
 
 def weigh(first: Sample, second: Sample, previous: Sample, before: Sample, after: Sample, now: Sample) -> Evidence:
-    """The samples are of the first two steps, the step before a round, both ends of that round, and the next step."""
+    """Return the `Evidence` summed over all parameters, from six samples of the weights.
+
+    Args:
+        first, second: The weights at the first two steps.
+        previous: The weights one step before the round.
+        before, after: The weights just before and just after the round.
+        now: The weights after the next step.
+    """
     total = torch.zeros(len(Evidence._fields), dtype=torch.float64, device="cpu")
     names = list(now)
     first, second, previous, before, after, now = (
         dict(on_host(one.items())) for one in (first, second, previous, before, after, now)
     )
+
     for name in names:
         series = [one.get(name) for one in (first, second, previous, before, after, now)]
         if any(one is None or one.shape != now[name].shape for one in series):
             continue
-        if torch.equal(now[name], after[name]):  # the step has skipped it, as after an overflow
+        if torch.equal(now[name], after[name]):  # The step has skipped it, as after an overflow.
             continue
         total += _weigh_one(*(one.double() for one in series if one is not None))
     return Evidence(*total.tolist())
 
 
 def _weigh_one(first: Tensor, second: Tensor, previous: Tensor, before: Tensor, after: Tensor, now: Tensor) -> Tensor:
-    # Clipping and masks put a weight back on their bound, or on zero.
+    """Return the fields of `Evidence` for one parameter, as a tensor. The arguments are those of `weigh`."""
+    # Leave out weights at a bound or at zero, because clipping and masks put them back there.
     is_free = (before != 0) & (before > before.min()) & (before < before.max())
     counts = is_free & (after != before)
+
     extrapolated = before + (before - previous)
     differences = [
         torch.ones_like(now),

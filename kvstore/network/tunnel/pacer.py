@@ -1,8 +1,9 @@
-"""Keeps a sender to its share of a gateway's link (`shares`). Pure.
+"""Limits a sender to its share of a gateway's link (see `shares`). This module does no I/O.
 
-It spreads segments over time, so that the start of a round is no burst. It also limits the bytes in flight, so that all
-streams together keep a short queue before the link. A share may be too low, as it is after short transfers. So a sender
-ignores its share until it has seen a queue, and takes more while it is held back without seeing one.
+The pacer spreads segments over time, so that the start of a round is not a burst. It also limits the bytes in flight,
+so that all streams together keep only a short queue before the link. A share may be too low, as it is after short
+transfers. So a sender ignores its share until it has seen a queue, and takes more while it is held back without seeing
+one.
 """
 
 from __future__ import annotations
@@ -10,26 +11,36 @@ from __future__ import annotations
 import math
 
 QUEUE = 0.08
-"""Seconds of data in flight beyond a round trip. Batched acknowledgements and busy processes take part of that."""
+"""The seconds of data that may be in flight beyond a round trip.
+
+Batched acknowledgements and busy processes use up part of that.
+"""
 _GAIN = 1.25
-"""Of the pace over the share, so that the link stays full and a higher bandwidth shows."""
+"""The ratio of the pace to the allowed rate. It keeps the link full, and lets a higher bandwidth show."""
 _BURST = 0.02
-"""Seconds of unused pace that may be made up at once."""
+"""The seconds of unused pace that a sender may catch up on in one burst."""
 _BOOST = 1.4
-_LEAST_SEGMENTS, _LEAST_SIZE = 6, 1024
-"""A queue is judged by the delays of so many segments of so many bytes, which rules out heartbeats."""
+"""The factor by which the rate above the share is raised or lowered in one adjustment."""
+_LEAST_SEGMENTS = 6
+"""The minimum number of segments from whose delays the queue is estimated."""
+_LEAST_SIZE = 1024
+"""The minimum size in bytes of a segment whose delay counts, which rules out heartbeats."""
 _PERIOD = 10.0
-"""The shortest delay is forgotten after one to two of these seconds, since other traffic may keep a queue."""
+"""The shortest delay expires after one to two periods of this many seconds, since other traffic may keep a queue."""
 
 
 class Pacer:
-    """`share` is in bytes per second; 0 for no limit."""
+    """Decides when one stream's sender may send its next segment, given its `share` of the link.
+
+    `share` is in bytes per second, and 0 means no limit.
+    """
 
     def __init__(self) -> None:
         self.share = 0
         self.ready_at = 0.0
-        """When the pace allows the next segment."""
+        """The time at which the pace allows the next segment."""
         self._boosted = math.inf
+        """A rate that overrides a lower share: infinite until a queue has been seen, and 0 when there is no boost."""
         self._was_held = False
         self._delays: list[float] = []
         self._judged_at = self._period_began = -math.inf
@@ -37,36 +48,49 @@ class Pacer:
 
     @property
     def rate(self) -> float:
+        """The allowed bytes per second: the larger of the share and the boosted rate, or infinity without a share."""
         return max(self.share, self._boosted) if self.share else math.inf
 
     @property
     def is_active(self) -> bool:
+        """Whether the rate is limited."""
         return self.rate < math.inf
 
     @property
     def _round_trip(self) -> float:
+        """The shortest delay of an acknowledgement in this period and the previous one, in seconds."""
         return min(self._shortest, self._previous_shortest)
 
     def allows(self, bytes_in_flight: int, now: float) -> bool:
-        """Whether a segment that is waiting may be sent now."""
+        """Return whether both the pace and the limit on bytes in flight allow a waiting segment to be sent now.
+
+        A refusal is recorded, as evidence that the sender could use a higher rate.
+        """
         allowed = now >= self.ready_at and bytes_in_flight < self.rate * (self._round_trip + QUEUE)
         self._was_held |= not allowed
         return allowed
 
     def sent(self, size: int, now: float) -> None:
+        """Record that a segment of `size` bytes was sent, and move `ready_at` forward by its time at the pace."""
         self.ready_at = max(self.ready_at, now - _BURST) + size / (_GAIN * self.rate)
 
     def acknowledged(self, size: int, sent_at: float, now: float) -> None:
+        """Record the delay of an acknowledged segment, and adjust the boost once enough delays have been collected."""
         if now - self._period_began >= _PERIOD:
             self._previous_shortest = self._shortest
             self._shortest = math.inf
             self._period_began = now
         self._shortest = min(self._shortest, now - sent_at)
+
+        # Only large segments that were sent since the last adjustment count, and only while the sender is held back or
+        # boosted.
         if size < _LEAST_SIZE or sent_at < self._judged_at or not (self._was_held or self._boosted):
             return
         if not self._delays:
             self._judged_at = sent_at
         self._delays.append(now - sent_at)
+
+        # Estimate the queue as the upper quartile of the delays, minus the round trip.
         if len(self._delays) >= _LEAST_SEGMENTS and sent_at - self._judged_at >= self._round_trip + QUEUE:
             self._adjust_boost(sorted(self._delays)[3 * len(self._delays) // 4] - self._round_trip)
             self._delays = []
@@ -74,6 +98,11 @@ class Pacer:
             self._judged_at = now
 
     def _adjust_boost(self, queue: float) -> None:
+        """Adjust the boosted rate to the measured `queue`, in seconds.
+
+        The first sizable queue ends the unlimited phase. After that, a long queue lowers the boost, and a short one
+        raises it if the sender was held back.
+        """
         if math.isinf(self._boosted):
             if queue > QUEUE / 2:
                 self._boosted = 0.0

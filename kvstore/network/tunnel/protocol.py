@@ -1,4 +1,4 @@
-"""What the ends of a stream send on each TCP connection. Pure.
+"""The wire format of each TCP connection between the two ends of a stream. This module does no I/O.
 
 The dialer sends a `Hello`, and the gateway answers with a `Verdict`. Then both send frames: a header with the kind, a
 segment number and the payload's length, followed by the payload.
@@ -16,6 +16,7 @@ from kvstore.errors import ProtocolError
 MAGIC = b"gradkv"
 VERSION = 2
 MAX_SEGMENT = 256 << 10
+"""The maximum size of a frame's payload, in bytes."""
 _HELLO = struct.Struct("!6sB16sI?64s")
 _SIGNATURE_BYTES = 32
 HELLO_BYTES = _HELLO.size + _SIGNATURE_BYTES
@@ -38,15 +39,18 @@ class Verdict(IntEnum):
 
     @classmethod
     def decode(cls, data: bytes) -> Verdict | None:
-        """Return None for the answer of another program."""
+        """Return the verdict that `data` encodes, or None if it is not one, as when another program has answered."""
         return next((verdict for verdict in cls if verdict.encode() == data), None)
 
 
 class Hello(NamedTuple):
-    """Adds a connection to a stream.
+    """The dialer's first message on a connection, which adds that connection to a stream.
 
-    `stream` is a random id. `connection` counts the stream's connections, so that a replayed hello is refused.
-    `resumes`: the gateway has accepted this stream before, and must not start it again. `route` names the target.
+    Attributes:
+        stream: The stream's random ID.
+        connection: The connection's number within the stream, by which a replayed hello is refused.
+        resumes: Whether the gateway has accepted this stream before, and so must not start it again.
+        route: The name of the target behind the gateway.
     """
 
     stream: bytes
@@ -55,12 +59,13 @@ class Hello(NamedTuple):
     route: str
 
     def encode(self, secret: str) -> bytes:
+        """Return the packed fields, followed by their signature with `secret`."""
         fields = _HELLO.pack(MAGIC, VERSION, self.stream, self.connection, self.resumes, self.route.encode())
         return fields + _signature(fields, secret)
 
     @classmethod
     def decode(cls, data: bytes, secret: str) -> Hello | Verdict:
-        """Return the hello in `HELLO_BYTES` bytes, or why it is refused."""
+        """Parse `HELLO_BYTES` bytes. Return the hello, or the verdict that refuses a wrong version or secret."""
         magic, version, stream, connection, resumes, route = _HELLO.unpack_from(data)
         if (magic, version) != (MAGIC, VERSION):
             return Verdict.WRONG_VERSION
@@ -70,11 +75,12 @@ class Hello(NamedTuple):
 
 
 def _signature(fields: bytes, secret: str) -> bytes:
+    """Return the HMAC-SHA256 of a hello's packed fields."""
     return hmac.digest(secret.encode(errors="surrogateescape"), b"gradkv tunnel" + fields, "sha256")
 
 
 class Segment(NamedTuple):
-    """A part of the stream. Empty data marks its end."""
+    """A numbered part of the stream's bytes. Empty data marks the end of the stream."""
 
     number: int
     data: bytes
@@ -86,9 +92,11 @@ class Segment(NamedTuple):
 class Ack(NamedTuple):
     """An acknowledgement, which also serves as the heartbeat.
 
-    All segments before `consumed` were passed on, and those in `received` have arrived since the last `Ack`.
-    `connections`: how many its sender wants the stream to have.
-    `share`: the bytes per second that its receiver may send; 0 for no limit.
+    Attributes:
+        consumed: All segments before this number have been passed on to the local process.
+        connections: The number of connections that the `Ack`'s sender wants the stream to have.
+        received: The numbers of the segments that have arrived since the last `Ack`.
+        share: The bytes per second that the `Ack`'s receiver may send, or 0 for no limit.
     """
 
     consumed: int
@@ -103,21 +111,25 @@ class Ack(NamedTuple):
 
 Frame: TypeAlias = Segment | Ack
 MAX_RECEIVED = MAX_SEGMENT // 8 - 2
-"""The most segments that one `Ack` can list."""
+"""The maximum number of segments that one `Ack` can list."""
 
 
 class FrameReader:
-    """Splits the bytes of one connection into frames. The next one needs at least `missing` more bytes."""
+    """Splits the bytes of one connection into frames. The next frame needs at least `missing` more bytes."""
 
     def __init__(self) -> None:
         self.missing = _HEADER.size
         self._buffer = b""
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Raises ProtocolError for a frame of an unknown kind or an impossible length."""
+        """Add received bytes, and return the frames that they complete. The rest is buffered for the next call.
+
+        Raises ProtocolError for a frame of an unknown kind or an impossible length.
+        """
         buffer = self._buffer + data
         start = 0
         frames: list[Frame] = []
+
         while (end := start + _HEADER.size) <= len(buffer):
             kind, number, length = _HEADER.unpack_from(buffer, start)
             is_ack = kind == _ACK and length >= 16 and length % 8 == 0
@@ -125,12 +137,14 @@ class FrameReader:
                 raise ProtocolError(f"a frame of kind {kind} with {length} bytes is not part of the tunnel's protocol")
             if (end := end + length) > len(buffer):
                 break
+
             if is_ack:
                 connections, share, *received = struct.unpack_from(f"!{length // 8}Q", buffer, end - length)
                 frames.append(Ack(number, connections, tuple(received), share))
             else:
                 frames.append(Segment(number, buffer[end - length : end]))
             start = end
+
         self._buffer = buffer[start:]
         self.missing = end - len(buffer)
         return frames

@@ -1,4 +1,7 @@
-"""Moves the bytes of one stream between its local socket and its TCP connections. `stream` decides, this acts."""
+"""Moves the bytes of one stream between its local socket and its TCP connections.
+
+The module `stream` makes the decisions, and this one does the I/O.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,13 @@ from kvstore.network.tunnel.protocol import MAX_SEGMENT, FrameReader
 from kvstore.network.tunnel.stream import Stream
 
 TICK = 0.05
+"""The seconds between two checks of a stream's timeouts and heartbeats."""
 _PACE_EVERY = 0.01
+"""The period in seconds at which a sender that waits for its pacer wakes up."""
 _LOCAL_BUFFER = 256 << 10
-"""A small receive buffer lets the local process see that a slow link is making progress."""
+"""The local socket's receive buffer. It is small, so the local process sees that a slow link is making progress."""
 _MOST_BATCHED = 32 << 10
-"""The most bytes of a frame that the kernel collects before it wakes the relay, so not for each packet."""
+"""The most bytes of a frame that the kernel collects before it wakes the relay, instead of waking it per packet."""
 
 
 def until_tick(period: float = TICK) -> float:
@@ -29,7 +34,13 @@ def until_tick(period: float = TICK) -> float:
 
 
 class Connection:
-    """One TCP connection. It `has_room` once the kernel has sent most of what it was given."""
+    """One TCP connection of a stream, with its partial frames in both directions.
+
+    Attributes:
+        unwritten: The bytes that the socket has not accepted yet.
+        has_room: Whether the kernel has sent most of the bytes that it was given.
+        is_watched: Whether the event loop is waiting for the socket to become writable.
+    """
 
     def __init__(self, tcp: socket.socket) -> None:
         self.socket = tcp
@@ -43,18 +54,23 @@ class Connection:
         self._poll.register(tcp, select.POLLOUT)
 
     def is_writable(self) -> bool:
-        """Ask the kernel now, which costs much less than to be called by the event loop."""
+        """Poll the kernel for whether the socket is writable, which costs much less than an event loop callback."""
         return bool(self._poll.poll(0))
 
     def limit_unsent(self, size: int) -> None:
-        """Have room only when little of a segment of this size is unsent: a slow connection must not hoard them."""
+        """Make the socket writable only when a small part of a segment of `size` bytes is left unsent.
+
+        This keeps a slow connection from hoarding segments. It does nothing without TCP_NOTSENT_LOWAT.
+        """
         if TCP_NOTSENT_LOWAT is not None:
             self._set(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 1 << (size.bit_length() - 2))
 
     def await_frame(self) -> None:
+        """Have the kernel report the socket as readable only once the next frame, or `_MOST_BATCHED` bytes, arrived."""
         self._set(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(self.reader.missing, _MOST_BATCHED))
 
     def _set(self, level: int, option: int, value: int) -> None:
+        """Set a socket option unless it has this value already, ignoring errors."""
         if self._options.get(option) != value:
             self._options[option] = value
             with contextlib.suppress(OSError):
@@ -62,7 +78,7 @@ class Connection:
 
 
 class Pump:
-    """Owns the sockets of one end of a stream, and closes them when the stream ends."""
+    """Relays the bytes of one end of a stream on the asyncio loop. It owns the sockets, and closes them at the end."""
 
     def __init__(self, local: socket.socket, timeout: float) -> None:
         self.stream: Stream[Connection] = Stream(timeout, time.monotonic())
@@ -71,40 +87,47 @@ class Pump:
         self._local = local
         self._local_is_empty = False
         self._undelivered = memoryview(b"")
+
         self._idle: deque[Connection] = deque()
-        """The data connections that have room, longest waiting first."""
+        """The data connections that have room, with the longest waiting first."""
         self._data_connections: set[Connection] = set()
+
         self._ack_timer: asyncio.TimerHandle | None = None
         self._pace_timer: asyncio.TimerHandle | None = None
         self._acked_at = 0.0
         self._tick_timer = self._loop.call_later(until_tick(), self._tick)
+
         _configure(local)
         local.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _LOCAL_BUFFER)
 
     @property
     def is_flushed(self) -> bool:
-        """Whether the peer has all that the local process has written, or is gone."""
+        """Whether the peer has received everything that the local process has written, or is gone."""
         sender = self.stream.sender
         is_gone = self.stream.receiver.ended and not self.stream.connections
         return self.closed.is_set() or is_gone or (sender.is_flushed and (sender.ended or self._local_is_empty))
 
     def add(self, tcp: socket.socket) -> None:
-        """Take over a connection after its handshake."""
+        """Add a TCP connection to the stream after its handshake, or close it if the stream has been closed."""
         if self.closed.is_set():
             tcp.close()
             return
+
         _configure(tcp)
         tune(tcp.fileno())
         self.stream.uses_bbr = uses_bbr(tcp)
+
         connection = Connection(tcp)
         self.stream.hear(connection, time.monotonic())
         self._loop.add_reader(tcp.fileno(), self._read, connection)
         self._choose_connections()
 
     def close(self) -> None:
+        """Send a last acknowledgement, set `closed`, and close all sockets. A second call does nothing."""
         if self.closed.is_set():
             return
-        self._send_ack()  # the peer waits for that of the stream's end
+
+        self._send_ack()  # The peer waits for the acknowledgement of the stream's end.
         self.closed.set()
         self._tick_timer.cancel()
         for connection in list(self.stream.connections):
@@ -112,24 +135,29 @@ class Pump:
         self._close_socket(self._local)
 
     def _tick(self) -> None:
+        """Run every `TICK` seconds: drop dead connections, close an ended stream, send heartbeats, and resume sending."""
         now = time.monotonic()
         stream = self.stream
         self._tick_timer = self._loop.call_later(until_tick(), self._tick)
+
         for connection in stream.tick(now):
             self._drop(connection)
         if stream.is_finished or stream.is_expired(now):
             self.close()
             return
+
         if stream.heartbeat_due(now):
             for connection in list(stream.connections):
                 is_quiet = now - connection.segment_sent_at > stream.heartbeat / 2
                 if not connection.unwritten and (is_quiet or connection is stream.ack_connection()):
                     self._write(connection, stream.ack().encode())
+
         self._choose_connections()
 
     # --- from the local socket to the link ------------------------------------------------------------------------
 
     def _choose_connections(self) -> None:
+        """Update the set of connections that carry data, keeping the order of the idle ones, and send on them."""
         chosen = self.stream.data_connections()
         self._data_connections = set(chosen)
         in_turn = dict.fromkeys([*self._idle, *chosen])
@@ -137,7 +165,10 @@ class Pump:
         self._send()
 
     def _send(self) -> None:
-        """Give a segment to each data connection that has room, as long as there are any."""
+        """Give a segment to each idle data connection, while there is data and the window and the pacer allow it.
+
+        Lost segments are sent again before new data is read from the local socket.
+        """
         now = time.monotonic()
         sender = self.stream.sender
         while self._idle:
@@ -151,10 +182,11 @@ class Pump:
                 connection.limit_unsent(size)
             else:
                 return
+
             self._idle.remove(connection)
             connection.segment_sent_at = now
             self._write(connection, segment.encode())
-            if connection not in self._data_connections:  # it has broken
+            if connection not in self._data_connections:  # The write has broken it.
                 continue
             if sender.pacer.is_active and connection.has_room and connection.is_writable():
                 self._idle.append(connection)
@@ -162,17 +194,22 @@ class Pump:
                 self._watch_for_room(connection)
 
     def _waits_for_pacer(self, now: float) -> bool:
+        """Return whether the pacer holds back the next segment. If it is too early, set a timer to resume sending."""
         sender = self.stream.sender
         if sender.pacer.ready_at > now and self._pace_timer is None:
             self._pace_timer = self._loop.call_later(until_tick(_PACE_EVERY), self._resume)
         return not sender.pacer.allows(sender.bytes_in_flight, now)
 
     def _resume(self) -> None:
+        """Continue sending when the pacer's timer fires."""
         self._pace_timer = None
         self._send()
 
     def _read_local(self, size: int) -> bytes | None:
-        """Return None if nothing is there now, and no bytes at the end."""
+        """Read up to `size` bytes from the local socket. Return b"" at its end, or on an error.
+
+        If no data is available, return None, and start watching the socket.
+        """
         try:
             return self._local.recv(size)
         except BlockingIOError:
@@ -183,11 +220,16 @@ class Pump:
             return b""
 
     def _local_readable(self) -> None:
+        """Stop watching the local socket, which has data again, and resume sending."""
         self._loop.remove_reader(self._local.fileno())
         self._local_is_empty = False
         self._send()
 
     def _write(self, connection: Connection, data: bytes) -> None:
+        """Write a connection's unwritten bytes and then `data`, keeping the rest until the socket has room.
+
+        A connection that fails is dropped.
+        """
         data = connection.unwritten + data
         try:
             connection.unwritten = data[connection.socket.send(data) :]
@@ -200,6 +242,7 @@ class Pump:
             self._watch_for_room(connection)
 
     def _watch_for_room(self, connection: Connection) -> None:
+        """Mark a connection as full, and have the event loop call `_writable` when it has room."""
         connection.has_room = False
         if connection in self._idle:
             self._idle.remove(connection)
@@ -208,13 +251,16 @@ class Pump:
             self._loop.add_writer(connection.socket.fileno(), self._writable, connection)
 
     def _writable(self, connection: Connection) -> None:
+        """Handle a connection that has room: flush its unwritten bytes, or else mark it as idle and send on it."""
         if connection.unwritten:
             self._write(connection, b"")
             return
+
         connection.has_room = True
         if connection in self._data_connections:
             self._idle.append(connection)
             self._send()
+
         if connection.has_room and connection.is_watched:
             connection.is_watched = False
             self._loop.remove_writer(connection.socket.fileno())
@@ -222,15 +268,21 @@ class Pump:
     # --- from the link to the local socket ------------------------------------------------------------------------
 
     def _read(self, connection: Connection) -> None:
+        """Read from a TCP connection, process its frames, deliver new segments, and send what the acks now allow.
+
+        A closed connection is dropped. A protocol error closes the whole stream.
+        """
         try:
             data = connection.socket.recv(MAX_SEGMENT)
         except BlockingIOError:
             return
         except OSError:
             data = b""
+
         if not data:
             self._drop(connection)
             return
+
         now = time.monotonic()
         receiver = self.stream.receiver
         self.stream.hear(connection, now)
@@ -240,13 +292,14 @@ class Pump:
         except ProtocolError:
             self.close()
             return
+
         connection.await_frame()
         if receiver.has_news:
             self._deliver()
         self._send()
 
     def _deliver(self) -> None:
-        """Write the segments that are next in order to the local socket, as far as it has room."""
+        """Write the next segments in order to the local socket, while it has room, and schedule an acknowledgement."""
         while True:
             try:
                 while self._undelivered:
@@ -259,21 +312,28 @@ class Pump:
             except BlockingIOError:
                 self._loop.add_writer(self._local.fileno(), self._local_writable)
                 break
-            except OSError:  # the local process has closed its end, which `_read_local` tells the peer
+
+            # The local process has closed its end, which `_read_local` reports to the peer.
+            except OSError:
                 self._undelivered = memoryview(b"")
+
         if self._ack_timer is None:
             self._ack_timer = self._loop.call_at(self._acked_at + self.stream.ack_interval, self._send_ack)
 
     def _local_writable(self) -> None:
+        """Stop watching the local socket, which has room again, and resume delivering."""
         self._loop.remove_writer(self._local.fileno())
         self._deliver()
 
     def _send_ack(self) -> None:
-        self._ack_timer, self._acked_at = None, self._loop.time()
+        """Send an acknowledgement on the stream's ack connection, if it has one, and clear the ack timer."""
+        self._ack_timer = None
+        self._acked_at = self._loop.time()
         if (connection := self.stream.ack_connection()) is not None:
             self._write(connection, self.stream.ack().encode())
 
     def _drop(self, connection: Connection) -> None:
+        """Remove a connection from the stream, and close it. Its unacknowledged segments will be sent again."""
         self.stream.remove(connection)
         self._data_connections.discard(connection)
         if connection in self._idle:
@@ -282,12 +342,14 @@ class Pump:
         self._close_socket(connection.socket)
 
     def _close_socket(self, closing: socket.socket) -> None:
+        """Unregister a socket from the event loop, and close it."""
         self._loop.remove_reader(closing.fileno())
         self._loop.remove_writer(closing.fileno())
         closing.close()
 
 
 def _configure(stream: socket.socket) -> None:
+    """Make a socket non-blocking, and turn off Nagle's algorithm if it is a TCP socket."""
     stream.setblocking(False)
-    with contextlib.suppress(OSError):  # a Unix socket, or one that was reset
+    with contextlib.suppress(OSError):  # It is a Unix socket, or has been reset.
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

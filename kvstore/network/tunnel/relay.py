@@ -1,4 +1,4 @@
-"""The relay process: carries out the commands of a `Tunnel`, until that is closed or its process has ended."""
+"""The relay process, which carries out the commands of a `Tunnel` until that is closed or its process has ended."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ from kvstore.network.tunnel.pump import Pump, until_tick
 from kvstore.network.tunnel.sockets import accepted, spawn
 
 _POLL = 0.1
+"""The seconds between two checks of whether the parent process is still alive."""
 _ORPHAN_FLUSH = 2.0
-"""Seconds without progress after which the relay of a process that has died stops delivering its last bytes."""
+"""The seconds without progress after which the relay of a dead process stops delivering its last bytes."""
 _COMMANDS: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
 
 
 class Relay:
-    """All streams of one process."""
+    """Runs all streams of one process, as directed by the commands on its `control` socket."""
 
     def __init__(self, control: socket.socket, settings: Settings) -> None:
         self._control = control
@@ -41,20 +42,29 @@ class Relay:
         self._flush: asyncio.Future[float] = asyncio.Future()
 
     async def run(self) -> None:
+        """Serve commands until `Close` arrives or the parent process ends, and then flush the streams.
+
+        Flushing ends when every stream is flushed, or has made no progress for the flush timeout.
+        """
         self._control.setblocking(False)
         asyncio.get_running_loop().add_reader(self._control.fileno(), self._read_command)
         while not self._flush.done() and os.getppid() == self._settings.parent:
             await asyncio.wait([self._flush], timeout=until_tick(_POLL))
+
         patience = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH
         start = time.monotonic()
-        await asyncio.sleep(_POLL / 10)  # for what the local ends have written last
+        await asyncio.sleep(_POLL / 10)  # Give the local ends' last writes time to arrive.
         while any(
             time.monotonic() < max(start, pump.stream.sender.progressed_at) + patience for pump in self._unflushed()
         ):
             await asyncio.sleep(_POLL / 10)
 
     def _unflushed(self) -> list[Pump]:
-        """ZeroMQ dials again when a peer has exited. It has written only its greeting to a stream that never worked."""
+        """Return the streams that still have bytes worth delivering.
+
+        A forwarded stream that never worked is left out: ZeroMQ dials again when a peer has exited, and has written
+        only its greeting to such a stream.
+        """
         return [
             pump
             for pump in self._pumps
@@ -62,8 +72,10 @@ class Relay:
         ]
 
     def _read_command(self) -> None:
+        """Read one command from the control socket, with any socket that is attached to it, and carry it out."""
         data, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND, 1)
         attached = socket.socket(fileno=descriptors[0]) if descriptors else None
+
         match _COMMANDS.decode(data):
             case Serve() if attached:
                 spawn(self._gateway.serve(attached))
@@ -79,23 +91,27 @@ class Relay:
                 self._flush.set_result(flush)
 
     def _new_pump(self, local: socket.socket) -> Pump:
+        """Create a `Pump` for a local socket, and track it for the final flush."""
         pump = Pump(local, self._settings.timeout)
         self._pumps.add(pump)
         return pump
 
     async def _forward(self, listener: socket.socket, gateway: Address, name: str) -> None:
+        """Open a new stream to the route `name` of `gateway` for each connection that `listener` accepts."""
         async for local in accepted(listener):
             pump = self._new_pump(local)
             self._forwarded.add(pump)
             spawn(self._dial(pump, gateway, name))
 
     async def _dial(self, pump: Pump, gateway: Address, name: str) -> None:
+        """Run a `Dialer` that connects the pump's stream to the route `name` of `gateway`, and report its status."""
         key = gateway, name
         self._latest[key] = pump
 
         def report(status: LinkStatus) -> None:
+            """Send the stream's status to the parent process, if it has changed and this is the route's latest stream."""
             if self._latest[key] is pump and self._reported.get(key) != status:
-                with contextlib.suppress(OSError):  # the socket is full: the next report tries again
+                with contextlib.suppress(OSError):  # The socket is full. The next report tries again.
                     self._control.send(msgspec.msgpack.encode((gateway, name, status)))
                     self._reported[key] = status
 
@@ -103,15 +119,21 @@ class Relay:
 
 
 async def main(control: socket.socket) -> None:
-    # These may be sent to a whole job. Its process then needs the link to save a checkpoint and to leave.
+    """Set up the relay process, run a `Relay` with the settings read from `control`, and exit the process."""
+    # These signals may be sent to a whole job. The parent process then needs the link to save a checkpoint and to
+    # leave.
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
+
     set_log_level("warning")
-    with contextlib.suppress(OSError, ValueError):  # a gateway has dozens of connections for each worker
+
+    # Raise the limit on open files, because a gateway has dozens of connections for each worker.
+    with contextlib.suppress(OSError, ValueError):
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
     await Relay(control, msgspec.msgpack.decode(control.recv(MAX_COMMAND), type=Settings)).run()
-    os._exit(0)  # without waiting for a thread that resolves a name
+    os._exit(0)  # Do not wait for a thread that is resolving a name.
 
 
 if __name__ == "__main__":

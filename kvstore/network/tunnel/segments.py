@@ -1,4 +1,4 @@
-"""Reliable, ordered delivery of segments over connections that break and that overtake each other. Pure."""
+"""Reliable, ordered delivery of segments over connections that break and overtake each other. This does no I/O."""
 
 from __future__ import annotations
 
@@ -13,20 +13,21 @@ from kvstore.network.tunnel.pacer import Pacer
 from kvstore.network.tunnel.protocol import MAX_RECEIVED, MAX_SEGMENT, Ack, Segment
 
 WINDOW = 64 << 20
-"""The most bytes that are sent and not consumed, and so the most that a receiver buffers: 3.5 Gbit/s at 150 ms."""
+"""The most bytes that may be sent but not consumed, and so buffered by a receiver: 3.5 Gbit/s at 150 ms."""
 _OVERHEAD = 256
-"""Bytes of the window that each segment takes beyond its data, which bounds the number of tiny ones."""
+"""The bytes of the window that each segment takes beyond its data, which bounds the number of tiny segments."""
 _LEAST_OVERDUE = 0.2
-"""Seconds before which no segment is sent again, so that a busy peer causes no duplicates."""
+"""The minimum seconds before a segment counts as overdue, so that a busy peer causes no duplicates."""
 _TAIL = 2
+"""With at most this many segments in flight, they count as the last ones of a transfer."""
 
 C = TypeVar("C", bound=Hashable)
-"""A connection."""
+"""The type of a connection."""
 
 
 @dataclass(slots=True)
 class _Flight:
-    """An unacknowledged segment. `connection` is None while it waits to be sent again."""
+    """A segment that has been sent but not acknowledged. `connection` is None while it waits to be sent again."""
 
     segment: Segment
     departure: Departure
@@ -36,7 +37,7 @@ class _Flight:
 
 
 class Sender:
-    """Numbers segments, keeps them until they are acknowledged, and sends again those that are lost or overdue."""
+    """Numbers segments, keeps them until they are acknowledged, and resends those that are lost or overdue."""
 
     def __init__(self) -> None:
         self.link = LinkEstimate()
@@ -45,30 +46,38 @@ class Sender:
         self.acknowledged_bytes = 0
         self.ended = False
         self.progressed_at = 0.0
-        """When a segment was last acknowledged."""
+        """The time at which a segment was last acknowledged."""
         self._flights: dict[int, _Flight] = {}
-        self._lost: deque[tuple[int, Hashable]] = deque()  # segment numbers, each with the connection that failed it
+        self._lost: deque[tuple[int, Hashable]] = deque()
+        """The numbers of the segments to resend, each with the connection that failed to deliver it."""
         self._consumed = 0
-        self._unconsumed: deque[int] = deque()  # what each later segment takes of the window
+        self._unconsumed: deque[int] = deque()
+        """The bytes of the window that each segment from `_consumed` on takes."""
         self._window_used = 0
-        self._overtaken_before = 0.0  # when the latest segment that has arrived was sent
-        self._delay = 1.0  # the smoothed seconds from sending a segment to its acknowledgement
+        self._overtaken_before = 0.0
+        """The latest time of sending among the segments that have arrived."""
+        self._delay = 1.0
+        """The smoothed seconds from sending a segment to its acknowledgement."""
 
     @property
     def has_room(self) -> bool:
-        """Whether the receiver can take another segment."""
+        """Whether the stream has not ended, and the receiver's window can take another segment."""
         return not self.ended and self._window_used < WINDOW
 
     @property
     def is_flushed(self) -> bool:
-        """Whether the receiver has consumed all that was sent."""
+        """Whether the receiver has consumed everything that was sent."""
         return not self._unconsumed
 
     def send(self, data: bytes, connection: Hashable, now: float) -> Segment:
-        """Return the next segment. Empty data ends the stream."""
+        """Return `data` as the next numbered segment, and record it as in flight on `connection`.
+
+        Empty data ends the stream.
+        """
         segment = Segment(self._consumed + len(self._unconsumed), data)
         departure = self.link.depart(now, idle=not self._flights)
         self._flights[segment.number] = _Flight(segment, departure, connection, now)
+
         self._unconsumed.append(len(data) + _OVERHEAD)
         self._window_used += len(data) + _OVERHEAD
         self.bytes_in_flight += len(data)
@@ -77,20 +86,31 @@ class Sender:
         return segment
 
     def resend(self, idle: Iterable[C], now: float) -> tuple[C, Segment] | None:
-        """Return a segment that one connection has failed to deliver, and another of the `idle` ones to send it on."""
+        """Return one of the `idle` connections and a lost segment to send on it, or None if there is no such pair.
+
+        The connection is never the one that failed to deliver the segment.
+        """
         while self._lost and self._lost[0][0] not in self._flights:
             self._lost.popleft()
+
         connection = next((other for other in idle if other != self._lost[0][1]), None) if self._lost else None
         if connection is None:
             return None
+
         flight = self._flights[self._lost.popleft()[0]]
-        flight.connection, flight.sent_at, flight.attempts = connection, now, flight.attempts + 1
+        flight.connection = connection
+        flight.sent_at = now
+        flight.attempts = flight.attempts + 1
         return connection, flight.segment
 
     def acknowledge(self, ack: Ack, now: float) -> None:
-        """Raises ProtocolError for the acknowledgement of a segment that was never sent."""
+        """Release the segments that `ack` covers and their part of the window, and update the link's estimates.
+
+        Raises ProtocolError if it acknowledges a segment that was never sent.
+        """
         if ack.consumed > self._consumed + len(self._unconsumed):
             raise ProtocolError(f"segment {ack.consumed - 1} was acknowledged, but never sent")
+
         for number in (*ack.received, *range(self._consumed, ack.consumed)):
             if flight := self._flights.pop(number, None):
                 self.bytes_in_flight -= len(flight.segment.data)
@@ -101,20 +121,22 @@ class Sender:
                     self._delay += (now - flight.sent_at - self._delay) / 8
                     self.pacer.acknowledged(len(flight.segment.data), flight.sent_at, now)
                     self._overtaken_before = max(self._overtaken_before, flight.sent_at)
+
         while self._consumed < ack.consumed:
             self._consumed += 1
             self._window_used -= self._unconsumed.popleft()
 
     def connection_lost(self, connection: Hashable) -> None:
+        """Queue all segments in flight on `connection` to be sent again."""
         for flight in self._flights.values():
             if flight.connection == connection:
                 self._mark_lost(flight)
 
     def find_overdue(self, now: float) -> None:
-        """Give late segments to other connections: one that waits for a retransmission timeout stalls the stream.
+        """Queue overdue segments to be resent on other connections.
 
-        Paced segments all take about the same time. So one is late much sooner if others have overtaken it, or if it
-        is one of the last.
+        A segment that waits for TCP's retransmission timeout stalls the whole stream. Paced segments all take about the
+        same time, so one is overdue much sooner if others have overtaken it, or if it is one of the last.
         """
         for flight in self._flights.values():
             is_left_behind = flight.sent_at < self._overtaken_before or len(self._flights) <= _TAIL
@@ -124,12 +146,13 @@ class Sender:
                 self._mark_lost(flight)
 
     def _mark_lost(self, flight: _Flight) -> None:
+        """Queue a segment to be sent again, on a connection other than its current one."""
         self._lost.append((flight.segment.number, flight.connection))
         flight.connection = None
 
 
 class Receiver:
-    """Puts segments in order and drops duplicates. `consumed` is the number of the next one to pass on."""
+    """Puts segments in order, and drops duplicates. `consumed` is the number of the next segment to pass on."""
 
     def __init__(self) -> None:
         self.consumed = 0
@@ -141,14 +164,18 @@ class Receiver:
 
     @property
     def has_news(self) -> bool:
-        """Whether segments have arrived that are not acknowledged yet."""
+        """Whether segments have arrived that have not been acknowledged yet."""
         return bool(self._received)
 
     def receive(self, segment: Segment) -> None:
-        """Raises ProtocolError if the sender exceeds the window."""
+        """Buffer a segment unless it is a duplicate, and list it for the next acknowledgement in either case.
+
+        Raises ProtocolError if the sender exceeds the window.
+        """
         self._received.append(segment.number)
         if segment.number < self.consumed or segment.number in self._segments:
             return
+
         self._window_used += len(segment.data) + _OVERHEAD
         if self._window_used > WINDOW + MAX_SEGMENT + _OVERHEAD:
             raise ProtocolError(f"the peer sent more than the window of {WINDOW} bytes")
@@ -156,7 +183,10 @@ class Receiver:
         self.received_bytes += len(segment.data)
 
     def consume(self) -> bytes | None:
-        """Return the next segment's data, which is empty at the stream's end; None if it has not arrived."""
+        """Remove and return the data of the next segment in order, or None if it has not arrived.
+
+        The data is empty at the end of the stream.
+        """
         data = self._segments.pop(self.consumed, None)
         if data is not None:
             self.consumed += 1
@@ -165,7 +195,7 @@ class Receiver:
         return data
 
     def take_received(self) -> tuple[int, ...]:
-        """Return the numbers of the segments that have arrived since the last call."""
+        """Remove and return the numbers of up to `MAX_RECEIVED` segments that have yet to be acknowledged."""
         received = self._received[:MAX_RECEIVED]
         self._received = self._received[MAX_RECEIVED:]
         return tuple(received)

@@ -1,8 +1,9 @@
-"""Divides one direction of a gateway's link among its streams. Pure.
+"""Divides one direction of a gateway's link among its streams. This module does no I/O.
 
-A stream cannot tell its share from its own acknowledgements: it remembers the rate of a moment at which the others were
-quiet. Together the streams then overflow the link's buffer, and the one that loses most packets ends the round. The
-gateway sees their sum. It gives each stream a max-min fair share of that, and `pacer` keeps the sender to it.
+A stream cannot infer its share from its own acknowledgements: it remembers the rate of a moment at which the others
+were quiet. Together the streams then overflow the link's buffer, and the one that loses the most packets determines
+when the round ends. The gateway sees their sum. It gives each stream a max-min fair share of that, which `pacer`
+enforces on the sender.
 """
 
 from __future__ import annotations
@@ -13,22 +14,27 @@ from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Generic, TypeVar
 
 SAMPLE = 0.25
-"""Seconds between two calls of `Shares.update`."""
+"""The seconds between two calls of `Shares.update`."""
 _LEAST_SAMPLES = 3
+"""The number of busy samples that are needed before any stream is limited."""
 _MOST_SAMPLES = 40
+"""The number of latest busy samples from which the bandwidth is estimated."""
 _BULK = 8e3
-"""Bytes per second from which a stream carries more than heartbeats."""
+"""The rate in bytes per second from which a stream carries more than heartbeats."""
 _BUSY = 0.25
-"""A sample below this share of the bandwidth is a pause, which says nothing about the link."""
+"""A sample below this fraction of the bandwidth is a pause, which says nothing about the link."""
 _STEADY = 3
-"""After so many samples of bulk transfer in a row, a stream may use the shares of those that were quiet meanwhile."""
+"""After this many bulk samples in a row, a stream may use the shares of the streams that were quiet meanwhile."""
 
 S = TypeVar("S", bound=Hashable)
-"""A stream."""
+"""The type of a stream."""
 
 
 class Shares(Generic[S]):
-    """All rates are in bytes per second."""
+    """Estimates a link's bandwidth from its streams' throughput, and computes each stream's fair share of it.
+
+    All rates are in bytes per second.
+    """
 
     def __init__(self, now: float) -> None:
         self._updated_at = now
@@ -39,24 +45,33 @@ class Shares(Generic[S]):
         self._peaks: dict[S, float] = {}
 
     def update(self, delivered: Mapping[S, int], now: float) -> dict[S, int]:
-        """Take the bytes that each stream has delivered so far, and return its share; 0 for no limit."""
+        """Take a sample from the total bytes that each stream has `delivered`, and return each stream's share.
+
+        A share of 0 means no limit. All streams get that until there are enough samples and at least two bulk streams.
+        """
         self._sample(delivered, now)
         peaks = {stream: peak for stream, peak in self._peaks.items() if stream in delivered}
         shares = dict.fromkeys(delivered, 0)
         if len(self._busy) < _LEAST_SAMPLES or len(peaks) < 2:
             return shares
+
         active = Counter(stream for sample in self._recent for stream in sample if stream in peaks)
         among_all = fair_share(self._bandwidth, peaks.values())
         among_active = fair_share(self._bandwidth, [peaks[stream] for stream in active])
         return shares | {stream: int(among_active if active[stream] == _STEADY else among_all) for stream in peaks}
 
     def _sample(self, delivered: Mapping[S, int], now: float) -> None:
+        """Record the streams' rates since the last sample.
+
+        If the link was busy, update its bandwidth and their peaks.
+        """
         seconds = now - self._updated_at
         rates = {stream: (total - self._delivered.get(stream, total)) / seconds for stream, total in delivered.items()}
         sample = {stream: rate for stream, rate in rates.items() if rate >= _BULK}
         self._delivered = delivered
         self._updated_at = now
         self._recent.append(sample)
+
         if self._has_grown():
             self._busy.clear()
         if sum(sample.values()) > _BUSY * self._bandwidth:
@@ -66,13 +81,13 @@ class Shares(Generic[S]):
             self._peaks = {stream: max(busy.get(stream, 0.0) for busy in self._busy) for stream in streams}
 
     def _has_grown(self) -> bool:
-        """Whether the link carries much more than it did, so that earlier samples did not fill it."""
+        """Return whether the link carries much more than the estimate, so that earlier samples did not fill it."""
         totals = [sum(sample.values()) for sample in self._recent]
         return totals[-1] > 2 * self._bandwidth or min(totals[-2:]) > 1.2 * self._bandwidth
 
 
 def fair_share(bandwidth: float, demands: Collection[float]) -> float:
-    """Return the rate that each may have, if those that demand less leave the rest to the others."""
+    """Return the max-min fair rate: the limit for each stream, if those that demand less leave the rest to others."""
     count = len(demands)
     for demand in sorted(demands)[:-1]:
         if demand * count >= bandwidth:
@@ -83,6 +98,9 @@ def fair_share(bandwidth: float, demands: Collection[float]) -> float:
 
 
 def _upper_quartile(rates: Iterable[float]) -> float:
-    """The maximum would be too high: bytes that were held up count in the next sample."""
+    """Return the upper quartile of the rates.
+
+    The maximum would be too high, because bytes that were held up count in the next sample.
+    """
     ordered = sorted(rates)
     return ordered[math.floor(0.75 * len(ordered))]

@@ -10,6 +10,7 @@ from typing import Any
 from kvstore.network.tunnel.client import Address
 
 _ACCEPT_PAUSE = 0.1
+"""The seconds to wait before accepting again after an error."""
 _tasks: set[asyncio.Task[None]] = set()
 
 
@@ -22,13 +23,14 @@ def spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
 
 
 async def connect(address: Address) -> socket.socket:
-    """Connect to a host, by IPv4 if it has both kinds of address. Raises OSError."""
+    """Return a non-blocking TCP connection to `address`, preferring IPv4. Raises OSError on failure."""
     loop = asyncio.get_running_loop()
     try:
         found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         found = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
     family, kind, _, _, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
+
     connection = socket.socket(family, kind)
     try:
         connection.setblocking(False)
@@ -40,17 +42,17 @@ async def connect(address: Address) -> socket.socket:
 
 
 async def accepted(listener: socket.socket) -> AsyncIterator[socket.socket]:
-    """Yield the connections to a listening socket."""
+    """Yield each connection that a listening socket accepts, forever. After an error, pause and try again."""
     listener.setblocking(False)
     while True:
         try:
             yield (await asyncio.get_running_loop().sock_accept(listener))[0]
-        except OSError:  # no file descriptor is free
+        except OSError:  # No file descriptor is free.
             await asyncio.sleep(_ACCEPT_PAUSE)
 
 
 async def receive_exactly(connection: socket.socket, size: int) -> bytes:
-    """Raises OSError, also if the connection ends first."""
+    """Read and return exactly `size` bytes. Raises OSError, including if the connection ends first."""
     data = b""
     while len(data) < size:
         if not (more := await asyncio.get_running_loop().sock_recv(connection, size - len(data))):

@@ -1,9 +1,9 @@
-"""One end of a stream: how many connections it needs, which of them carry data, and which are dead. Pure.
+"""One end of a stream: how many connections it needs, which of them carry data, and which are dead. It does no I/O.
 
-On a long link one TCP connection is limited by its window, which restarts at ten packets after every pause and which
+On a long link, one TCP connection is limited by its window, which restarts at ten packets after every pause and which
 CUBIC shrinks after every lost packet. So a stream uses enough connections to cover the measured bandwidth-delay product
-with windows that small. While the link is not full, each connection carries more than that, and their number grows.
-A slow or near link gets one.
+with windows that small. While the link is not full, each connection carries more than that, and their number grows. A
+slow or short link gets one connection.
 """
 
 from __future__ import annotations
@@ -16,34 +16,42 @@ from kvstore.network.tunnel.segments import C, Receiver, Sender
 
 MAX_CONNECTIONS = 64
 _BBR_CONNECTIONS = 8
-"""BBR keeps its window after a loss. More connections would only overflow the bottleneck's buffer together."""
+"""The most connections under BBR, which keeps its window after a loss. More would overflow the bottleneck's buffer."""
 _CONNECTION_WINDOW = 8 << 10
-"""The bytes per round trip that a connection is counted on to carry: what CUBIC sustains at 4 % packet loss."""
+"""The bytes per round trip that a connection is assumed to carry: what CUBIC sustains at 4 % packet loss."""
 _MIN_SEGMENT = 8 << 10
 _LEAST_DELAY = 0.025
-"""Seconds of data that may be in flight on any link, since acknowledgements are batched and processes are busy."""
+"""The minimum delay in seconds for sizing the data in flight, since acks are batched and processes are busy."""
 _MIN_IN_FLIGHT = 128 << 10
+"""The bytes that may be in flight in addition to three times the bandwidth-delay product."""
 _HEARTBEAT = 1.0
+"""The maximum seconds between two heartbeats."""
 _PACED_SECONDS = 0.025
-"""The most seconds of its share that a segment takes, since those of all streams may reach the link together."""
+"""The most seconds of its share that one segment may take, since all streams' segments may reach the link at once."""
 _PACED_BYTES = 2800, 11200
-"""Two to eight packets. Each segment costs CPU time, and a longer one would often exceed TCP's window."""
+"""The range of a paced segment's size: two to eight packets.
+
+Each segment costs CPU time, and a longer one would often exceed TCP's window.
+"""
 _ACK_EVERY = 0.005, 0.015
-"""The least and the most seconds between two acknowledgements of a transfer."""
+"""The minimum and the maximum seconds between two acknowledgements during a transfer."""
 
 
 class Stream(Generic[C]):
-    """The state of one end. The stream survives outages of up to `timeout` seconds."""
+    """The state of one end of a stream: its sender, its receiver, and the liveness of its connections.
+
+    The stream survives outages of up to `timeout` seconds.
+    """
 
     def __init__(self, timeout: float, now: float) -> None:
         self.sender = Sender()
         self.receiver = Receiver()
         self.heartbeat = min(_HEARTBEAT, timeout / 8)
         self.connections: dict[C, float] = {}
-        """When each connection last received bytes, oldest connection first."""
+        """The time at which each connection last received bytes, with the oldest connection first."""
         self.uses_bbr = False
         self.peer_share = 0
-        """The share of a gateway's link that it gives the dialer, as in `Ack`."""
+        """The share of its link that a gateway gives the dialer, in bytes per second. See `Ack`."""
         self.is_gateway = False
         self._timeout = timeout
         self._last_seen = self._ticked_at = self._beat_at = now
@@ -58,46 +66,62 @@ class Stream(Generic[C]):
 
     @property
     def ack_interval(self) -> float:
+        """The seconds between acknowledgements: the minimum on a short link, else a tenth of the round trip, clamped."""
         least, most = _ACK_EVERY
         return min(max(self.sender.link.round_trip / 10, least), most) if self.sender.link.is_far else least
 
     @property
     def is_finished(self) -> bool:
+        """Whether both directions have ended, and the peer has consumed everything that was sent."""
         return self.sender.ended and self.sender.is_flushed and self.receiver.ended
 
     def is_connected(self, now: float) -> bool:
+        """Return whether the stream has a connection, and has heard from its peer recently."""
         return bool(self.connections) and now - self._last_seen <= self._silence_limit
 
     def is_expired(self, now: float) -> bool:
-        """The silence is longer than the outage, by the age of the last heartbeat and the time to reconnect."""
+        """Return whether the peer has been silent for so long that the outage must have exceeded the timeout.
+
+        The silence is longer than the outage, by the age of the last heartbeat and the time to reconnect.
+        """
         return now - self._last_seen > self._timeout + self._silence_limit + self.heartbeat
 
     def connections_to_open(self, now: float) -> int:
-        """How many the dialer should add. After silence that is one, since its address may have changed."""
+        """Return how many connections the dialer should add, to meet the needs of both ends.
+
+        After silence that is one, since the dialer's address may have changed.
+        """
         if not self.is_connected(now):
             return 1
         return max(max(self.needs, self._peer_needs) - len(self.connections), 0)
 
     def ack_connection(self) -> C | None:
-        """The oldest connection that works. It carries no data if there are others, so acknowledgements never queue."""
+        """Return the oldest working connection, on which acknowledgements are sent, or None.
+
+        With more than two working connections it carries no data, so acknowledgements never queue.
+        """
         recent = self._last_seen - self._silence_limit
         return next((connection for connection, last_seen in self.connections.items() if last_seen >= recent), None)
 
     def data_connections(self) -> list[C]:
-        """As many connections as this direction needs, and two if possible, so that one can relieve the other."""
+        """Return the working connections that carry data: as many as this direction needs, and two if possible.
+
+        With two, one can relieve the other. The ack connection is left out if more than two are working.
+        """
         recent = self._last_seen - self._silence_limit
         working = [connection for connection, last_seen in self.connections.items() if last_seen >= recent]
         return working[1 : 1 + max(self.needs, 2)] if len(working) > 2 else working
 
     def segment_size(self) -> int:
-        """The size of the next segment; 0 while none may be sent.
+        """Return the size of the next segment in bytes, or 0 while none may be sent.
 
-        It is a quarter of a connection's share of the link, so that a transfer's end does not wait on a slow one.
-        The bytes in flight are limited so that they fill neither a router's nor a proxy's buffer.
+        The size is a quarter of a connection's share of the link, so that the end of a transfer does not wait for a
+        slow connection. The bytes in flight are limited, so that they fill neither a router's nor a proxy's buffer.
         """
         product = self.sender.link.bandwidth_delay(_LEAST_DELAY)
         if not self.sender.has_room or self.sender.bytes_in_flight >= 3 * product + _MIN_IN_FLIGHT:
             return 0
+
         least = _MIN_SEGMENT
         if self.sender.pacer.is_active:
             shortest, longest = _PACED_BYTES
@@ -105,15 +129,19 @@ class Stream(Generic[C]):
         return min(max(product // (4 * self.needs), least), MAX_SEGMENT)
 
     def hear(self, connection: C, now: float) -> None:
-        """Note that a connection is new or has received bytes."""
+        """Record that a connection is new or has received bytes, which shows that it and the peer are alive."""
         self.connections[connection] = self._last_seen = now
 
     def remove(self, connection: C) -> None:
+        """Forget a connection, and queue its unacknowledged segments to be sent again."""
         del self.connections[connection]
         self.sender.connection_lost(connection)
 
     def receive(self, frame: Frame, now: float) -> None:
-        """Raises ProtocolError as `Sender.acknowledge` and `Receiver.receive`."""
+        """Process a frame: buffer a segment, or apply an ack and adopt the peer's connection count and share.
+
+        Raises the ProtocolError of `Sender.acknowledge` and `Receiver.receive`.
+        """
         if isinstance(frame, Segment):
             self.receiver.receive(frame)
         else:
@@ -123,29 +151,37 @@ class Stream(Generic[C]):
             self.sender.acknowledge(frame, now)
 
     def ack(self) -> Ack:
+        """Return the next acknowledgement. The segments that it lists are not listed again."""
         return Ack(self.receiver.consumed, self.needs, self.receiver.take_received(), self.peer_share)
 
     def heartbeat_due(self, now: float) -> bool:
-        """Whether to send an `ack` on every quiet connection, which also keeps the mappings of NAT routers."""
+        """Return whether it is time to send an `ack` on every quiet connection, and if so, restart the interval.
+
+        Heartbeats also keep the mappings of NAT routers alive.
+        """
         if due := now - self._beat_at >= self.heartbeat:
             self._beat_at = now
         return due
 
     def tick(self, now: float) -> list[C]:
-        """Find overdue segments, and return the connections to close.
+        """Queue overdue segments to be resent, and return the dead connections, which the caller must close.
 
-        A connection is dead only if it is silent while another is not: one that is merely slow is never closed.
+        A connection is dead only if it is silent while another is not. One that is merely slow is never closed.
         """
-        if (pause := now - self._ticked_at) > self.heartbeat:  # this process was not running, and could not hear
+        # If this process was not running, it could not hear, so that time does not count as silence.
+        if (pause := now - self._ticked_at) > self.heartbeat:
             self._last_seen = min(self._last_seen + pause, now)
             self.connections = {known: min(last_seen + pause, now) for known, last_seen in self.connections.items()}
         self._ticked_at = now
+
         if len(self.connections) > 1 and self.is_connected(now):
             self.sender.find_overdue(now)
+
         dead_before = self._last_seen - 2 * self._silence_limit
         return [connection for connection, last_seen in self.connections.items() if last_seen < dead_before]
 
     @property
     def _silence_limit(self) -> float:
+        """The seconds of silence after which a connection is not working: two heartbeats and four round trips."""
         round_trip = self.sender.link.round_trip
         return 2 * self.heartbeat + (4 * round_trip if math.isfinite(round_trip) else 0.0)
