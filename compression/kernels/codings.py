@@ -173,6 +173,7 @@ def decode(coding: Coding, data: Bytes, bits: int, m: int, s: int) -> Levels:
     """
     kernels = kernels_for("codings", data)
     levels = np.zeros(m, np.int16)
+
     if coding not in (Coding.HUFFMAN, Coding.ELIAS_SPARSE) or not m:
         kernels.read(Coding.FIXED if not m else coding, data, bits, s, levels)  # Without levels, any bits are refused.
     elif coding == Coding.ELIAS_SPARSE:

@@ -111,6 +111,7 @@ def _encode_floats(x: Floats, scales: Floats, block: int, kind: Kind, codes: NDA
     """Write each element divided by its block's scale to `codes`, as a small float. A scale of 0 gives zero codes."""
     scaled = np.empty(_PIECE, np.float32)
     shifted = np.empty(_PIECE, np.float32)
+
     for b in range(len(scales)):
         stop = min(len(x), (b + 1) * block)
         for base in range(b * block, stop, _PIECE):
@@ -334,6 +335,7 @@ def _decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out:
     """Add each bucket's first scale to `out` where the bit is 1, and subtract its last scale where it is 0."""
     codes = np.empty(_PIECE, np.uint8)
     words = codes.view(np.uint64)
+
     for b in range(len(scales) // means):
         stop = min(len(out), (b + 1) * bucket)
         first = scales[means * b]

@@ -27,7 +27,7 @@ Doubles: TypeAlias = NDArray[np.float64]
 
 @jit
 def _collect_signs(y: Floats, plane: Words, sums: Floats) -> None:
-    """Write the sign bits of the block `y` to `plane`, and the sum of the magnitudes of each word's elements to `sums`."""
+    """Write the sign bits of the block `y` to `plane`, and each word's sum of magnitudes to `sums`."""
     lanes = len(plane)
     bits = y.view(np.uint32)
     plane[:] = 0
@@ -276,6 +276,7 @@ def _encode(
     signs = words(key, chunk, padded // 32)
     y = np.empty(block, np.float32)
     scratch = np.empty(block // 16)
+
     for b in range(len(scales)):
         start = b * block
         word = b * block // 32
@@ -307,6 +308,7 @@ def _decode(
     """
     signs = words(key, chunk, padded // 32)
     y = np.empty(block, np.float32)
+
     for b in range(len(scales)):
         start = b * block
         word = b * block // 32

@@ -111,9 +111,7 @@ class Cache(_caching.FunctionCache):  # type: ignore[misc]
         self._cache_file = _caching.IndexDataCacheFile(self.cache_path, name, self._impl.locator.get_source_stamp())
 
     def load_overload(self, signature: Any, target: Any) -> Any:
-        """Return the cached compiled function for this signature, or None if it is missing or, with a warning,
-        unreadable.
-        """
+        """Return the cached compiled function for this signature, or None. An unreadable file logs a warning."""
         # Compiled functions refer to numba's runtime, so it must be initialized first.
         importlib.import_module("numba.core.runtime").rtsys.initialize(target)
         load: Any = getattr(self, "_load_overload", super().load_overload)  # Other numba releases may lack this name.
@@ -252,7 +250,7 @@ def read(array: NDArray[Any], dtype: Any, size: int) -> NDArray[Any]:
 def write(array: NDArray[Any], dtype: Any, size: int) -> NDArray[Any]:
     """Check that a kernel can write to `array`, and return it.
 
-    Raises ArrayError unless it is a 1-d, contiguous, aligned, writable array of `size` elements of `dtype`.
+    Raises ArrayError unless it is 1-d, contiguous, aligned and writable, with `size` elements of `dtype`.
     """
     if array.dtype != dtype or array.shape != (size,) or not array.flags.carray:
         raise ArrayError(

@@ -85,6 +85,7 @@ def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add:
             if not add:
                 target[:] = float32(0)
             continue
+
         for line in range(0, min(d, _BLOCK), 16):
             prefetch(out, bucket * d + d + line)
         values = levels[at : at + len(target)]

@@ -27,6 +27,7 @@ def _gram_matrices(blocks: Array, grams: Array) -> None:
             for start in range(len(left) // PARTS):
                 for part in range(PARTS):
                     sums[part] += left[start * PARTS + part] * right[start * PARTS + part]
+
             half = PARTS
             while half := half // 2:
                 for part in range(half):
@@ -49,6 +50,7 @@ def _products(squares: Array, blocks: Array, out: Array) -> None:
             q = factors[k + 1]
             r = factors[k + 2]
             s = factors[k + 3]
+
             for j in range(len(total)):
                 total[j] = total[j] + p * a[j] + q * b[j] + r * c[j] + s * d[j]
 

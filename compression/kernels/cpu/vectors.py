@@ -1,8 +1,8 @@
 """Explicit SIMD for loops that the compiler does not vectorise, or cannot keep in registers.
 
-A `routine` is a Python function that runs once, at compile time. Its arguments stand for arrays, integers and floats,
-and what it does with them is emitted as LLVM instructions on vectors of `LANES` elements; its loops are unrolled. LLVM
-maps these vectors to whatever the processor has. Arithmetic is exact IEEE, as in all kernels.
+A `routine` is a Python function that runs once, at compile time. Its arguments are symbolic arrays (`Memory`) and
+numbers (`Scalar`). Each operation on them is emitted as LLVM instructions on vectors of `LANES` elements, so its loops
+are unrolled. LLVM maps these vectors to the CPU's instruction set. Arithmetic is exact IEEE, as in all kernels.
 """
 
 from __future__ import annotations
@@ -15,8 +15,11 @@ from typing import Any
 from kvstore.compression.kernels.cpu.pointers import emit_prefetch, intrinsic, ir, types
 
 LANES = 8
+"""The number of elements in a vector."""
 SIGN = 0x80000000
+"""The sign bit of a float32."""
 LOW_WORD = 0xFFFFFFFF
+"""The mask of the low 32 bits of a 64-bit integer."""
 _WORD = ir.IntType(32)
 _FLOATS = ir.VectorType(ir.FloatType(), LANES)
 _WORDS = ir.VectorType(_WORD, LANES)
@@ -26,7 +29,12 @@ _LONGS = ir.VectorType(ir.IntType(64), LANES)
 
 @dataclass(frozen=True)
 class Vector:
-    """`LANES` floats, doubles, 32-bit words or 64-bit longs. Bitwise operators also work on the bits of floats."""
+    """A symbolic SIMD vector of `LANES` floats, doubles, 32-bit words or 64-bit longs.
+
+    Each operator emits an LLVM instruction through `builder`, and returns a new vector. `+`, `-` and `*` are
+    floating-point operations. Bitwise operators and shifts also work on the bits of floats. A Python number as an
+    operand is broadcast to all lanes.
+    """
 
     builder: Any
     value: Any
@@ -56,23 +64,23 @@ class Vector:
         return self._bitwise(self.builder.lshr, other)
 
     def __ge__(self, other: Vector) -> Vector:
-        """Return words with all bits set where the comparison holds."""
+        """Compare floats lane by lane, and return words with all bits set where `self >= other`, and 0 elsewhere."""
         return self._new(self.builder.sext(self.builder.fcmp_ordered(">=", self.value, other.value), _WORDS))
 
     def exact_product_plus(self, factor: Vector | float | list[float], addend: Vector) -> Vector:
-        """Return self * factor + addend. It may be fused, so the product must not need rounding."""
+        """Return `self * factor + addend`. The CPU may fuse the two operations, so the product must be exact."""
         kind = self.value.type
         name = f"llvm.fmuladd.v{LANES}{'f64' if kind == _DOUBLES else 'f32'}"
         function = self.builder.module.declare_intrinsic(name, fnty=ir.FunctionType(kind, [kind] * 3))
         return self._new(self.builder.call(function, [self.value, self._like(factor), addend.value]))
 
     def select(self, negative: Vector, otherwise: Vector) -> Vector:
-        """Choose by the top bit of each word."""
+        """Return the lanes of `negative` where this vector's word has its top bit set, and of `otherwise` elsewhere."""
         is_set = self.builder.icmp_signed("<", self.value, self._like(0))
         return self._new(self.builder.select(is_set, negative.value, otherwise.value))
 
     def shuffled(self, order: list[int], other: Vector | None = None) -> Vector:
-        """Pick lanes by number. Those of `other` count on from `LANES`."""
+        """Return a vector of the lanes with the indices in `order`. Indices from `LANES` on refer to `other`."""
         return self._new(self.builder.shuffle_vector(self.value, (other or self).value, ir.Constant(_WORDS, order)))
 
     def low_word_times(self, factor: int) -> Vector:
@@ -80,31 +88,35 @@ class Vector:
         return self._new(self.builder.mul((self & LOW_WORD).value, self._like(factor)))
 
     def counting_up(self) -> Vector:
-        """Add each lane's number to its integer."""
+        """Return this integer vector plus (0, 1, 2, ...)."""
         return self._new(self.builder.add(self.value, self._like(list(range(LANES)))))
 
     def doubles(self) -> Vector:
+        """Convert the float32 lanes to float64."""
         return self._new(self.builder.fpext(self.value, _DOUBLES))
 
     def floats(self) -> Vector:
-        """Convert signed words."""
+        """Convert the lanes from signed 32-bit integers to float32."""
         return self._new(self.builder.sitofp(self.value, _FLOATS))
 
     def packed(self, bits: int) -> Packed:
-        """Read each word as several integers of so many bits."""
+        """Reinterpret each 32-bit word as several signed integers of `bits` bits."""
         return Packed(
             self.builder, self.builder.bitcast(self.value, ir.VectorType(ir.IntType(bits), LANES * 32 // bits))
         )
 
     def _new(self, value: Any) -> Vector:
+        """Wrap an LLVM value as a `Vector` with the same builder."""
         return Vector(self.builder, value)
 
     def _like(self, other: Vector | float | list[Any]) -> Any:
+        """Return the LLVM value of an operand. A number or a list becomes a constant of this vector's type."""
         if isinstance(other, Vector):
             return other.value
         return ir.Constant(self.value.type, other if isinstance(other, list) else [other] * LANES)
 
     def _bitwise(self, operation: Callable[[Any, Any], Any], other: Vector | int | list[int]) -> Vector:
+        """Apply an integer `operation` to the bits of this vector and `other`, and return the result in this type."""
         kind = _LONGS if self.value.type == _LONGS else _WORDS
         bits = self._new(self.builder.bitcast(self.value, kind))
         result = operation(bits.value, self.builder.bitcast(bits._like(other), kind))
@@ -113,7 +125,7 @@ class Vector:
 
 @dataclass(frozen=True)
 class Packed:
-    """Signed integers of 8 or 16 bits that fill `LANES` words."""
+    """A symbolic SIMD vector of signed 8-bit or 16-bit integers that fill `LANES` words."""
 
     builder: Any
     value: Any
@@ -125,93 +137,116 @@ class Packed:
         return Packed(self.builder, self.builder.sub(self.value, other.value))
 
     def select(self, negative: Packed | int, otherwise: Packed | int) -> Packed:
-        """Choose by the top bit of each integer."""
+        """Return `negative` where this vector's integer is negative, and `otherwise` elsewhere."""
         is_set = self.builder.icmp_signed("<", self.value, self._like(0))
         return Packed(self.builder, self.builder.select(is_set, self._like(negative), self._like(otherwise)))
 
     def widened(self) -> tuple[Packed, Packed]:
-        """Return the low and the high byte of each 16 bits, as 16-bit integers."""
+        """Return two vectors of 16-bit integers: the sign-extended low bytes and high bytes of each 16 bits."""
         both = self.words().packed(16)
         eight = both._like(8)
         low, high = (self.builder.ashr(value, eight) for value in (self.builder.shl(both.value, eight), both.value))
         return Packed(self.builder, low), Packed(self.builder, high)
 
     def words(self) -> Vector:
+        """Reinterpret the bits as a `Vector` of `LANES` 32-bit words."""
         return Vector(self.builder, self.builder.bitcast(self.value, _WORDS))
 
     def _like(self, other: Packed | int) -> Any:
+        """Return the LLVM value of an operand. An integer becomes a constant of this vector's type."""
         kind = self.value.type
         return other.value if isinstance(other, Packed) else ir.Constant(kind, [other] * kind.count)
 
 
 @dataclass(frozen=True)
 class Memory:
-    """A place in a contiguous array. Indices count elements, and nothing checks them."""
+    """A symbolic pointer into a contiguous array, from which vectors are loaded and stored.
+
+    Indices count elements, and are not checked.
+    """
 
     builder: Any
     pointer: Any
 
     def __add__(self, offset: Scalar) -> Memory:
+        """Return the pointer that lies `offset` elements further on."""
         return Memory(self.builder, self.builder.gep(self.pointer, [offset.value]))
 
     def __getitem__(self, index: int) -> Vector:
+        """Load the `LANES` elements from `index` on as a vector."""
         return Vector(self.builder, self.builder.load(self._vector_at(index), align=4))
 
     def __setitem__(self, index: int, vector: Vector) -> None:
-        """Store the vector's bytes, whatever the type of the array."""
+        """Store the vector's bytes at element `index`, whatever the type of the array."""
         place = self.builder.bitcast(self._vector_at(index), vector.value.type.as_pointer())
         self.builder.store(vector.value, place, align=4)
 
     def stream(self, index: int, vector: Vector) -> None:
-        """Store past the caches, at an address that is a multiple of 32. A `fence` must follow the last store."""
+        """Store a vector at element `index`, bypassing the caches. A `fence` must follow the last such store.
+
+        The address must be a multiple of 32.
+        """
         store = self.builder.store(vector.value, self._vector_at(index), align=4 * LANES)
         store.set_metadata("nontemporal", self.builder.module.add_metadata([_WORD(1)]))
 
     def fence(self) -> None:
+        """Emit a full memory fence, which orders the preceding `stream` stores before later accesses."""
         self.builder.fence("seq_cst")
 
     def in_all_lanes(self, index: int) -> Vector:
-        """Return one element, repeated."""
+        """Load the element at `index`, and broadcast it to all lanes of a vector."""
         place = self.builder.gep(self.pointer, [ir.IntType(64)(index)])
         return Scalar(self.builder, self.builder.load(place)).in_all_lanes()
 
     def prefetch(self, elements: int) -> None:
-        """Ask for the cache lines of so many 4-byte elements; any outside the array do no harm."""
+        """Prefetch the cache lines of the next `elements` 4-byte elements. Lines outside the array do no harm."""
         for index in range(0, elements, 16):
             emit_prefetch(self.builder, self._vector_at(index))
 
     def _vector_at(self, index: int) -> Any:
+        """Return an LLVM pointer to the vector of `LANES` elements that begins at `index`."""
         place = self.builder.gep(self.pointer, [ir.IntType(64)(index)])
         return self.builder.bitcast(place, ir.VectorType(self.pointer.type.pointee, LANES).as_pointer())
 
 
 @dataclass(frozen=True)
 class Scalar:
-    """An integer or a float32 that is known at run time."""
+    """A symbolic integer or float32, whose value is known only at run time."""
 
     builder: Any
     value: Any
 
     def in_all_lanes(self) -> Vector:
+        """Broadcast the value to all lanes of a vector. An integer is truncated to 32 bits."""
         is_float = isinstance(self.value.type, ir.FloatType)
         value = self.value if is_float else self.builder.trunc(self.value, _WORD)
         first = self.builder.insert_element(ir.Constant(_FLOATS if is_float else _WORDS, None), value, _WORD(0))
         return Vector(self.builder, first).shuffled([0] * LANES)
 
     def in_all_longs(self) -> Vector:
+        """Broadcast the 64-bit integer to all lanes of a vector of longs."""
         first = self.builder.insert_element(ir.Constant(_LONGS, None), self.value, _WORD(0))
         return Vector(self.builder, first).shuffled([0] * LANES)
 
     def plus(self, number: int) -> Scalar:
+        """Return this integer plus a constant."""
         return Scalar(self.builder, self.builder.add(self.value, self.value.type(number)))
 
 
 def routine(function: Callable[..., None]) -> Any:
-    """Make a function of `Memory` and `Scalar` arguments callable from compiled code, with one tuple of them."""
+    """Turn a function of `Memory` and `Scalar` arguments into a numba intrinsic that emits its vector code inline.
+
+    Compiled code calls the result with one tuple of all arguments: arrays and numbers.
+    """
 
     @intrinsic
     def emitted(typing: Any, arguments: Any) -> Any:
+        """Return the intrinsic's signature, which takes one tuple and returns nothing, and its code generator."""
+
         def generate(context: Any, builder: Any, signature: Any, packed: Any) -> Any:
+            """Unpack the tuple into `Memory` and `Scalar` objects, and call `function` on them to emit its
+            instructions.
+            """
             values = [builder.extract_value(packed[0], i) for i in range(len(inspect.signature(function).parameters))]
             function(*(_wrapped(context, builder, *pair) for pair in zip(arguments, values, strict=True)))
             return context.get_dummy_value()
@@ -222,6 +257,7 @@ def routine(function: Callable[..., None]) -> Any:
 
 
 def _wrapped(context: Any, builder: Any, kind: Any, value: Any) -> Memory | Scalar:
+    """Wrap an LLVM value of the numba type `kind`: an array as `Memory`, and anything else as `Scalar`."""
     if isinstance(kind, types.Array):
         return Memory(builder, context.make_array(kind)(context, builder, value).data)
     return Scalar(builder, value)

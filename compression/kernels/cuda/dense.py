@@ -1,9 +1,9 @@
-"""Launches the CUDA kernels of `dense.cu`. Each function computes what its namesake in `reference/dense.py` describes.
+"""Launches the CUDA kernels of `dense.cu`. They are bit-identical to their namesakes in `reference/dense.py`.
 
-`launch` takes a kernel's name, the number of pieces of work, and the kernel's arguments. `check` returns its array if
-type and size are right. A block or bucket is a stretch of elements that are scaled together.
+`launch` takes a kernel's name, the number of work items, and the kernel's arguments. `check` returns its array if the
+dtype and the size are right. A block or bucket is a run of elements that share a scale.
 
-`encode_signs` takes three launches, so that its sums have the order of the reference's. The first makes `LANES` partial
+`encode_signs` takes three launches, so that its sums have the reference's order. The first computes `LANES` partial
 sums for each bucket and sign, the second adds them up to means, and the third writes the bits.
 """
 
@@ -20,7 +20,7 @@ from kvstore.compression.kernels.reference.dense import LANES, Format, blocks_of
 
 
 def max_abs(x: Array) -> float:
-    """Return the largest magnitude, for which the host has to wait for the device."""
+    """Return the largest magnitude in a flat float32 array, or NaN if an element is NaN. This waits for the device."""
     largest = empty_bytes(4, x)
     largest.fill(0)
     launch("max_abs_bits", x.size, check(x, np.float32, x.size), x.size, largest.view(np.uint32))
@@ -28,6 +28,10 @@ def max_abs(x: Array) -> float:
 
 
 def block_scales(x: Array, block: int, top: float, scales: Array) -> None:
+    """Write each block's largest magnitude divided by `top`, the largest code, to the float32 array `scales`.
+
+    A scale is rounded down if `scale * top` would overflow, and becomes 0 if it is subnormal.
+    """
     n = x.size
     blocks = blocks_of(x.size, block)
     check(scales, np.float32, blocks).fill(0)
@@ -36,12 +40,14 @@ def block_scales(x: Array, block: int, top: float, scales: Array) -> None:
 
 
 def encode_floats(x: Array, scales: Array, block: int, kind: Format, codes: Array) -> None:
+    """Write `x` divided by its blocks' `scales` to `codes`, rounded to the format `kind` and clamped to its range."""
     n = x.size
     arrays = check(x, np.float32, n), *_scaled(n, scales, block)
     launch("encode_floats", n, *arrays, *map(np.int32, kind), check(codes, kind.dtype.type, n))
 
 
 def decode_floats_add(codes: Array, scales: Array, block: int, kind: Format, out: Array) -> None:
+    """Decode the finite small floats `codes`, and add them times their blocks' `scales` to the float32 `out`."""
     n = out.size
     arrays = check(codes, kind.dtype.type, n), *_scaled(n, scales, block)
     # Decoding needs only the first three fields of the format: its bytes, mantissa bits and exponent bias.
@@ -49,22 +55,30 @@ def decode_floats_add(codes: Array, scales: Array, block: int, kind: Format, out
 
 
 def encode_ints(x: Array, scales: Array, block: int, codes: Array) -> None:
+    """Write `x` divided by its blocks' `scales` to the int8 `codes`, rounded to nearest even within -127..127."""
     n = x.size
     launch("encode_ints", n, check(x, np.float32, n), *_scaled(n, scales, block), check(codes, np.int8, n))
 
 
 def decode_ints_add(codes: Array, scales: Array, block: int, out: Array) -> None:
+    """Add the int8 `codes` times their blocks' `scales` to the float32 array `out`."""
     n = out.size
     launch("decode_ints_add", n, check(codes, np.int8, n), *_scaled(n, scales, block), check(out, np.float32, n))
 
 
 def encode_signs(x: Array, residual: Array, bucket: int, means: int, scales: Array, bits: Array) -> None:
+    """Write the signs of `x + residual` to `bits` and the buckets' means to `scales`, and update `residual`.
+
+    A bit is 1 for an element >= 0. With `means` 2, each bucket has the mean of those elements and then the mean
+    magnitude of the others. With 1, it has one mean magnitude. `residual` is left with the compression error.
+    """
     n = x.size
     buckets = blocks_of(x.size, bucket)
     check(x, np.float32, n)
     check(residual, np.float32, n)
     check(scales, np.float32, buckets * means)
     check(bits, np.uint8, blocks_of(n, 8))
+
     # Each lane has a float32 sum for either sign, and each bucket counts its elements that are not negative.
     lanes = empty_bytes(8 * LANES * buckets, x).view(np.float32)
     counts = empty_bytes(4 * buckets, x).view(np.uint32)
@@ -75,6 +89,7 @@ def encode_signs(x: Array, residual: Array, bucket: int, means: int, scales: Arr
 
 
 def decode_signs_add(bits: Array, scales: Array, bucket: int, means: int, out: Array) -> None:
+    """Decode one-bit codes and add them to the float32 `out`: a bucket's first scale for 1, minus its last for 0."""
     n = out.size
     check(bits, np.uint8, blocks_of(n, 8))
     scaled = _scaled(n, scales, bucket, means)
@@ -82,5 +97,5 @@ def decode_signs_add(bits: Array, scales: Array, bucket: int, means: int, out: A
 
 
 def _scaled(n: int, scales: Array, block: int, means: int = 1) -> tuple[Any, ...]:
-    """The arguments by which a kernel finds an element's scale: n, the scales, elements per scale."""
+    """Return the kernel arguments `(n, scales, block)`, after checking that there are `means` scales per block."""
     return n, check(scales, np.float32, blocks_of(n, block) * means), block

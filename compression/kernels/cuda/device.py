@@ -1,7 +1,7 @@
-"""Arrays on a CUDA device, and how kernels are compiled and started there. The only file that imports CuPy.
+"""Allocates and moves CuPy arrays, and compiles and launches kernels. This is the only module that imports CuPy.
 
-The arrays of one call lie on one device, which need not be the current one. Each file of `cuda/` is compiled once per
-process and kind of device, by NVRTC directly (see `OPTIONS`), and loaded once per device.
+The arrays of one call are on one device, which need not be the current one. Each `.cu` file is compiled once per
+process and compute capability, by NVRTC directly (see `OPTIONS`), and loaded once per device.
 """
 
 from __future__ import annotations
@@ -20,12 +20,15 @@ from kvstore.compression.kernels.cuda.sources import OPTIONS, files_by_kernel, s
 from kvstore.errors import ArrayError, NotSupportedError
 
 _THREADS = 256
-_BLOCKS = 4096  # at most; a thread walks in strides of the whole grid
-_TILE = 4096  # `TILE_LENGTH` in common.cu
+"""The number of threads in a CUDA block."""
+_BLOCKS = 4096
+"""The maximum number of CUDA blocks in a launch. Each thread loops over the work in strides of the whole grid."""
+_TILE = 4096
+"""The number of elements in a tile of a table. It must equal `TILE_LENGTH` in common.cu."""
 
 
 def address_of(array: Array) -> int:
-    """Where the array's memory begins, on its device."""
+    """Return the device address of the array's first element."""
     address: int = array.data.ptr
     return address
 
@@ -41,22 +44,27 @@ def check(array: Array, dtype: type, size: int) -> Array:
 
 
 def empty(size: int, dtype: Any, device: int) -> Array:
+    """Return an uninitialized 1-d CuPy array on the device with this number."""
     with cupy.cuda.Device(device):
         return cupy.empty(size, dtype)
 
 
 def zeros(size: int, dtype: Any, device: int) -> Array:
+    """Return a 1-d CuPy array of zeros on the device with this number."""
     with cupy.cuda.Device(device):
         return cupy.zeros(size, dtype)
 
 
 def pinned_bytes(size: int) -> Array:
-    """Return new host memory that a device can copy to without staging."""
+    """Return an uninitialized uint8 array in pinned host memory, to which a device can copy without staging."""
     return np.frombuffer(cupy.cuda.alloc_pinned_memory(size), np.uint8, size) if size else np.empty(0, np.uint8)
 
 
 def free_bytes(device: int) -> int:
-    """Return the memory that can still be allocated, including what CuPy's pool has cached."""
+    """Return how many bytes can still be allocated on a device, including CuPy's cached blocks.
+
+    A limit of CuPy's memory pool is respected.
+    """
     with cupy.cuda.Device(device) as chosen:
         pool = cupy.get_default_memory_pool()
         free = int(chosen.mem_info[0] + pool.free_bytes())
@@ -64,15 +72,15 @@ def free_bytes(device: int) -> int:
 
 
 def copy_to_host(array: Array, out: Array) -> None:
-    """Copy on the current stream of the array's device, and wait for that."""
+    """Copy a CuPy array into the host array `out`, on the current stream of its device, and wait for the copy."""
     with array.device:
         array.get(out=out)
 
 
 def moved(array: Array, device: int | None) -> Array:
-    """Return an array of NumPy or CuPy on this device, or with None on the host. It is not copied if it is there.
+    """Return a NumPy or CuPy array on the given device, or on the host for None. It is copied only if necessary.
 
-    A copy between devices is ordered with the current stream of both: it begins after the work that is queued for the
+    A copy between devices is ordered with the current streams of both: it begins after the work that is queued for the
     source, and the source's later work waits for it.
     """
     if device is None:
@@ -84,6 +92,7 @@ def moved(array: Array, device: int | None) -> Array:
         return array
     if not array.size:
         return empty(0, array.dtype, device).reshape(array.shape)
+
     with array.device:
         source = cupy.ascontiguousarray(array)
         producer = cupy.cuda.get_current_stream()
@@ -100,9 +109,11 @@ def moved(array: Array, device: int | None) -> Array:
 
 
 def tiled(like: Array, rows: Sequence[Sequence[int]]) -> tuple[int, Array, int, int]:
-    """Return the first arguments of `launch` for a kernel that takes a `TABLE`, which goes to the device of `like`.
+    """Upload a table that lets one launch process many arrays, and return the first arguments of `launch` for it.
 
-    Each row has a length, and then the kernel's columns.
+    Each of `rows` has an array's length, followed by the kernel's own columns. The table goes to the device of `like`,
+    with each row's first tile number prepended (see `TABLE` in common.cu). The result is the number of threads, the
+    table, and its numbers of rows and columns.
     """
     table = np.zeros((len(rows) + 1, 1 + len(rows[0])), np.uint64)
     table[:-1, 1:] = rows
@@ -112,20 +123,21 @@ def tiled(like: Array, rows: Sequence[Sequence[int]]) -> tuple[int, Array, int, 
 
 @cache
 def why_no_kernels(device: int) -> str:
-    """Load the kernels that take tables. Return why that fails on this device, or ''."""
+    """Compile and load the batched kernels (`spans`, `twobit`) on a device. Return the error's text, or ''."""
     try:
         with cupy.cuda.Device(device):
             for file in ("spans", "twobit"):
                 _module(file, device)
-    except Exception as error:  # a missing or unfit NVRTC raises many kinds of errors
+    except Exception as error:  # A missing or unsuitable NVRTC raises many kinds of errors.
         return str(error).strip() or type(error).__name__
     return ""
 
 
 def launch(name: str, threads: int, *arguments: Any) -> None:
-    """Run a kernel for `threads` pieces of work, on the device of its first argument.
+    """Queue the kernel `name` for `threads` work items, on the device of its first argument, without waiting.
 
-    Arguments are arrays that were checked, integers, which become `long long`, and NumPy's numbers for all other types.
+    Nothing is launched for 0 items. Arguments are validated arrays, Python integers, which become `long long`, and
+    NumPy scalars for all other types.
     """
     if threads:
         device = arguments[0].device
@@ -137,11 +149,13 @@ def launch(name: str, threads: int, *arguments: Any) -> None:
 
 @cache
 def _function(name: str, device: int) -> Any:
+    """Return the kernel `name` on a device, compiling and loading its file on first use."""
     return _module(files_by_kernel()[name], device).get_function(name)
 
 
 @cache
 def _module(file: str, device: int) -> Any:
+    """Return the CUDA module of a `.cu` file, compiled for this device and loaded on the current one."""
     module = cupy.cuda.function.Module()
     module.load(_binary(file, cupy.cuda.Device(device).compute_capability))
     return module
@@ -149,15 +163,19 @@ def _module(file: str, device: int) -> Any:
 
 @cache
 def _binary(file: str, capability: str) -> bytes:
-    """Compile one file for one kind of device, such as '90'.
+    """Compile a `.cu` file with NVRTC for a compute capability, such as '90', and return the binary.
 
-    For a device that NVRTC does not know, the result is PTX of the nearest older one, which the driver translates.
+    For a device that NVRTC does not know, the result is PTX for the nearest older one, which the driver translates.
+
+    Raises:
+        NotSupportedError: CuPy is built for ROCm, the GPU is too old for this NVRTC, or compilation fails.
     """
     if cupy.cuda.runtime.is_hip:
         raise NotSupportedError(
             "the kernels for CuPy arrays need an NVIDIA GPU, and this CuPy is built for ROCm: use PyTorch tensors, or "
             "a 'dist_sync' or 'dist_async' store, which compresses on the host"
         )
+
     known = nvrtc.getSupportedArchs()
     nearest = max((number for number in known if number <= int(capability)), default=None)
     if nearest is None:
@@ -165,13 +183,14 @@ def _binary(file: str, capability: str) -> bytes:
             f"this GPU has compute capability {capability}, and the installed NVRTC needs at least {min(known)}: "
             "install a CuPy for an older CUDA, such as cupy-cuda12x"
         )
+
     target, result = ("sm", nvrtc.getCUBIN) if nearest == int(capability) else ("compute", nvrtc.getPTX)
     program = nvrtc.createProgram(source(file), f"{file}.cu", (), ())
     try:
         nvrtc.compileProgram(program, (*OPTIONS, f"--gpu-architecture={target}_{nearest}"))
         binary: bytes = result(program)
         return binary
-    except nvrtc.NVRTCError as error:  # it has only a status, and the log names the cause
+    except nvrtc.NVRTCError as error:  # The error has only a status, and the log names the cause.
         log = nvrtc.getProgramLog(program).strip()
         raise NotSupportedError(f"NVRTC cannot compile {file}.cu for {target}_{nearest}: {error}\n{log}") from error
     finally:

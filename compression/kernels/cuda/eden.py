@@ -23,6 +23,12 @@ def encode(
     codes: Array,
     whole: bool = False,
 ) -> None:
+    """Rotate each block of the finite float32 array `x`, round it to `bits` bits, and write `scales` and `codes`.
+
+    `scales` gets a float32 for each block, and `codes` gets `bits * padded_size // 32` uint32 words. `key` and `chunk`
+    select the rotation's Philox stream, `scaled` the scale of least error, and `whole` the integer levels of
+    `levels_of`.
+    """
     n = x.size
     blocks = blocks_of(x.size, block)
     padded = padded_size(x.size, block)
@@ -30,14 +36,19 @@ def encode(
     check(x, np.float32, n)
     check(scales, np.float32, blocks)
     check(codes, np.uint32, words * bits)
+
     levels = moved_to(x, levels_of(bits, whole)), np.int32(bits)
     squares, squared_norms = (np.empty_like(x, np.float64, shape=(size,)) for size in (words, blocks))
     factors, y, sums = (np.empty_like(x, shape=(size,)) for size in (blocks, padded, words * LEVELS[bits].size))
     counts = np.empty_like(sums, np.uint32)
+
+    # Normalize each block, apply the random signs, and transform it.
     launch("eden_squares", words, x, n, padded, block, squares)
     launch("eden_factors", blocks, squares, padded, block, np.float64(FLOAT32_MAX), squared_norms, factors)
     launch("eden_turn", words, x, n, padded, block, np.uint64(key), np.uint32(chunk), factors, y)
     _transform(y, block)
+
+    # Round to the levels, and compute the scales from the sums that the rounding collects.
     launch("eden_round", words, y, padded, block, *levels, codes, sums, counts)
     rule = np.int32(scaled), np.float64(largest_scale(bits, block))
     launch("eden_scales", blocks, sums, counts, padded, block, *levels, *rule, squared_norms, factors, scales)
@@ -46,12 +57,15 @@ def encode(
 def decode(
     scales: Array, codes: Array, key: int, chunk: int, block: int, bits: int, add: bool, out: Array, whole: bool = False
 ) -> None:
+    """Decode the `scales` and `codes` of `encode` into the float32 array `out`, or add them to it with `add`."""
     n = out.size
     padded = padded_size(out.size, block)
     words = padded // 32
     check(out, np.float32, n)
     check(scales, np.float32, blocks_of(n, block))
     check(codes, np.uint32, words * bits)
+
+    # Look up the levels, transform them, and apply the random signs and the scales.
     y = np.empty_like(out, shape=(padded,))
     launch("eden_levels", words, codes, padded, block, moved_to(out, levels_of(bits, whole)), np.int32(bits), y)
     _transform(y, block)

@@ -1,7 +1,7 @@
-"""The QSGD operator on a CUDA device: same names and bits as `reference/qsgd`.
+"""The QSGD operator on a CUDA device, bit-identical to `reference/qsgd`.
 
-Norms and levels are computed on the device; levels are coded and decoded on the host (see `reference/codings`), two
-bytes per element crossing the bus. Needs a device to run: the tests run the text of `cuda/qsgd.cu` on the CPU.
+Norms and levels are computed on the device. Levels are coded and decoded on the host (see `reference/codings`), so two
+bytes per element cross the bus. This module needs a device; the tests run the source of `cuda/qsgd.cu` on the CPU.
 """
 
 from __future__ import annotations
@@ -18,7 +18,11 @@ from kvstore.compression.kernels.reference.twobit import Bytes, Floats
 
 
 def quantise(x: Array, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:
-    """The results lie on the host."""
+    """Round each element of `x` at random to a level from -s to s of its bucket's norm. Return norms and levels.
+
+    Both results are NumPy arrays on the host. Buckets have `d` elements, and their norm is the L2 norm with `l2`, or
+    else the largest magnitude. The int16 levels omit buckets of norm 0. `key` and `chunk` select the Philox stream.
+    """
     n = x.size
     count = -(-x.size // d)
     check(x, np.float32, n)
@@ -26,13 +30,17 @@ def quantise(x: Array, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[
     levels = empty_bytes(2 * x.size, x).view(np.int16)
     launch("qsgd_norms", count, x, n, d, np.int32(l2), norms)
     launch("qsgd_levels", -(-n // 8), x, n, d, np.int32(s), norms, np.uint64(key), np.uint32(chunk), levels)
+
     host_norms = on_host(norms)
     all_levels = on_host(levels)
     return host_norms, all_levels[_held(host_norms, d, x.size)]
 
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Array, add: bool) -> None:
-    """Levels and norms lie on the host."""
+    """Upload the host arrays `levels` and `norms`, and write `norm * level / s` to `out`, or add it with `add`.
+
+    Buckets have `d` elements. Those of norm 0 have no levels, and decode to zeros.
+    """
     n = out.size
     all_levels = np.zeros(n, np.int16)
     all_levels[_held(norms, d, n)] = levels
@@ -41,11 +49,12 @@ def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Array, add: b
 
 
 def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Array, add: bool) -> None:
+    """Decode the fixed coding of `bits` bits on the host, and dequantise the levels into `out` on its device."""
     s = (1 << (bits - 1)) - 1
     m = int(_held(norms, d, out.size).sum())
     dequantise(decode(Coding.FIXED, data, bits * m, m, s), norms, d, s, out, add)
 
 
 def _held(norms: Floats, d: int, n: int) -> Any:
-    """Which elements lie in buckets whose norm is not 0."""
+    """Return a mask of the `n` elements that is True in the buckets of `d` elements whose norm is not 0."""
     return np.repeat(norms != 0, d)[:n]

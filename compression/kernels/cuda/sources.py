@@ -8,19 +8,19 @@ from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent
 
-# Bits must be those of the CPU: no fused multiply-add, denormals kept. CuPy's own compilation appends -ftz=true,
-# which wins over any option before it; so this project calls NVRTC itself and loads the binary.
+# Results must be bit-identical to the CPU's: no fused multiply-add, and subnormals are kept. CuPy's own compilation
+# appends -ftz=true, which overrides any earlier option. So this package calls NVRTC itself and loads the binary.
 OPTIONS = ("--fmad=false", "--ftz=false", "--prec-div=true", "--prec-sqrt=true")
 
 
 @cache
 def source(name: str) -> str:
-    """What is compiled for one file (named without the ending): the text that all have in common, then its own."""
+    """Return the source to compile for the file `<name>.cu`: the text of `common.cu`, followed by its own."""
     return "\n".join((FOLDER / f"{part}.cu").read_text(encoding="utf-8") for part in dict.fromkeys(("common", name)))
 
 
 @cache
 def files_by_kernel() -> dict[str, str]:
-    """Each kernel and the file it stands in."""
+    """Map the name of each `__global__` kernel to the name, without suffix, of the `.cu` file that defines it."""
     names = [path.stem for path in FOLDER.glob("*.cu")]
     return {kernel: name for name in names for kernel in re.findall(r"__global__ void (\w+)\(", source(name))}

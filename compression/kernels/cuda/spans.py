@@ -1,6 +1,6 @@
-"""Launches the kernels of `spans.cu`, each for many arrays. These are flat and contiguous, and lie on one device.
+"""Launches the kernels of `spans.cu`, each of which processes many flat, contiguous arrays of one device at once.
 
-Unlike CuPy's own kernels, they keep subnormal numbers, so their results are NumPy's.
+Unlike CuPy's own kernels, they keep subnormal numbers, so their results equal NumPy's.
 """
 
 from __future__ import annotations
@@ -17,19 +17,22 @@ KINDS = ("float16", "bfloat16", "float32", "float64")
 
 
 def copy(targets: Sequence[Array], sources: Sequence[Array]) -> None:
-    """Copy the bytes of each source to its target, which has as many."""
+    """Copy the bytes of each source to its target of the same size, in one launch."""
     rows = [(t.nbytes, address_of(t), address_of(s)) for t, s in zip(targets, sources, strict=True)]
     launch("copy_spans", *tiled(targets[0], rows))
 
 
 def sample(targets: Sequence[Array], sources: Sequence[Array], steps: Sequence[int]) -> None:
-    """target = source[::step], for arrays of float32."""
+    """Write `source[::step]` to each target, in one launch. All arrays are float32."""
     rows = [(t.size, address_of(t), address_of(s), step) for t, s, step in zip(targets, sources, steps, strict=True)]
     launch("sample_spans", *tiled(targets[0], rows))
 
 
 def add(targets: Sequence[Array], sources: Sequence[Sequence[Array]]) -> None:
-    """target = the sum of its sources. All targets have one dtype, all sources another, and each has equally many."""
+    """Overwrite each target with the sum of its sources, in one launch.
+
+    All targets share one dtype, all sources share one too, and each target has the same number of sources.
+    """
     rows = [(t.size, address_of(t), *map(address_of, terms)) for t, terms in zip(targets, sources, strict=True)]
     kinds = (np.int32(KINDS.index(array.dtype.name)) for array in (sources[0][0], targets[0]))
     launch("add_spans", *tiled(targets[0], rows), np.int32(len(sources[0])), *kinds)

@@ -1,4 +1,4 @@
-"""Selection has no CUDA kernel of ours: the reference runs on CuPy arrays, with CuPy's partition and indexing."""
+"""Top-k selection on a CUDA device. It has no custom kernel: the reference runs on CuPy arrays."""
 
 from kvstore.compression.kernels.reference.sparse import select_largest
 

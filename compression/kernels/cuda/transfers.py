@@ -1,7 +1,8 @@
-"""Moves many flat, contiguous arrays between the host and CUDA devices, with a few copies and waits for all of them.
+"""Moves many flat, contiguous arrays between the host and CUDA devices, with few copies and waits in total.
 
-Arrays that lie in one place are packed into *buckets*, and each bucket is one copy. Without the kernels for that, or
-without the memory, each array is a bucket of its own. All work is queued on each device's current stream.
+Arrays from the same device, or from the host, are packed into *buckets*, and each bucket takes one copy. If the packing
+kernels or the memory are not available, each array is copied separately. All work is queued on each device's current
+stream.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from kvstore.compression.kernels.cuda import spans
 from kvstore.compression.kernels.cuda.device import empty, moved, why_no_kernels
 
 BUCKET_BYTES = 64 << 20
+"""The maximum size of a bucket, unless it is a single larger array."""
 _ALIGNMENT = 16
+"""Each array in a bucket begins at a multiple of this many bytes."""
 
 
 def place_of(array: Array) -> int | None:
@@ -26,18 +29,23 @@ def place_of(array: Array) -> int | None:
 
 
 def all_moved(arrays: Sequence[Array], place: int | None) -> list[Array]:
-    """Return the arrays on this device, or with None on the host. Those that are there already are not copied."""
+    """Return the arrays on the device `place`, or on the host for None. Arrays already there are not copied."""
     found = dict(itertools.chain.from_iterable(bucket.items() for bucket in moved_in_buckets(arrays, place)))
     return [found[index] for index in range(len(arrays))]
 
 
 def moved_in_buckets(arrays: Sequence[Array], place: int | None) -> Iterator[dict[int, Array]]:
-    """As `all_moved`, bucket by bucket. Each has some of the arrays by their index."""
+    """Move the arrays to the device `place`, or to the host for None, and yield them one bucket at a time.
+
+    Each yielded dict maps indices in `arrays` to the moved arrays. The arrays that are already there come first,
+    uncopied. A bucket for which memory runs out is moved array by array.
+    """
     by_place = defaultdict(list)
     for index, array in enumerate(arrays):
         by_place[place_of(array)].append(index)
     if present := by_place.pop(place, None):
         yield {index: arrays[index] for index in present}
+
     for source, indices in by_place.items():
         may_pack = source is None or len(indices) == 1 or not why_no_kernels(source)
         for bucket in in_buckets(indices, [arrays[index].nbytes for index in indices], BUCKET_BYTES * may_pack):
@@ -50,7 +58,7 @@ def moved_in_buckets(arrays: Sequence[Array], place: int | None) -> Iterator[dic
 
 
 def in_buckets(indices: Sequence[int], sizes: Sequence[int], limit: int = BUCKET_BYTES) -> Iterator[list[int]]:
-    """Split indices into runs whose sizes add up to at most `limit`. A larger one is alone."""
+    """Yield runs of consecutive `indices` whose `sizes` add up to at most `limit`. A larger item is yielded alone."""
     bucket = list[int]()
     total = 0
     for index, size in zip(indices, sizes, strict=True):
@@ -65,11 +73,17 @@ def in_buckets(indices: Sequence[int], sizes: Sequence[int], limit: int = BUCKET
 
 
 def _moved_together(arrays: Sequence[Array], place: int | None) -> list[Array]:
+    """Pack arrays of one source into a buffer, move it to `place` in one copy, and return views of the result.
+
+    A single array is moved without packing.
+    """
     if len(arrays) == 1:
         return [moved(arrays[0], place)]
+
     *starts, size = itertools.accumulate((-(-a.nbytes // _ALIGNMENT) * _ALIGNMENT for a in arrays), initial=0)
 
     def parts(packed: Array) -> list[Array]:
+        """Return a view of each array's range in the byte buffer `packed`, with that array's dtype."""
         return [packed[at : at + array.nbytes].view(array.dtype) for at, array in zip(starts, arrays, strict=True)]
 
     if (source := place_of(arrays[0])) is None:

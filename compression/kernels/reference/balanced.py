@@ -31,8 +31,9 @@ SCALES = np.array([0, *(math.ldexp(ROOT_TWO if k % 2 else 1, k // 2) for k in ra
 INVERSES = np.concatenate([SCALES[:1], SCALES[:0:-1]])
 """The inverse of each scale; zero for zero."""
 _ENOUGH_ROWS = 16
-"""From this many live rows on, column scales cost at most half a bit per element."""
+"""The number of live rows from which column scales cost at most half a bit per element."""
 _FEW_COLUMNS = 1024
+"""The maximum number of columns for which a chunk of fewer than `_ENOUGH_ROWS` rows can have column scales."""
 
 
 @lru_cache(maxsize=1024)
@@ -67,19 +68,21 @@ def live_size(row_codes: Array, n: int, columns: int, first: int) -> tuple[int, 
 
 
 def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
-    """Divide each row by its root mean square, then each column by its own.
+    """Divide each row of a chunk by its root mean square, then each column by its own.
 
     Args:
-        x: float32, finite, not empty; not changed.
+        x: The chunk: finite float32, not empty. It is not modified.
 
     Returns:
-        The row codes; the column codes, empty with fewer than `least_live` rows; the live rows' scaled elements.
+        The row codes, the column codes, and the scaled elements of the live rows. The column codes are empty if fewer
+        than `least_live` rows are live.
     """
     row, column = _positions(x, columns, first)
     row_codes = codes_of(np.bincount(row, np.square(x, dtype=np.float64)) / np.bincount(row))
     live = row_codes[1:][row] > 0
     y = (x * scales_of(row_codes, INVERSES)[row])[live]
     column = column[live]
+
     rows, _ = live_size(row_codes, x.size, columns, first)
     if rows < least_live(row_codes.size - 1, columns):
         return row_codes, row_codes[:0], y
@@ -88,7 +91,10 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
 
 
 def restore(y: Array, row_codes: Array, column_codes: Array, columns: int, first: int, add: bool, out: Array) -> None:
-    """Undo `balance`: out = the values, or out += them. They saturate at the largest float32; other rows are zero."""
+    """Undo `balance`: multiply `y` by its column and row scales, and write it to `out`, or add it with `add`.
+
+    `y` has only the live rows; the others decode to zeros. Values are clamped to the range of float32.
+    """
     row, column = _positions(out, columns, first)
     live = row_codes[1:][row] > 0
     if not add:
@@ -112,7 +118,7 @@ def codes_of(mean_squares: Array) -> Array:
 
 
 def scales_of(codes: Array, table: Array) -> Array:
-    """Return what the codes stand for in `SCALES` or `INVERSES`."""
+    """Return the entry of `table` (`SCALES` or `INVERSES`) for each code after the base byte. Code 0 gives 0."""
     index = codes[1:].astype(np.int64)
     return moved_to(codes, table)[(index + int(codes[0])) * (index > 0)]
 

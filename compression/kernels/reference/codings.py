@@ -27,36 +27,45 @@ __all__ = [
 
 
 def count(symbols: NDArray[Any], size: int) -> Counts:
-    """How often each symbol 0 .. size - 1 occurs."""
+    """Return how often each symbol 0 .. size - 1 occurs."""
     return np.bincount(symbols, minlength=size)
 
 
 def pairs_of(levels: Levels) -> Bytes:
-    """The bytes of the huffman coding, of an even number of levels."""
+    """Pack an even number of levels two to a byte, for the `huffman` coding.
+
+    A level z becomes the nibble z + 7, or 15 if |z| > 7. The first of two is the high nibble.
+    """
     nibbles = np.where(np.abs(levels.astype(np.int32)) <= MOST_SIZE, levels + MOST_SIZE, 15).astype(np.uint8)
     return nibbles[::2] << np.uint8(4) | nibbles[1::2]
 
 
 def levels_of(pairs: Bytes) -> Levels:
-    """The inverse of `pairs_of`; 8 for all levels beyond 7."""
+    """Unpack the bytes of `pairs_of` into int16 levels. Levels that did not fit a nibble become 8."""
     return np.stack([pairs >> 4, pairs & 15], axis=1).reshape(-1).astype(np.int16) - np.int16(MOST_SIZE)
 
 
 def sparse(symbols: NDArray[np.uint16], zero: int, largest: int) -> tuple[NDArray[np.uint16], NDArray[np.uint16]]:
-    """The gaps between the symbols that are not `zero` (see `gaps_of`), and these symbols."""
+    """Return the gaps between the symbols other than `zero`, and these symbols.
+
+    `largest` is the escape code for long gaps; see `gaps_of`.
+    """
     places = np.flatnonzero(symbols != zero)
     return gaps_of(places, largest).astype(np.uint16), symbols[places]
 
 
 def write(symbols: NDArray[Any], words: Words) -> tuple[Bytes, int]:
-    """The codewords of the symbols as bytes, and their exact number of bits."""
+    """Return the symbols' codewords from the table `words` as bytes, and their exact number of bits."""
     texts = {symbol: _text(int(words[symbol])) for symbol in np.unique(symbols).tolist()}
     text = "".join(texts[symbol] for symbol in symbols.tolist())
-    return np.packbits(np.frombuffer(text.encode(), np.uint8) - 48), len(text)  # 48 is ord("0")
+    return np.packbits(np.frombuffer(text.encode(), np.uint8) - 48), len(text)  # 48 is ord("0").
 
 
 def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
-    """Fill in the levels of a coding with a codeword for each; BrokenCodeError unless the bits are exactly theirs."""
+    """Decode a stream with one codeword per level into `levels`.
+
+    Raises BrokenCodeError unless the `bits` bits of `data` are exactly `len(levels)` valid codewords.
+    """
     found, end = _read(_digits(data)[:bits], _symbols(coding, s), levels.size)
     if end != bits:
         raise BrokenCodeError(f"{bits - end} bits are left over")
@@ -64,7 +73,10 @@ def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
 
 
 def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
-    """Decode `count` Huffman-coded pairs. Quarter i of them is in data[ends[i] : ends[i + 1]]."""
+    """Decode and return `count` Huffman-coded bytes. Quarter i of them is in `data[ends[i] : ends[i + 1]]`.
+
+    `lengths` has each byte's codeword length. Raises BrokenCodeError if a quarter does not fill its range.
+    """
     symbols = {_text(word): symbol for symbol, word in enumerate(canonical(lengths)[0].tolist()) if word}
     pairs = []
     for start, stop in pairwise(ends):
@@ -76,7 +88,10 @@ def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
 
 
 def _read(text: str, symbols: dict[str, int], count: int) -> tuple[list[int], int]:
-    """What the first codewords stand for, and where they end."""
+    """Decode the first `count` codewords of a string of zeros and ones. Return their symbols and their end position.
+
+    `symbols` maps codewords to symbols. Raises BrokenCodeError if no codeword matches.
+    """
     found = []
     start = 0
     for _ in range(count):
@@ -90,13 +105,16 @@ def _read(text: str, symbols: dict[str, int], count: int) -> tuple[list[int], in
 
 
 def _digits(data: Bytes) -> str:
+    """Return the bits of `data` as a string of zeros and ones, most significant first."""
     return (np.unpackbits(data) + 48).tobytes().decode()
 
 
 def _text(word: int) -> str:
+    """Return the codeword of a table entry `codeword << 8 | length` as a string of zeros and ones."""
     return f"{word >> 8:0{word & 255}b}"
 
 
 @lru_cache(maxsize=16)
 def _symbols(coding: Code, s: int) -> dict[str, int]:
+    """Return a cached map from each codeword of a coding, as a string, to its level from -s to s."""
     return {codeword(coding, z, s): z for z in range(-s, s + 1)}

@@ -1,7 +1,7 @@
-"""The 2-bit kernels for many keys at once, as plain loops over the keys. The twin `cpu/concatenated` has the same bits.
+"""The 2-bit kernels for many keys at once, as plain loops over the keys. `cpu/concatenated` gives the same bits.
 
-The keys' elements follow each other without padding, and `elements` gives each key's size. Their codes follow each
-other too, `packed_size` bytes for each key.
+The keys' elements are concatenated without padding, and `elements` has each key's size. Their codes are concatenated
+too, with `packed_size` bytes for each key.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ def quantise_keys(
     fixed: float,
     rounds: Sequence[int],
 ) -> tuple[Bytes, list[float]]:
-    """Apply `quantise2` to each key and its own residual, and return all codes and each key's threshold.
+    """Apply `quantise2` to each key, updating its residual in place, and return all codes and each key's threshold.
 
     Args:
-        fixed: the threshold of all keys, with MXNet's rule. If it is 0, each key gets the one that `threshold_for`
-            chooses, and its elements are rounded to the nearest level.
-        rounds: the number of each key's push in the whole training. It is read only if `fixed` is 0.
+        fixed: The threshold of all keys, with MXNet's rule. If it is 0, `threshold_for` chooses each key's threshold,
+            and the elements are rounded to the nearest level.
+        rounds: Each key's round number in the whole training. It is read only if `fixed` is 0.
     """
     codes = np.empty(sum(map(packed_size, elements)), np.uint8)
     thresholds = []
@@ -39,9 +39,10 @@ def quantise_keys(
 
 
 def sum_keys(codes: Sequence[Bytes], thresholds: NDArray[np.float64], elements: Sequence[int]) -> Floats:
-    """Return the sum of all ranks' codes. `thresholds` has a row for each rank and a column for each key, all positive.
+    """Decode and sum all ranks' concatenated 2-bit codes, and return the keys' sums as one new float32 array.
 
-    For each key, the codes of equal thresholds are summed by `decode2`, in ascending order of the thresholds.
+    `thresholds` has the shape (ranks, keys), and is positive. For each key, the codes of equal thresholds are summed by
+    `decode2`, in ascending order of the thresholds.
     """
     total = np.zeros(sum(elements), np.float32)
     for key, (span, packed) in enumerate(_spans(elements)):
@@ -53,7 +54,7 @@ def sum_keys(codes: Sequence[Bytes], thresholds: NDArray[np.float64], elements: 
 
 
 def _spans(elements: Sequence[int]) -> Iterator[tuple[slice, slice]]:
-    """Yield where each key lies among the elements, and where among the bytes of the codes."""
+    """Yield each key's slice of the concatenated elements, and its slice of the concatenated code bytes."""
     start = byte = 0
     for n in elements:
         yield slice(start, start + n), slice(byte, byte + packed_size(n))

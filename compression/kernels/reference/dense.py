@@ -1,6 +1,6 @@
 """The plain NumPy reference of the kernels that touch every element: small floats, scaled blocks, one bit.
 
-The twins `cpu/dense` and `cuda/dense` give the same bits. Arrays are 1-d and contiguous. Blocks (buckets) start at
+The backends `cpu/dense` and `cuda/dense` give the same bits. Arrays are 1-d and contiguous. Blocks (buckets) start at
 multiples of `block`; the last may be shorter.
 
 A block's scale is its largest magnitude divided by the largest code. If that is below the smallest normal float32, as
@@ -18,17 +18,27 @@ from numpy.typing import NDArray
 from kvstore.compression.kernels.reference.twobit import Bytes, Floats, spans
 
 LANES = 64
-"""Sums run in this many lanes, element i in lane i % LANES, which are then folded in halves: the same in all twins."""
+"""The number of partial sums that fix the order of additions in all backends.
+
+Element i is added to lane `i % LANES`, and the lanes are then folded in halves.
+"""
 
 SHRINK = 2.0**-16
-"""Magnitudes are summed times this, so that 65,536 of the largest float32 do not overflow."""
+"""The factor applied to magnitudes before they are summed, so that 65,536 of the largest float32 do not overflow."""
 
 LARGEST = np.float32(np.finfo(np.float32).max)
 SMALLEST = np.float32(np.finfo(np.float32).tiny)
 
 
 class Format(NamedTuple):
-    """A floating type of one or two bytes: mantissa bits, exponent bias, and the code of its largest finite value."""
+    """A floating-point format of one or two bytes.
+
+    Attributes:
+        nbytes: The size of a code.
+        mantissa: The number of mantissa bits.
+        bias: The exponent bias.
+        top: The code of the largest finite value.
+    """
 
     nbytes: int
     mantissa: int
@@ -42,7 +52,7 @@ class Format(NamedTuple):
 
     @property
     def magnitude(self) -> int:
-        """All bits of a code but the sign."""
+        """The mask of all bits of a code except the sign."""
         return (1 << (8 * self.nbytes - 1)) - 1
 
     @property
@@ -54,24 +64,27 @@ class Format(NamedTuple):
 
 FP16 = Format(2, 10, 15, 0x7BFF)
 BF16 = Format(2, 7, 127, 0x7F7F)
-E4M3 = Format(1, 3, 7, 0x7E)  # no infinity, one NaN
+E4M3 = Format(1, 3, 7, 0x7E)  # It has no infinity, and one NaN.
 E5M2 = Format(1, 2, 15, 0x7B)
 TYPES = {FP16: np.float16, BF16: ml_dtypes.bfloat16, E4M3: ml_dtypes.float8_e4m3fn, E5M2: ml_dtypes.float8_e5m2}
 
 
 def blocks_of(n: int, block: int) -> int:
-    """How many blocks n elements take."""
+    """Return the number of blocks that `n` elements fill: `n / block`, rounded up."""
     return -(-n // block)
 
 
 def max_abs(x: Floats) -> float:
-    """The largest |x|; infinity or NaN if any is among x (NaN wins). Subnormal numbers count."""
+    """Return the largest |x|, including subnormal numbers: NaN if any element is NaN, and 0 if `x` is empty."""
     largest = [np.abs(x[span]).max() for span in spans(x.size)]
     return float(np.max(largest)) if largest else 0.0
 
 
 def block_scales(x: Floats, block: int, top: float, scales: Floats) -> None:
-    """scales[b] = (largest |x| of block b) / top, rounded down where top times it would overflow, 0 if tiny."""
+    """Write each block's largest magnitude divided by `top`, the largest code, to the float32 array `scales`.
+
+    A scale is rounded down if `scale * top` would overflow, and becomes 0 if it is subnormal.
+    """
     largest = np.abs(_rows(x, block)).max(axis=1, initial=0)
     with np.errstate(over="ignore", under="ignore"):
         scale = largest / np.float32(top)
@@ -81,42 +94,50 @@ def block_scales(x: Floats, block: int, top: float, scales: Floats) -> None:
 
 
 def encode_floats(x: Floats, scales: Floats, block: int, kind: Format, codes: NDArray[Any]) -> None:
-    """codes = x / scale as small floats, to nearest, ties to even; what is too large becomes the largest finite."""
+    """Write `x` divided by its blocks' `scales` to `codes`, in the small float format `kind`.
+
+    Values are rounded to nearest, ties to even, and clamped to the largest finite value. A scale of 0 gives zeros.
+    """
     scale = _spread(scales, block, x.size)
     values = np.divide(x, scale, out=np.zeros_like(x), where=scale > 0)
     codes[:] = values.clip(-kind.largest, kind.largest).astype(TYPES[kind]).view(kind.dtype)
 
 
 def decode_floats_add(codes: NDArray[Any], scales: Floats, block: int, kind: Format, out: Floats) -> None:
-    """out += value of the code * scale. Codes are finite ones."""
+    """Decode the finite small floats `codes`, and add them times their blocks' `scales` to `out`."""
     with np.errstate(over="ignore", invalid="ignore"):
         out += codes.view(TYPES[kind]).astype(np.float32) * _spread(scales, block, out.size)
 
 
 def encode_ints(x: Floats, scales: Floats, block: int, codes: NDArray[np.int8]) -> None:
-    """codes = x / scale to the nearest integer, ties to even, within -127..127."""
+    """Write `x` divided by its blocks' `scales` to the int8 `codes`, rounded to nearest even within -127..127."""
     scale = _spread(scales, block, x.size)
     value = np.divide(x, scale, out=np.zeros_like(x), where=scale > 0)
     codes[:] = np.clip(np.rint(value), -127, 127).astype(np.int8)
 
 
 def decode_ints_add(codes: NDArray[np.int8], scales: Floats, block: int, out: Floats) -> None:
-    """out += code * scale."""
+    """Add the int8 `codes` times their blocks' `scales` to `out`."""
     with np.errstate(over="ignore", invalid="ignore"):
         out += codes.astype(np.float32) * _spread(scales, block, out.size)
 
 
 def encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: Floats, bits: Bytes) -> None:
-    """residual += x; one bit per element, 1 where it is >= 0; residual -= what the bit stands for.
+    """Encode `x + residual` with one bit per element, and leave the compression error in `residual`.
 
-    means 2: scales holds for each bucket the mean of the elements >= 0, then the mean magnitude of the others.
-    means 1: one mean magnitude for both. Bits: the first element in the top bit of the first byte.
-    `bucket` is a multiple of LANES up to 65,536.
+    Args:
+        bucket: The number of elements that share scales, a multiple of `LANES` up to 65,536.
+        means: The number of scales per bucket. With 2, they are the mean of the elements >= 0, then the mean magnitude
+            of the others. With 1, both sides share one mean magnitude.
+        scales: Receives the buckets' scales.
+        bits: Receives a 1 for each element >= 0, the first element in the top bit of the first byte.
     """
     n = x.size
     with np.errstate(over="ignore", invalid="ignore"):
         residual += x
     up = residual >= 0
+
+    # Compute each bucket's means from the sums and counts of its two sides.
     shrunk = np.abs(residual) * np.float32(SHRINK)
     zero = np.float32(0)
     sums = [lane_sums(_rows(np.where(side, shrunk, zero), bucket)) for side in (up, ~up)]
@@ -126,13 +147,14 @@ def encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: F
         pairs = np.stack([_mean(sums[0], above), _mean(sums[1], size - above)], axis=1)
     else:
         pairs = np.repeat(_mean(sums[0] + sums[1], size)[:, None], 2, axis=1)
+
     scales[:] = pairs[:, :means].reshape(-1)
     residual -= np.where(up, _spread(pairs[:, 0], bucket, n), -_spread(pairs[:, 1], bucket, n))
     bits[:] = np.packbits(up)
 
 
 def decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out: Floats) -> None:
-    """out += the bucket's first scale where the bit is 1, and minus its last scale where it is 0."""
+    """Decode one-bit codes and add them to `out`: a bucket's first scale for a 1, minus its last scale for a 0."""
     up = np.unpackbits(bits, count=out.size).astype(bool)
     pairs = scales.reshape(-1, means)
     values = np.where(up, _spread(pairs[:, 0], bucket, out.size), -_spread(pairs[:, -1], bucket, out.size))
@@ -141,7 +163,11 @@ def decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out: 
 
 
 def lane_sums(rows: NDArray[Any], count: int = LANES) -> NDArray[Any]:
-    """Sum each row in `count` lanes, in the fixed order that all twins keep (see LANES)."""
+    """Return the sum of each row of a 2-d array, added in the fixed order that all backends use.
+
+    Element i is added to lane `i % count`, and the lanes are then folded in halves. `count` is a power of two that
+    divides the row length.
+    """
     lanes = rows.reshape(rows.shape[0], rows.shape[1] // count, count)
     total = lanes[:, 0].copy()
     for step in range(1, lanes.shape[1]):
@@ -153,18 +179,19 @@ def lane_sums(rows: NDArray[Any], count: int = LANES) -> NDArray[Any]:
 
 
 def _mean(total: Floats, count: NDArray[np.int64]) -> Floats:
+    """Return the means of `count` magnitudes whose sums, scaled by `SHRINK`, are `total`, capped to stay finite."""
     mean = total / np.maximum(count, 1).astype(np.float32)
     with np.errstate(over="ignore"):
         return np.minimum(mean * np.float32(1 / SHRINK), LARGEST)
 
 
 def _rows(x: NDArray[Any], block: int) -> NDArray[Any]:
-    """One row per block, the last filled up with zeros."""
+    """Return a copy of `x` with the shape (blocks, `block`), the last row padded with zeros."""
     padded = np.zeros(blocks_of(x.size, block) * block, x.dtype)
     padded[: x.size] = x
     return padded.reshape(-1, block)
 
 
 def _spread(scales: Floats, block: int, n: int) -> Floats:
-    """Each element's scale."""
+    """Return the scale of each of `n` elements, by repeating each block's scale."""
     return np.repeat(scales, block)[:n] if scales.size > 1 else np.full(n, scales[0] if n else 0, np.float32)

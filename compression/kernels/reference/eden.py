@@ -1,11 +1,11 @@
-"""The kernels of EDEN and DRIVE by array functions that NumPy and CuPy share: the reference of `cpu/eden`.
+"""The kernels of EDEN and DRIVE, written with array functions that NumPy and CuPy share: the reference of `cpu/eden`.
 
-A block has `width` elements, a power of two. Signs and codes are stored in planes. A plane holds one bit per element,
+A block has `width` elements, a power of two. Signs and codes are stored in planes. A *plane* holds one bit per element,
 in width // 32 words: bit k of word j belongs to element k * (width // 32) + j. Neighbouring elements thus use the same
 bit of neighbouring words, which suits vector instructions. `codecs/eden.py` has the formulas.
 
-The order of all additions is fixed, so that every processor and device computes the same bits: the servers and the
-workers add decoded payloads to copies of the same values, which must stay equal for ever.
+The order of all additions is fixed, so that every CPU and device computes the same bits. The servers and the workers
+add decoded payloads to copies of the same values, which must always stay equal.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvstore.compression.kernels.reference.dense import lane_sums
 from kvstore.validation import FLOAT32_MAX
 
 LEAST_WIDTH = 64
-"""Elements of the smallest block."""
+"""The minimum width of a block, in elements."""
 
 _MAGNITUDES = {
     1: [0.7978846],
@@ -31,7 +31,9 @@ _MAGNITUDES = {
     4: [0.128395, 0.3880483, 0.6567591, 0.9423405, 1.2562312, 1.6180464, 2.0690172, 2.7325896],
 }
 LEVELS = {bits: np.array(magnitudes, np.float32) for bits, magnitudes in _MAGNITUDES.items()}
-"""By number of bits, the magnitudes that are best for N(0, 1) (Max 1960); each stands for both signs."""
+"""By number of bits, the optimal magnitudes for quantising N(0, 1) (Max 1960). Each is used with both signs."""
+
+# The *whole levels* for two bits are `LOW * UNIT` and `HIGH * UNIT`; see `levels_of`.
 UNIT = 309 / 2048
 LOW = 3
 HIGH = 10
@@ -39,15 +41,16 @@ _WHOLE_LEVELS = np.array([LOW * UNIT, HIGH * UNIT], np.float32)
 
 
 def levels_of(bits: int, whole: bool) -> Array:
-    """Return the magnitudes. With `whole`, those of two bits are whole multiples of UNIT, up to 0.11 % below the best.
+    """Return the ascending float32 magnitudes to which elements are rounded with `bits` bits.
 
-    Any sum of 4,096 such levels is exact in float32, so a decoder may transform them as small integers.
+    With `whole`, those of two bits are integer multiples of `UNIT`, up to 0.11 % below the optimal ones. Any sum of
+    4,096 such levels is exact in float32, so a decoder may transform them as small integers.
     """
     return _WHOLE_LEVELS if whole and bits == 2 else LEVELS[bits]
 
 
 def bounds_of(levels: Array) -> Array:
-    """Return the least magnitude that each level but the first stands for."""
+    """Return the midpoints between neighbouring levels, from which a magnitude rounds to the higher one."""
     return (levels[1:] + levels[:-1]) / np.float32(2)
 
 
@@ -58,14 +61,14 @@ def largest_scale(bits: int, block: int) -> float:
 
 
 def last_width(n: int, block: int) -> int:
-    """The width of the last of the blocks of n elements: its elements and zeros up to a power of two."""
+    """Return the padded width of the last block of `n` elements: the next power of two, at least `LEAST_WIDTH`."""
     rest = n - (n - 1) // block * block
     return max(LEAST_WIDTH, 1 << (rest - 1).bit_length())
 
 
 @lru_cache(maxsize=1024)
 def padded_size(n: int, block: int) -> int:
-    """The widths of all blocks together."""
+    """Return the total width of the blocks of `n` elements, including the padding of the last block."""
     return (n - 1) // block * block + last_width(n, block) if n else 0
 
 
@@ -80,17 +83,17 @@ def encode(
     codes: Array,
     whole: bool = False,
 ) -> None:
-    """Rotate each block, and round it to the levels.
+    """Rotate each block of `x` at random, round it to the levels, and write the blocks' `scales` and `codes`.
 
     Args:
-        x: float32, finite; not changed.
-        key, chunk: of the Philox stream whose words are the signs of the rotation.
-        block: elements rotated together, a power of two, at least LEAST_WIDTH.
-        scaled: the scale of least error instead of the unbiased one.
-        scales: float32, one for each block; written.
-        codes: uint32, bits * padded_size // 32 words: of each block a plane of signs, then those of the level's index,
-            lowest bit first; written.
-        whole: see `levels_of`.
+        x: Finite float32 values, which are not modified.
+        key: With `chunk`, selects the Philox stream whose words are the signs of the rotation.
+        block: The number of elements that are rotated together, a power of two of at least `LEAST_WIDTH`.
+        scaled: Use the scale of least error instead of the unbiased one.
+        scales: Receives one float32 for each block.
+        codes: Receives `bits * padded_size // 32` uint32 words. Each block has a plane of signs, then the planes of the
+            level's index, lowest bit first.
+        whole: Use integer levels; see `levels_of`.
     """
     levels = levels_of(bits, whole).astype(np.float64)
     bounds = bounds_of(levels_of(bits, whole))
@@ -98,6 +101,8 @@ def encode(
         rows = np.zeros_like(x, shape=(padded.stop - padded.start,))
         rows[: part.stop - part.start] = x[part]
         rows = rows.reshape(-1, 32, width // 32)
+
+        # Normalize each block, so that its rotated elements `y` are close to N(0, 1).
         squared_norms = _sum(np.square(rows, dtype=np.float64))
         with np.errstate(divide="ignore"):
             factors = np.minimum(1 / np.sqrt(squared_norms), FLOAT32_MAX).astype(np.float32)
@@ -105,6 +110,7 @@ def encode(
         y = transform(_negated(rows * factors[:, None, None], signs).reshape(-1, width)).reshape(rows.shape)
         magnitudes = np.abs(y)
         index = np.zeros_like(y, np.uint32)
+
         # Build up <y, c> and |c|^2 level by level, where c is y rounded to the levels.
         products = levels[0] * _sum(magnitudes)
         squares = np.full_like(squared_norms, levels[0] * levels[0] * width)
@@ -113,6 +119,7 @@ def encode(
             index += large
             products += (levels[i] - levels[i - 1]) * _sum(np.where(large, magnitudes, np.float32(0)))
             squares += (levels[i] * levels[i] - levels[i - 1] * levels[i - 1]) * large.sum(axis=(1, 2))
+
         with np.errstate(divide="ignore", invalid="ignore"):
             found = products / factors / (width * squares) if scaled else squared_norms * factors / products
         scales[which] = np.where(products > 0, np.minimum(found, largest_scale(bits, block)), 0)
@@ -123,13 +130,18 @@ def encode(
 def decode(
     scales: Array, codes: Array, key: int, chunk: int, block: int, bits: int, add: bool, out: Array, whole: bool = False
 ) -> None:
-    """out = the decoded values, or out += them; float32. The rest as with `encode`; the scales were checked."""
+    """Decode the `scales` and `codes` of `encode` into the float32 array `out`, or add them to it with `add`.
+
+    The other arguments are those of `encode`. The caller has validated the scales.
+    """
     levels = moved_to(out, levels_of(bits, whole))
     for which, part, padded, width in _groups(out.size, block):
         planes = codes[_words(padded, bits)].reshape(-1, bits, width // 32)
         index = np.zeros_like(planes, shape=(planes.shape[0], 32, width // 32))
         for bit in range(bits - 1):
             index += _unpacked(planes[:, bit + 1]) << np.uint32(bit)
+
+        # Transform the signed levels, undo the rotation's signs, and apply the scales.
         rows = transform(_negated(levels[index], planes[:, 0]).reshape(-1, width))
         rows = _negated(rows.reshape(index.shape), _signs(out, key, chunk, padded, width))
         values = (rows * scales[which][:, None, None]).reshape(-1)[: part.stop - part.start]
@@ -137,9 +149,10 @@ def decode(
 
 
 def transform(rows: Array) -> Array:
-    """The Walsh-Hadamard transform of each row, not normalised: a new array. `rows`: (m, width), a power of two.
+    """Return the unnormalized Walsh-Hadamard transform of each row, as a new array.
 
-    Stage by stage, h = 1, 2, 4, ...: elements i and i + h of each run of 2 h become their sum and their difference.
+    `rows` has the shape (m, width), where width is a power of two. In each stage h = 1, 2, 4, ..., elements i and i + h
+    of each run of 2 h become their sum and their difference.
     """
     m, width = rows.shape
     h = 1
@@ -153,7 +166,10 @@ def transform(rows: Array) -> Array:
 
 
 def _groups(n: int, block: int) -> Iterator[tuple[slice, slice, slice, int]]:
-    """Yield block numbers, elements, padded elements and width: first of all blocks but the last, then of the last."""
+    """Yield up to two groups of equally wide blocks of `n` elements: all blocks but the last, then the last.
+
+    A group is `(block numbers, elements, padded elements, width)`, of which the first three are slices.
+    """
     last = (n - 1) // block if n else 0
     if last:
         yield slice(0, last), slice(0, last * block), slice(0, last * block), block
@@ -172,7 +188,10 @@ def _words(padded: slice, planes: int) -> slice:
 
 
 def _signs(like: Array, key: int, chunk: int, padded: slice, width: int) -> Array:
-    """Words whose bits say which elements the rotation negates, one row for each block, where `like` lies."""
+    """Return the planes of the rotation's random signs for the `padded` range, on the device of `like`.
+
+    The shape is (blocks, width // 32). A set bit negates its element.
+    """
     drawn = words(key, chunk, padded.stop // 32)[padded.start // 32 :]
     return moved_to(like, drawn).reshape(-1, width // 32)
 
@@ -195,5 +214,8 @@ def _negated(rows: Array, plane: Array) -> Array:
 
 
 def _sum(rows: Array) -> Array:
-    """(m, 32, words) to (m,) float64: the elements of each word one after another, then the words by halves."""
+    """Sum each block of an array of shape (m, 32, words), and return m float64 values.
+
+    The order is fixed: the 32 elements of each word one after another, then the words folded in halves.
+    """
     return lane_sums(rows.reshape(len(rows), -1), rows.shape[2]).astype(np.float64)

@@ -10,12 +10,13 @@ from kvstore.compression.codec import Array
 from kvstore.compression.conversions import as_float32, saturated
 from kvstore.compression.kernels.reference.dense import max_abs
 
-_PIECE = 65536  # elements that stay in the L2 cache
+_PIECE = 65536
+"""The number of elements that are processed at once, so that they stay in the L2 cache."""
 
 
 @np.errstate(all="ignore")
 def squared_distance(first: Array, second: Array) -> float:
-    """Sum the squared differences, in any order. The result is infinite if a square overflows float32."""
+    """Return the sum of the squared differences, added in any order. It is infinite if a square overflows float32."""
     total = 0.0
     for start in range(0, first.size, _PIECE):
         piece = as_float32(first[start : start + _PIECE] - second[start : start + _PIECE])
@@ -32,18 +33,18 @@ def difference(first: Array, second: Array) -> tuple[Array, float]:
 
 @np.errstate(all="ignore")
 def subtract(first: Array, second: Array) -> Array:
-    """Return first - second in their own type."""
+    """Return `first - second` as a new array of their own dtype, without NumPy's warnings."""
     return first - second
 
 
 def rebase(current: Array, origin: Array, base: Array) -> None:
-    """Set `current`, which is contiguous, to `base` plus its change since `origin`. Both operations round."""
+    """Set the contiguous array `current` to `base + (current - origin)`, in place. Both operations round."""
     current -= origin
     current += base
 
 
 def narrow(wide: Array, target: Array) -> None:
-    """Write float32 values to an array of a narrower type, so that finite ones stay finite."""
+    """Write float32 values to `target`, an array of a narrower dtype, clamping finite values to its range."""
     target[...] = saturated(wide, target.dtype)
 
 
@@ -54,13 +55,16 @@ def widen(array: Array) -> Array:
 
 @np.errstate(all="ignore")
 def round_to(wide: Array, dtype: np.dtype[Any]) -> Array:
-    """Return the nearest values that `dtype` has, still in the type of `wide`."""
+    """Return the values rounded to the nearest that `dtype` can hold, still in the dtype of `wide`."""
     return wide.astype(dtype, copy=False).astype(wide.dtype, copy=False)
 
 
 @np.errstate(all="ignore")
 def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
-    """Return `value` plus what rounding took from `master`, or `value` alone where that sum rounds to another one."""
+    """Return `value` plus the rounding remainder `master - rounded`, in the dtype of `master`.
+
+    The remainder is dropped for elements whose sum would not round back to `value` in its dtype.
+    """
     wide = value.astype(master.dtype)
     kept = master - rounded.astype(master.dtype)
     kept += wide
@@ -68,12 +72,16 @@ def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
 
 
 def copy(source: Array, target: Array) -> None:
-    """Copy an array to one of its shape that will not be read soon."""
+    """Copy `source` into a `target` of the same shape that will not be read soon."""
     target[...] = source
 
 
 def nesterov(value: Array, grad: Array, momentum: Array, factor: Array, rate: Array) -> Array:
-    """Update `momentum` and return the new value. `factor` and `rate` are scalars of the arrays' type."""
+    """Take a step of Nesterov momentum: update `momentum` in place, and return the new value as a new array.
+
+    `momentum = momentum * factor + grad`, and the result is `value - (grad + momentum * factor) * rate`. `factor` and
+    `rate` are scalars of the arrays' dtype.
+    """
     momentum *= factor
     momentum += grad
     return value - (grad + momentum * factor) * rate

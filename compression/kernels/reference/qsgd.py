@@ -1,8 +1,8 @@
 """The plain NumPy reference of the QSGD operator; `cpu/qsgd` and `cuda/qsgd.cu` give the same bits.
 
-Per bucket of d elements (the last may be shorter) with norm nu, in float32: a = min(|x| / nu * s, s), l = floor(a),
-the level is l, or l + 1 where a random 16-bit number is below (a - l) * 65536, with the sign of x. Levels of
-buckets of norm 0 are left out. Decoded is nu * (level / s).
+For each bucket of d elements (the last may be shorter) with the norm nu, in float32: a = min(|x| / nu * s, s) and l =
+floor(a). The level is l, or l + 1 if a random 16-bit number is below (a - l) * 65536, with the sign of x. Buckets of
+norm 0 have no levels. An element decodes to nu * (level / s).
 
 The l2 norm is summed as float64 in a fixed order (see `dense.LANES`), and capped at the largest float32.
 """
@@ -19,15 +19,21 @@ from kvstore.validation import FLOAT32_MAX
 
 
 def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:
-    """The norm of each bucket, and the levels of the buckets whose norm is not 0, one after the other.
+    """Round each element of `x` at random to a level of its bucket's norm, and return the norms and the levels.
+
+    The norms are float32. The levels are int16, and omit the buckets of norm 0.
 
     Args:
-        x: finite. d: bucket size. s: levels, 1 to 32767. l2: the norm, else the largest |x|.
-        key, chunk: of the random numbers; see `philox`.
+        x: Finite float32 values.
+        d: The bucket size.
+        s: The number of levels, 1 to 32767.
+        l2: Use the L2 norm instead of the largest magnitude.
+        key: With `chunk`, selects the Philox stream of the random numbers.
     """
     dither = dither16(key, chunk, x.size).astype(np.float32)
     norms = np.zeros(-(-x.size // d), np.float32)
     parts = []
+
     for number, start in enumerate(range(0, x.size, d)):
         size = np.abs(x[start : start + d])
         norms[number] = _l2(size) if l2 else size.max()
@@ -41,7 +47,10 @@ def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple
 
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:
-    """out = (or +=) the decoded values; all finite."""
+    """Write `norm * level / s` for buckets of `d` elements to `out`, or add it with `add`.
+
+    Buckets of norm 0 have no levels, and decode to zeros. All decoded values are finite.
+    """
     at = 0
     for number, start in enumerate(range(0, out.size, d)):
         target = out[start : start + d]
@@ -49,6 +58,7 @@ def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: 
             if not add:
                 target[:] = 0
             continue
+
         values = norms[number] * (levels[at : at + target.size].astype(np.float32) / np.float32(s))
         at += target.size
         with np.errstate(over="ignore", invalid="ignore"):
@@ -56,7 +66,10 @@ def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: 
 
 
 def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add: bool) -> None:
-    """`dequantise` straight from the fixed coding: 4 or 8 bits, all levels allowed; d even with 4 bits."""
+    """Dequantise the fixed coding of 4 or 8 `bits` directly into `out`, or add to it with `add`.
+
+    Every bit pattern must be a level, and with 4 bits the bucket size `d` must be even.
+    """
     codes = data if bits == 8 else np.stack([data >> 4, data & 15], axis=1).reshape(-1)
     s = (1 << (bits - 1)) - 1
     sizes = (codes & s).astype(np.int16)
@@ -64,6 +77,7 @@ def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add
 
 
 def _l2(size: Floats) -> float:
+    """Return the L2 norm of a bucket's magnitudes, summed in float64 in lanes, and capped at the largest float32."""
     padded = np.zeros(blocks_of(size.size, LANES) * LANES)
     padded[: size.size] = size
     return min(float(np.sqrt(lane_sums(padded[None] ** 2)[0])), FLOAT32_MAX)

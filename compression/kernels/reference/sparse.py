@@ -1,4 +1,4 @@
-"""The plain NumPy reference of the kernels that touch few elements; CuPy arrays run through it, too.
+"""The plain NumPy reference of top-k selection and of the gap coding of indices. It also runs on CuPy arrays.
 
 Indices are int64, ascending, without repetition.
 """
@@ -13,15 +13,20 @@ from numpy.typing import NDArray
 from kvstore.compression.kernels.reference.twobit import Floats
 
 Indices = NDArray[np.int64]
-MAGNITUDE = np.uint32(0x7FFFFFFF)  # all bits of a float32 but the sign; as integers they sort like the magnitudes
+MAGNITUDE = np.uint32(0x7FFFFFFF)
+"""The mask of all bits of a float32 except the sign. Masked values sort as integers like their magnitudes."""
 
 
 def select_largest(x: Floats, k: int) -> Indices:
-    """The indices of the k elements of largest magnitude; of equal ones the lowest indices. Zeros are never taken."""
+    """Return the ascending indices of the `k` largest magnitudes in the float32 array `x`.
+
+    Ties go to the lowest index. Zeros are never selected, so there may be fewer than `k`.
+    """
     size = x.view(np.uint32) & MAGNITUDE
     k = min(k, int((size > 0).sum()))
     if k == 0:
         return np.zeros_like(x, np.int64, shape=(0,))
+
     least = np.partition(size, x.size - k)[x.size - k]
     above = np.flatnonzero(size > least)
     equal = np.flatnonzero(size == least)
@@ -37,6 +42,8 @@ def gaps_of(indices: Indices, largest: int) -> Indices:
     gaps[1:] -= indices[:-1] + 1
     if gaps.max(initial=0) < largest:
         return gaps
+
+    # Each long gap becomes `jumps` escape codes, followed by the remainder.
     jumps, rest = np.divmod(gaps, largest)
     gaps = np.full(indices.size + int(jumps.sum()), largest)
     gaps[np.cumsum(jumps + 1) - 1] = rest
@@ -44,7 +51,7 @@ def gaps_of(indices: Indices, largest: int) -> Indices:
 
 
 def indices_of(gaps: NDArray[Any], largest: int) -> Indices | None:
-    """The inverse of `gaps_of`; None if the gaps end with an escape code."""
+    """Return the indices that `gaps_of` encoded with the escape code `largest`, or None if the last gap is one."""
     ends = gaps < largest
     indices: Indices = np.cumsum(gaps + ends, dtype=np.int64)
     indices -= 1

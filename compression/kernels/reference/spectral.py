@@ -14,20 +14,24 @@ import numpy as np
 from kvstore.compression.codec import Array
 
 BLOCK = 32
-"""The most rows of a block. The work per element is proportional to it, and larger blocks gain little."""
+"""The maximum number of rows of a block. The work per element is proportional to it, and more rows gain little."""
 PARTS = 16
-"""A dot product is summed in this many interleaved parts, which are then added by halving."""
+"""The number of interleaved partial sums of a dot product, which are then folded in halves."""
 STEPS = np.array([(1.8206, 1.6386), (1.7777, 1.4544), (1.6968, 1.1523), (1.5545, 0.7436), (1.3731, 0.3999)], np.float32)
-"""With each (a, b), m (a - b m)^4 maps what is left of the interval [1e-4, 1] to the narrowest one that ends at 1."""
+"""The coefficients (a, b) of each Newton step.
+
+With each pair, m (a - b m)^4 maps the current image of the interval [1e-4, 1] to the narrowest one that ends at 1.
+"""
 
 
 def gram_matrices(blocks: Array) -> Array:
-    """Return X X^T for each block X."""
+    """Return X X^T for each block X, padded with zeros to the shape (count, height, `BLOCK`)."""
     count, height, _ = blocks.shape
     grams = np.zeros((count, height, BLOCK), np.float32)
     parts = blocks.reshape(count, height, -1, PARTS)
     for row in range(height):
-        sums = np.add.reduce(parts[:, row, None] * parts, axis=2, initial=0)  # in order, since it is not the last axis
+        # NumPy adds in order here, because the axis is not the last one.
+        sums = np.add.reduce(parts[:, row, None] * parts, axis=2, initial=0)
         while half := sums.shape[2] // 2:
             sums = sums[..., :half] + sums[..., half:]
         grams[:, row, :height] = sums[..., 0]
@@ -35,6 +39,7 @@ def gram_matrices(blocks: Array) -> Array:
 
 
 def _product(squares: Array, blocks: Array) -> Array:
+    """Return S X for each square matrix S and its block X, as a new array, summing the terms in order."""
     total = np.zeros_like(blocks)
     for k in range(blocks.shape[1]):
         total += squares[:, :, k, None] * blocks[:, None, k]
@@ -42,7 +47,7 @@ def _product(squares: Array, blocks: Array) -> Array:
 
 
 def multiply(squares: Array, blocks: Array) -> None:
-    """Replace each block X by S X."""
+    """Replace each block X by S X in place, where S is its matrix in `squares`."""
     blocks[...] = _product(squares, blocks)
 
 
@@ -50,7 +55,7 @@ def inverse_fourth_roots(grams: Array, product: Callable[[Array, Array], Array] 
     """Return G^(-1/4) for symmetric matrices with eigenvalues from 0 to 1, by a coupled Newton iteration.
 
     It is accurate to 3 % for eigenvalues above 1e-4. For smaller ones it levels off at 12, which limits the gain of
-    directions that hold only noise.
+    directions that hold only noise. `product` is the backend's matrix product.
     """
     identity = np.eye(*grams.shape[1:], dtype=np.float32)
     roots = rest = grams

@@ -1,10 +1,10 @@
 """The plain NumPy reference of the 2-bit kernels: the oracle of the tests, and the fallback without numba.
 
-Arrays are 1-d and contiguous; data and results are the same, bit for bit, in all twins (`cpu/twobit`,
-`cuda/twobit`). Work goes in blocks that stay in the cache.
+Arrays are 1-d and contiguous. The other backends (`cpu/twobit`, `cuda/twobit`) give bit-identical results. Elements are
+processed in blocks that stay in the cache.
 
-2-bit bytes: element i of a chunk lies in byte i // 4 at shift 6 - 2 * (i % 4); 11 is +t, 10 is -t, 00 and 01
-are nothing (01 is never written). The buffer is padded with 00 to a multiple of 4 bytes.
+2-bit bytes: element i of a chunk lies in byte i // 4 at shift 6 - 2 * (i % 4); 11 is +t, 10 is -t, 00 and 01 are zero
+(01 is never written). The buffer is padded with 00 to a multiple of 4 bytes.
 """
 
 from __future__ import annotations
@@ -19,30 +19,34 @@ Bytes = NDArray[np.uint8]
 Words = NDArray[np.uint32]
 
 MOST_SUMMED = 127
-"""The most payloads that `decode2` sums at once: each adds 0, 1 or 2 to a counter of one byte."""
+"""The maximum number of payloads that `decode2` sums at once: each adds 0, 1 or 2 to a counter of one byte."""
 
 LINE = 16
-"""The elements of a cache line. Samples are whole lines, since reading one element costs as much."""
+"""The number of float32 elements in a cache line. Samples are whole lines, since one element costs as much to read."""
 
 _BLOCK = 16384
 _SHIFTS = np.array([6, 4, 2, 0], np.uint8)
-_VALUE = np.array([0, 0, -1, 1], np.int32)  # by code
-_THRESHOLDS = 2.0 ** np.arange(-125, 128)  # half of each is the least magnitude with the exponent field 1, 2, ... 253
+_VALUE = np.array([0, 0, -1, 1], np.int32)
+"""The multiple of the threshold that each code decodes to."""
+_THRESHOLDS = 2.0 ** np.arange(-125, 128)
+"""The candidate thresholds. Half of each is the smallest magnitude with the exponent field 1, 2, ... 253."""
 
 
 def packed_size(n: int) -> int:
-    """Bytes that n two-bit codes take: 16 codes in each 4-byte word."""
+    """Return the bytes of `n` two-bit codes, padded to whole 4-byte words of 16 codes."""
     return 4 * -(-n // 16)
 
 
 def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float, out: Bytes) -> None:
-    """With r the residual and t the threshold: r += gradient; send +t where r >= least, -t where r <= -least.
+    """Quantise `gradient + residual` to 2-bit codes in `out`, and leave the remainder in `residual`.
 
-    What is sent is subtracted from r.
+    With r the residual and t the threshold: r += gradient; send +t where r >= least, and -t where r <= -least; then
+    subtract the sent values from r. `out` has `packed_size` bytes.
     """
     t = np.float32(threshold)
     low = np.float32(least)
     out[:] = 0
+
     for span in spans(gradient.size):
         r = residual[span]
         with np.errstate(over="ignore", invalid="ignore"):
@@ -51,6 +55,7 @@ def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float
             down = r <= -low
             np.subtract(r, t, out=r, where=up)
             np.add(r, t, out=r, where=down)
+
         codes = np.zeros(4 * -(-r.size // 4), np.uint8)
         codes[: r.size] = up * np.uint8(3) + down * np.uint8(2)
         packed = np.bitwise_or.reduce(codes.reshape(-1, 4) << _SHIFTS, axis=1)
@@ -66,6 +71,8 @@ def best_threshold(values: Floats) -> float:
     """
     magnitudes = np.abs(values)
     exponents = (magnitudes.view(np.uint32) >> np.uint32(23)).astype(np.intp)
+
+    # For each exponent, count and sum the magnitudes with that exponent or a higher one.
     count, total = (np.bincount(exponents, weights, 256)[::-1].cumsum()[::-1] for weights in (None, magnitudes))
     gains = _THRESHOLDS * (2 * total[1:254] - _THRESHOLDS * count[1:254])
     best = int(gains.argmax())
@@ -73,7 +80,10 @@ def best_threshold(values: Floats) -> float:
 
 
 def decode2(data: Sequence[Bytes], threshold: float, out: Floats, add: bool) -> None:
-    """out = (or +=) t * (the sum of the codes as integers): rounded once, whatever the order. 1 to 127 payloads."""
+    """Write `threshold` times the sum of 1 to 127 two-bit payloads to `out`, or add it with `add`.
+
+    The codes are summed as integers and multiplied once, so the order of the payloads does not matter.
+    """
     for span in spans(out.size):
         count = np.sum([_values(payload, span) for payload in data], axis=0)
         with np.errstate(over="ignore", invalid="ignore"):
@@ -81,6 +91,7 @@ def decode2(data: Sequence[Bytes], threshold: float, out: Floats, add: bool) -> 
 
 
 def _values(data: Bytes, span: slice) -> NDArray[np.int32]:
+    """Decode the 2-bit codes of the elements in `span` to -1, 0 or 1, as int32. The span starts at a whole byte."""
     block = data[span.start // 4 : -(-span.stop // 4)]
     codes = (block[:, None] >> _SHIFTS) & 3
     values: NDArray[np.int32] = _VALUE[codes.reshape(-1)[: span.stop - span.start]]
@@ -88,5 +99,5 @@ def _values(data: Bytes, span: slice) -> NDArray[np.int32]:
 
 
 def spans(n: int) -> Iterator[slice]:
-    """n elements in blocks that stay in the cache."""
+    """Return an iterator of slices that divide `n` elements into blocks that stay in the cache."""
     return (slice(start, min(start + _BLOCK, n)) for start in range(0, n, _BLOCK))

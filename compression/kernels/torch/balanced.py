@@ -14,10 +14,11 @@ from kvstore.compression.kernels.reference.balanced import INVERSES, LAST, ONE, 
 from kvstore.compression.kernels.torch.tensors import Fragments, has_float64, joined, upload, widest_float
 
 _FIXED_POINT = 2.0**30
+"""The scale of the int32 fixed-point sums in `Scaling._roots`."""
 
 
 class Piece(NamedTuple):
-    """`n` elements of a row-major matrix, from column `first` on."""
+    """A chunk's place in its row-major matrix: `n` consecutive elements, beginning in column `first`."""
 
     n: int
     columns: int
@@ -25,15 +26,26 @@ class Piece(NamedTuple):
 
     @property
     def rows(self) -> int:
+        """The number of rows that the piece touches, including partial ones."""
         return row_count(*self)
 
     def row_lengths(self) -> Any:
-        """Return the number of its elements in each row."""
+        """Return the number of the piece's elements in each of its rows, as a NumPy array."""
         return np.diff((np.arange(self.rows + 1) * self.columns - self.first).clip(0, self.n))
 
 
 class _Tables(NamedTuple):
-    """What turns a mean square into an index of `SCALES`, and that into a code. `top` is the largest index, or 255."""
+    """Lookup tables on a device that convert mean squares to scale codes, and codes to scales.
+
+    An *index* is a position in `SCALES`. A chunk's *top* is its largest index, but at least 255.
+
+    Attributes:
+        bounds: The mean squares at which the index rises; without float64, their roots.
+        base_of_top: The chunk's base byte.
+        code_of_top_and_index: A line's one-byte code.
+        inverse_of_top_and_index: The factor by which an encoder multiplies the line.
+        scale_of_base_and_code: The factor by which a decoder multiplies the line.
+    """
 
     bounds: Tensor
     base_of_top: Tensor
@@ -44,24 +56,29 @@ class _Tables(NamedTuple):
 
 @cache
 def _tables(device: torch.device, float64: bool) -> _Tables:
+    """Build and cache the `_Tables` of a device. Without `float64`, the bounds apply to root mean squares."""
     index = np.arange(LAST + 1)
     squares = np.ldexp(1 / ROOT_TWO, index[2:] - ONE)
     if float64:
         bounds = np.concatenate([[np.finfo(np.float64).tiny], squares])
-    else:  # bounds of the root, since squares leave the range of float32
+    else:  # Use bounds of the root, since squares leave the range of float32.
         bounds = np.concatenate([[np.finfo(np.float32).tiny], np.sqrt(squares)]).astype(np.float32)
+
     base = np.maximum(index - 255, 0)[:, None]
     codes = np.maximum(index - base, index > 0).clip(max=255)
     every_byte = np.arange(256)
     scales = SCALES[(every_byte[:, None] + every_byte).clip(max=LAST) * (every_byte > 0)]
     arrays = bounds, base[:, 0].astype(np.uint8), codes.astype(np.uint8), INVERSES[(base + codes) * (codes > 0)], scales
-    return _Tables(*(torch.from_numpy(array).to(device) for array in arrays))  # blocking, as all streams share them
+
+    # The copies block, because all streams share the tables.
+    return _Tables(*(torch.from_numpy(array).to(device) for array in arrays))
 
 
 class Runs:
-    """An index made of runs: run i has `lengths[i]` entries, at least one, that rise from `firsts[i]` by `step`.
+    """A compact index tensor made of runs: run i has `lengths[i]` >= 1 entries that rise from `firsts[i]` by `step`.
 
-    It keeps two numbers per run. The entries, which are as many as a gradient's, are recomputed for each use.
+    It stores two numbers per run. The entries are as many as a gradient's elements, so they are recomputed for each
+    use.
     """
 
     def __init__(self, firsts: Any, lengths: Any, step: int, device: torch.device) -> None:
@@ -71,16 +88,22 @@ class Runs:
         self._steps = upload([step], device, np.int32).expand(int(lengths.sum()))
 
     def index(self) -> Tensor:
-        """Return the entries as int32."""
+        """Return all entries as an int32 tensor, by a cumulative sum of the steps and the jumps between runs."""
         return self._steps.index_copy(0, self._starts, self._jumps).cumsum(0, dtype=torch.int32)
 
 
 class Scaling:
-    """Scales the *lines* of some pieces: all their rows, or all their columns."""
+    """Divides or multiplies the *lines* of many chunks by their scales: all their rows, or all their columns.
+
+    An instance holds the index tensors for one fixed list of pieces on one device.
+    """
 
     def __init__(self, pieces: Sequence[Piece], device: torch.device, *, by_columns: bool) -> None:
         self._device = device
         self._lines = [piece.columns if by_columns else piece.rows for piece in pieces]
+
+        # Number the lines of all pieces. `counts` divides a line's sum of squares, and `first_lines` is the line of
+        # each row's first element.
         lengths = np.concatenate([piece.row_lengths() for piece in pieces])
         if by_columns:
             rows = [piece.rows for piece in pieces]
@@ -90,6 +113,7 @@ class Scaling:
         else:
             counts = lengths
             first_lines = np.arange(lengths.size)
+
         self._line_of_elements = Runs(first_lines, lengths, int(by_columns), device)
         self._counts = upload(counts, device, widest_float(device))
         self._piece_of_line = upload(np.repeat(np.arange(len(pieces)), self._lines), device, np.int64)
@@ -98,12 +122,17 @@ class Scaling:
         self._tables = _tables(device, has_float64(device))
 
     def divide(self, chunks: Sequence[Tensor]) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the float32 chunks, joined and divided by their lines' scales; each chunk's base; each line's code."""
+        """Divide each line of the float32 chunks by its root mean square, rounded to one of `SCALES`.
+
+        Return the scaled elements of all chunks as one tensor, each chunk's base byte, and each line's uint8 code.
+        """
         x = joined(chunks)
         line = self._line_of_elements.index()
         tables = self._tables
         found = self._mean_squares(x, line) if has_float64(self._device) else self._roots(x, line)
-        index = torch.bucketize(found, tables.bounds, right=True)  # int64, or each lookup would convert it
+        index = torch.bucketize(found, tables.bounds, right=True)  # int64, or each lookup would convert it.
+
+        # Each chunk's largest index decides its base.
         tops = self._least_top.clone().scatter_reduce_(0, self._piece_of_line, index, "amax")
         top = tops.index_select(0, self._piece_of_line)
         bases = tables.base_of_top.index_select(0, tops)
@@ -112,22 +141,30 @@ class Scaling:
         return y, bases, codes
 
     def fragments(self, bases: Tensor, codes: Tensor) -> Fragments:
-        """Return the base and the codes of each chunk."""
+        """Split the results of `divide` by chunk: a list of the base byte and the codes for each."""
         return [list(parts) for parts in zip(bases.split(1), codes.split(self._lines), strict=True)]
 
     def multiply(self, values: Sequence[Tensor], codes: Sequence[Tensor]) -> Tensor:
-        """Return `values`, joined and multiplied by their lines' scales. `codes`: each chunk's, with its base."""
+        """Undo `divide`: return the concatenated `values` multiplied by their lines' scales.
+
+        `codes` has each chunk's base byte followed by its codes.
+        """
         numbers = torch.cat([part[:1] for part in codes] + [part[1:] for part in codes]).long()
         base = numbers.index_select(0, self._piece_of_line)
         scales = self._tables.scale_of_base_and_code[base, numbers[len(codes) :]]
         return scales.index_select(0, self._line_of_elements.index()).mul_(joined(values))
 
     def _mean_squares(self, x: Tensor, line: Tensor) -> Tensor:
-        squares = torch.addcmul(self._zero, x, x)  # in the zero's float64, where they are exact
+        """Return each line's mean square in float64. `line` has the line number of each element of `x`."""
+        squares = torch.addcmul(self._zero, x, x)  # The zero promotes them to float64, where they are exact.
         return self._zero.expand(self._counts.shape).index_add(0, line, squares).div_(self._counts)
 
     def _roots(self, x: Tensor, line: Tensor) -> Tensor:
-        """Return the root mean squares without float64. Sums are integers, so their order does not matter."""
+        """Return each line's root mean square on a device without float64. `line` has each element's line number.
+
+        Squares are taken relative to the line's peak, and summed in fixed point, so their order does not matter. Only a
+        line of zeros gives 0.
+        """
         tiny = torch.finfo(torch.float32).tiny
         magnitudes = x.abs()
         peaks = self._zero.expand(self._counts.shape).scatter_reduce(0, line.long(), magnitudes, "amax")

@@ -25,11 +25,20 @@ Streams = Sequence[tuple[int, int]]
 
 _TINY = float(np.finfo(np.float32).tiny)
 _LEVELS_AT_ONCE = 2
-"""Magnitudes are summed for this many levels in one pass, which takes as many floats of scratch per element."""
+"""The number of levels whose magnitudes are summed in one pass. Each takes a float of scratch per element."""
 
 
 class EdenKernels:
-    """Encodes and decodes chunks of the given sizes, none of which is 0. It keeps indices for short blocks only."""
+    """Encodes and decodes a fixed list of non-empty chunks with EDEN, on a PyTorch device.
+
+    It keeps index tensors only for short blocks.
+
+    Args:
+        sizes: The number of elements of each chunk.
+        block: The number of elements that are rotated together.
+        scaled: Use the scale of least error instead of the unbiased one.
+        whole: Use integer levels; see `levels_of`.
+    """
 
     def __init__(
         self, sizes: Sequence[int], block: int, bits: int, scaled: bool, device: torch.device, whole: bool = False
@@ -40,6 +49,8 @@ class EdenKernels:
         self._bits = bits
         self._scaled = scaled
         self._device = device
+
+        # Each chunk has `_full` full rows, and a short block of `_rests` elements, padded to `_short_widths`.
         self._width = width = min(block, max(padded_size(n, block) for n in sizes))
         self._lanes = width // 32
         self._full = [n // width for n in sizes]
@@ -48,35 +59,43 @@ class EdenKernels:
         self._full_rows = sum(self._full)
         self._short_rows = np.count_nonzero(self._rests)
         self._rows = int(self._full_rows + self._short_rows)
+
         self._upload_tables()
         if self._short_rows:
             self._upload_short_indices()
 
     def encode(self, chunks: Sequence[Tensor], streams: Streams) -> Fragments:
-        """Return the payloads of float32 chunks."""
+        """Normalize, rotate and quantise the float32 chunks, and return each chunk's payload as uint8 fragments."""
         rows = self._gather(chunks)
         norms = self._norms(rows)
         factors = torch.reciprocal(norms, out=rows.new_empty(self._rows)).clamp_(max=FLOAT32_MAX)
         y = self._transform(rows.mul_(self._signed(factors, streams)))
         del rows
-        # As integers, floats are ordered by sign and then by magnitude, and -0.0 is negative.
+
+        # Round by looking up each element's class. As integers, floats are ordered by sign and then by magnitude, and
+        # -0.0 is negative.
         classes = torch.bucketize(y.view(torch.int32), self._bounds, out_int32=True, right=True).view(-1)
         scales = self._scales(y, classes, norms, factors)
         del y
         return self._payloads(scales, self._pack(classes))
 
     def decode(self, payloads: Sequence[Tensor], streams: Streams, *, signed_zeros: bool = False) -> Fragments:
-        """Return the float32 elements of payloads. With `signed_zeros`, the caller has to turn -0.0 into 0.0."""
+        """Decode the uint8 payloads, and return each chunk's float32 elements as fragments.
+
+        With `signed_zeros`, the result may contain -0.0, which the caller has to turn into 0.0.
+        """
         scales, planes = self._read(payloads)
         codes = self._unpack(planes)
         rows = self._values.index_select(0, codes.view(-1)).view(codes.shape)
         del codes
         if self._short_rows:
             rows[self._full_rows :].masked_fill_(self._unused_lanes, 0.0)
+
         rows = self._transform(rows)
         rows.mul_(self._signed(scales, streams))
         if not signed_zeros:
-            rows.add_(0.0)  # turns -0.0 into 0.0
+            rows.add_(0.0)  # This turns -0.0 into 0.0.
+
         full = rows[: self._full_rows].view(-1).split([count * self._width for count in self._full])
         if not self._short_rows:
             return [[part] for part in full]
@@ -84,10 +103,16 @@ class EdenKernels:
         return [list(parts) for parts in zip(full, short, strict=True)]
 
     def _upload_tables(self) -> None:
-        """Upload what depends on the bits. A *class* is a level's index, plus the number of levels if positive."""
+        """Build the lookup tables and constants for rounding, packing and scaling, and upload them to the device.
+
+        An element's *class* is its level's index, plus the number of levels if it is positive. Its *code* is its sign
+        bit plus twice that index.
+        """
         device = self._device
         levels = levels_of(self._bits, self._whole)
         wide = widest_float(self._device)
+
+        # These tables round an element to its class, and map classes to codes and codes to values.
         index = np.tile(np.arange(levels.size), 2)
         negative = np.repeat([1, 0], levels.size)
         bounds = bounds_of(levels)
@@ -95,14 +120,17 @@ class EdenKernels:
         codes = negative + 2 * index
         self._byte_per_plane = upload(sum((codes >> p & 1) << 8 * p for p in range(self._bits)), device, np.int32)
         self._values = upload(np.stack([levels, -levels], axis=1).reshape(-1), device)
+
+        # These tables serve `_scales`. `reached` is a class's sign for each level that it reaches, and otherwise 0.
         reached = (index[:, None] >= np.arange(levels.size)) * (1 - 2 * negative[:, None])
         passes = range(0, levels.size, _LEVELS_AT_ONCE)
         self._reached = [upload(reached[:, i : i + _LEVELS_AT_ONCE], device, np.float32) for i in passes]
         widths = np.array([self._width] * self._full_rows + [width for width in self._short_widths if width])
-        copies = self._width // widths  # the transform leaves this many copies of a short block's elements
+        copies = self._width // widths  # The transform leaves this many copies of a short block's elements.
         self._level_steps = upload(np.diff(levels.astype(np.float64), prepend=0) / copies[:, None], device, wide)
         self._squares = upload(np.square(levels[index], dtype=np.float64), device, wide)
         self._width_per_copy = upload(widths / copies, device, wide)
+
         self._bit_numbers = upload(np.arange(8)[:, None], device, np.uint8)
         self._to_sign_bit = upload(31 - np.arange(32)[:, None], device, np.int32)
         self._plus_minus = upload([[1], [-1]], device, np.float32)
@@ -114,30 +142,39 @@ class EdenKernels:
         code_words = []
         unused = np.ones((self._short_rows, 1, self._lanes), bool)
         short = [(rest, width) for rest, width in zip(self._rests, self._short_widths, strict=True) if rest]
+
         for row, (rest, width) in enumerate(short):
             step = self._width // width
             elements.append(row * self._width + step * np.arange(rest))
             code_words.append(row * self._bits * self._lanes + step * np.arange(self._bits * width // 32))
             unused[row, 0, ::step] = False
+
         self._unused_lanes = upload(unused, self._device)
         self._elements_from_rows, self._rows_from_elements = self._both_ways(elements, self._width)
         self._words_from_rows, self._rows_from_words = self._both_ways(code_words, self._bits * self._lanes)
 
     def _both_ways(self, places: Sequence[Any], row_length: int) -> tuple[Tensor, Tensor]:
-        """Return places in the short rows, and the inverse index, in which other places point past the last item."""
+        """Upload two int32 index tensors: one gathers the items at `places` from the short rows, and one scatters back.
+
+        The second has an entry for each place in the rows. Unused places point just past the last item.
+        """
         forward = np.concatenate(places)
         inverse = np.full(self._short_rows * row_length, forward.size)
         inverse[forward] = np.arange(forward.size)
         return upload(forward, self._device, np.int32), upload(inverse, self._device, np.int32)
 
     def _gather(self, chunks: Sequence[Tensor]) -> Tensor:
+        """Copy the chunks into a new tensor of shape (rows, 32, lanes): the full blocks, then the spread short ones."""
         rows = chunks[0].new_empty((self._rows, 32, self._lanes))
         cut = [chunk.split([n - rest, rest]) for chunk, n, rest in zip(chunks, self._sizes, self._rests, strict=True)]
         self._fill(rows, [full for full, _ in cut], [short for _, short in cut], words_not_elements=False)
         return rows
 
     def _fill(self, rows: Tensor, full: list[Tensor], short: list[Tensor], *, words_not_elements: bool) -> None:
-        """Write the chunks' full and short blocks into `rows`: their float32 elements, or the bytes of their planes."""
+        """Write the chunks' full and short blocks into `rows`, spreading the short ones and zeroing the unused places.
+
+        The blocks are float32 elements, or, with `words_not_elements`, the bytes of their planes.
+        """
         if self._full_rows:
             torch.cat(full, out=rows[: self._full_rows].view(-1).view(full[0].dtype))
         if self._short_rows:
@@ -146,15 +183,19 @@ class EdenKernels:
             torch.index_select(items, 0, index, out=rows[self._full_rows :].view(-1))
 
     def _norms(self, rows: Tensor) -> Tensor:
+        """Return the L2 norm of each row, in float64 if the device has it, and otherwise in float32."""
         if has_float64(self._device):
             return torch.linalg.vector_norm(rows, dim=(1, 2), dtype=torch.float64)
-        peaks = rows.abs().amax(dim=(1, 2)).clamp_(min=_TINY)  # keeps the squares within the range of float32
+
+        # Dividing by the peak keeps the squares within the range of float32.
+        peaks = rows.abs().amax(dim=(1, 2)).clamp_(min=_TINY)
         return torch.linalg.vector_norm(rows / peaks[:, None, None], dim=(1, 2)).mul_(peaks).clamp_(max=1 / _TINY)
 
     def _signed(self, numbers: Tensor, streams: Streams) -> Tensor:
-        """Return each row's number for each of its elements, with the rotation's sign; negative in unused lanes.
+        """Broadcast each row's number to the shape of the rows, with each element's random sign of the rotation.
 
-        The signs are drawn on the host: Philox would take a hundred operations, and they are one bit per element.
+        Unused lanes get a negative sign. The signs are drawn on the host: Philox would take a hundred tensor
+        operations, and the upload is only one bit per element.
         """
         signs = np.full((self._rows, self._lanes), 2**32 - 1, np.uint32)
         row = 0
@@ -166,6 +207,8 @@ class EdenKernels:
             if width:
                 signs[short_row, :: self._width // width] = drawn[full * self._lanes :]
                 short_row += 1
+
+        # Shift each element's bit into the sign position, where `copysign` reads it.
         shifted = upload(signs.view(np.int32), self._device)[:, None] << self._to_sign_bit
         return torch.copysign(numbers[:, None, None], shifted)
 
@@ -184,7 +227,11 @@ class EdenKernels:
         return rows
 
     def _scales(self, y: Tensor, classes: Tensor, norms: Tensor, factors: Tensor) -> Tensor:
-        """Return each block's scale, from the float32 sums of the magnitudes that reach each level."""
+        """Return each block's float32 scale: the unbiased one, or with `scaled` the one of least error.
+
+        Both need <y, c>, where c is the rotated block `y` rounded to its `classes`. It is built from the float32 sums
+        of the magnitudes that reach each level. `factors` are the inverses of the blocks' `norms`.
+        """
         passes = []
         for reached in self._reached:
             magnitudes = reached.index_select(0, classes).mul_(y.view(-1, 1)).view(self._rows, 32, -1)
@@ -192,30 +239,38 @@ class EdenKernels:
             lanes = torch.nn.functional.avg_pool2d(magnitudes, (32, 1), divisor_override=1)
             passes.append(lanes.view(self._rows, self._lanes, -1))
             del magnitudes
+
         sums = passes[0] if len(passes) == 1 else torch.cat(passes, dim=2)
         while sums.shape[1] > 1:
             sums = torch.add(*sums.chunk(2, dim=1))
         products = (sums[:, 0] * self._level_steps).sum(dim=1)
-        scales = y.new_empty(self._rows)  # as `out`, it rounds the last result to float32
+
+        scales = y.new_empty(self._rows)  # As `out`, it rounds the last result to float32.
         if self._scaled:
             squares = self._squares.index_select(0, classes).view(self._rows, -1).sum(dim=1)
             torch.div(products / factors, self._width_per_copy * squares, out=scales)
-        else:  # a block of zeros gets the scale 0
+        else:  # A block of zeros gets the scale 0.
             torch.mul(norms * factors / products.clamp_(min=_TINY), norms, out=scales)
         return scales.clamp_(max=largest_scale(self._bits, self._block))
 
     def _pack(self, classes: Tensor) -> Tensor:
-        """Return the planes, of shape (rows, bits * lanes). One int32 collects a byte of each of up to four planes."""
+        """Pack the elements' classes into bit planes, and return them as int32 of shape (rows, bits * lanes)."""
+        # Each byte of an int32 holds the element's bit of one of up to four planes. So one shifted sum over eight
+        # elements packs a byte of every plane.
         spread = self._byte_per_plane.index_select(0, classes).view(self._rows, 4, 8, self._lanes)
         packed = spread.bitwise_left_shift_(self._bit_numbers).sum(dim=2, dtype=torch.int32)
         planes = as_bytes(packed).view(self._rows, 4, self._lanes, 4)[..., : self._bits].permute(0, 3, 2, 1)
         return planes.contiguous().view(self._rows, -1).view(torch.int32)
 
     def _unpack(self, planes: Tensor) -> Tensor:
-        """Return the codes as int32, in the shape of the rows. Bit k of a word is bit k % 8 of its byte k // 8."""
+        """Unpack bit planes into each element's int32 code, with the shape (rows, 32, lanes).
+
+        Bit k of a word is bit k % 8 of its byte k // 8.
+        """
         by_byte = as_bytes(planes).view(self._rows, self._bits, 1, self._lanes, 4).permute(1, 0, 4, 2, 3)
         bits = by_byte.new_empty((self._bits, self._rows, 4, 8, self._lanes))
         torch.bitwise_right_shift(by_byte, self._bit_numbers, out=bits).bitwise_and_(1)
+
         lowest, *higher = bits.view(self._bits, self._rows, 32, self._lanes).unbind()
         if not higher:
             return lowest.int()
@@ -225,24 +280,29 @@ class EdenKernels:
         return codes
 
     def _byte_counts(self) -> list[tuple[int, int, int, int]]:
-        """Return the parts of each payload: scales of full blocks, of the short one, planes of full ones, of it."""
+        """Return the byte sizes of each payload's four parts: full and short scales, then full and short planes."""
         return [
             (4 * full, 4 if width else 0, full * self._bits * self._width // 8, self._bits * width // 8)
             for full, width in zip(self._full, self._short_widths, strict=True)
         ]
 
     def _payloads(self, scales: Tensor, planes: Tensor) -> Fragments:
+        """Split the rows' scales and planes by chunk, and return each chunk's payload as uint8 fragments.
+
+        The words of the short blocks are first collected from their spread rows.
+        """
         full = planes[: self._full_rows]
         short = planes[self._full_rows :]
         if self._short_rows:
             short = short.view(-1).index_select(0, self._words_from_rows)
+
         sources = (scales[: self._full_rows], scales[self._full_rows :], full, short)
         counts = zip(*self._byte_counts(), strict=True)
         parts = [as_bytes(source).split(count) for source, count in zip(sources, counts, strict=True) if any(count)]
         return [list(fragments) for fragments in zip(*parts, strict=True)]
 
     def _read(self, payloads: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-        """Return the scales, and the planes in the shape (rows, bits, lanes)."""
+        """Split the payloads into the rows' float32 scales and their int32 planes of shape (rows, bits, lanes)."""
         cut = [payload.split(counts) for payload, counts in zip(payloads, self._byte_counts(), strict=True)]
         full_scales, short_scales, full, short = map(list, zip(*cut, strict=True))
         planes = torch.empty((self._rows, self._bits, self._lanes), dtype=torch.int32, device=self._device)

@@ -1,4 +1,4 @@
-"""What the PyTorch kernels share: uploads, and joining and splitting the tensors of chunks."""
+"""Helpers of the PyTorch kernels: uploads, and joining and splitting the tensors of chunks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def widest_float(device: torch.device) -> Any:
 
 
 def joined(parts: Sequence[Tensor]) -> Tensor:
-    """Concatenate tensors for reading: a single one is not copied."""
+    """Concatenate tensors. A single tensor is returned without a copy, so do not modify the result."""
     return parts[0] if len(parts) == 1 else torch.cat(list(parts))
 
 
