@@ -360,9 +360,7 @@ class Member:
         )
 
     def _begin(self, message: Start) -> list[Action]:
-        """Become active with the rank, job, servers and roster of `Start`, and return the action that adopts the job's
-        id.
-        """
+        """Become active with the rank, servers and roster of `Start`, and return the `Adopt` action for its job."""
         first = not self.joined
         self.state = ACTIVE
         self.waiting_text = ""
@@ -379,9 +377,7 @@ class Member:
         return [Adopt(message.job)]
 
     def _update_roster(self, roster: Roster) -> None:
-        """Merge the scheduler's roster into the local copy, and queue an event for each other process that is newly
-        gone.
-        """
+        """Merge the scheduler's roster into the local copy, and queue an event for each newly gone peer."""
         others = [gone for gone in roster.gone if not self._is_self(gone)]
         self._events += self.roster.follow(structs.replace(roster, gone=others))
 

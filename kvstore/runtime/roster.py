@@ -1,10 +1,10 @@
-"""A process's copy of the scheduler's roster (`server/scheduler/roster.py`): which process holds each slot. Pure.
+"""A process's copy of the scheduler's roster (`server/scheduler/roster.py`): which process holds each slot. No I/O.
 
 News also arrives by other routes, before the scheduler's message or while the scheduler is down: a server sees a
 replacement's first request, and a worker sees a server's error. So a slot only moves forward, in this order, and older
 news changes nothing:
 
-    incarnation 0, out, incarnation 1 entering, incarnation 1 in the rounds, out, incarnation 2 entering, ...
+    incarnation 0, gone, incarnation 1 entering, incarnation 1 in the rounds, gone, incarnation 2 entering, ...
 
 The exception is a gossip job, in which a lost worker returns as the same incarnation.
 """
@@ -21,22 +21,22 @@ from kvstore.shared_types import Role
 class SlotState(StrEnum):
     """The state of a slot, which is a role and a rank. The values appear in `ProcessStatus`."""
 
-    VACANT = "vacant"  # never taken, or given up on purpose
-    RECONNECTING = "reconnecting"  # a restarted scheduler waits for its process; shown as active
+    VACANT = "vacant"  # It was never taken, or was given up on purpose.
+    RECONNECTING = "reconnecting"  # A restarted scheduler waits for its process. It is shown as active.
     ACTIVE = "active"
-    LEFT = "left"  # its process has finished
+    LEFT = "left"  # Its process has finished.
     LOST = "lost"
-    JOINING = "joining"  # only in `ProcessStatus`: a process that waits for the start, and has no slot yet
+    JOINING = "joining"  # Only in `ProcessStatus`: a process that waits for the start, and has no slot yet.
 
 
 @dataclass(frozen=True)
 class KnownSlot:
-    """The latest news of one slot. The defaults describe the process that began the job.
+    """The latest known state of one slot. The defaults describe the process that began the job.
 
     Attributes:
-        incarnation: how many processes had the slot before its latest one.
-        has_entered: that process takes part in rounds. A replacement worker does not while it catches up.
-        gone: how that process went out; None while it is in the job.
+        incarnation: The number of processes that held the slot before its latest one.
+        has_entered: Whether that process takes part in rounds. A replacement worker does not while it catches up.
+        gone: How that process left or was lost, or None while it is in the job.
     """
 
     incarnation: int = 0
@@ -45,6 +45,7 @@ class KnownSlot:
 
     @property
     def in_rounds(self) -> bool:
+        """Whether the slot's process is in the job and takes part in rounds."""
         return self.gone is None and self.has_entered
 
 
@@ -52,10 +53,12 @@ _ORIGINAL = KnownSlot()
 
 
 class RosterCopy:
-    """One thread updates it, and any thread may read it.
+    """One process's record of the slots whose processes are gone or were replaced.
+
+    One thread updates it, and any thread may read it.
 
     Attributes:
-        job_is_over: the scheduler has said that no worker is left, and that none will come.
+        job_is_over: Whether the scheduler has said that no worker is left, and that none will come.
     """
 
     def __init__(self) -> None:
@@ -63,6 +66,7 @@ class RosterCopy:
         self._slots: dict[tuple[Role, int], KnownSlot] = {}
 
     def worker(self, rank: int) -> KnownSlot:
+        """Return the known state of a worker's slot. Without any news, it is held by its original process."""
         return self._slots.get((Role.WORKER, rank)) or _ORIGINAL
 
     @property
@@ -71,12 +75,12 @@ class RosterCopy:
         return not self._slots
 
     def gone(self, role: Role | None = None) -> list[Gone]:
-        """Return the processes (of a role) that are out. The scheduler is among them once it is lost."""
+        """Return the processes that have left or were lost, of one `role` or of all. This includes a lost scheduler."""
         departures = [slot.gone for slot in self._slots.copy().values() if slot.gone is not None]
         return [gone for gone in departures if role in (None, gone.role)]
 
     def num_dead(self, role: Role | None = None) -> int:
-        """Return how many processes (of a role) were lost. Finished processes and vacant slots do not count."""
+        """Return how many processes of `role` (None: any) were lost. Finished ones and vacant slots do not count."""
         return sum(gone.lost and not gone.vacant for gone in self.gone(role))
 
     def is_leader(self, rank: int) -> bool:
@@ -84,7 +88,7 @@ class RosterCopy:
         return not any(self.worker(lower).in_rounds for lower in range(rank))
 
     def note_gone(self, gone: Gone) -> bool:
-        """Record that a process is out, and return whether that is news."""
+        """Record that a process is gone, and return whether that is news. An older incarnation is ignored."""
         known = self._slots.get((gone.role, gone.rank), KnownSlot())
         if gone.incarnation < known.incarnation:
             return False
@@ -102,25 +106,26 @@ class RosterCopy:
             self._slots[Role.WORKER, rank] = replace(known, has_entered=True)
 
     def follow(self, roster: Roster) -> list[Gone]:
-        """Apply a message of the scheduler, and return the departures that are news."""
+        """Apply a `Roster` message of the scheduler, and return the departures that were not known yet."""
         self.job_is_over = roster.job_is_over
         for worker in roster.replacements:
             self.note_replacement(worker.rank, worker.incarnation, worker.has_entered)
+
         news = []
         for gone in roster.gone:
             if self.note_gone(gone):
                 news.append(gone)
             elif gone.incarnation == self._slots[gone.role, gone.rank].incarnation:
-                self._set_gone(gone)  # the details may have changed: a slot that was left becomes vacant
+                self._set_gone(gone)  # The details may have changed: a slot that was left becomes vacant.
         return news
 
     def forget_returned(self, roster: Roster) -> None:
-        """In a gossip job, count every process that the scheduler does not list as being back."""
+        """Forget all slots that `roster` does not list as gone, since in a gossip job their processes are back."""
         listed = {(gone.role, gone.rank) for gone in roster.gone}
         self._slots = {key: slot for key, slot in self._slots.items() if key in listed}
 
     def as_message(self) -> Roster:
-        """Return this copy, from which a restarted scheduler rebuilds its roster."""
+        """Return this copy as a `Roster` message, from which a restarted scheduler rebuilds its roster."""
         replacements = []
         for (_, rank), slot in self._slots.items():
             if slot.gone is None:

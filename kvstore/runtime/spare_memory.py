@@ -13,19 +13,24 @@ from kvstore.wording import describe_size
 log = logging.getLogger("kvstore")
 
 SHARE = 0.25
-"""The copies of a process may take this share of the memory that is still free beside them. Since each process looks
-again as its copies grow, any number of processes on one host leave some memory free."""
+"""The share of the remaining free memory that a process's copies may take.
+
+Each process measures again as its copies grow, so any number of processes on one host leave some memory free.
+"""
 _GROWTH_BETWEEN_LOOKS = 16 << 20
+"""The growth in reserved bytes after which the free memory is measured again."""
 _SECONDS_BETWEEN_LOOKS = 1.0
+"""The time after which the free memory is measured again."""
 
 
 def _free_bytes() -> float:
+    """Return the free memory of the host or container in bytes, or infinity if it is unknown."""
     free = free_memory()
     return math.inf if free is None else free.size
 
 
 class Reservation:
-    """A number of bytes that count as used for as long as this object lives. Keep it beside the copy that it is for."""
+    """A number of bytes that count as used for as long as this object lives. Keep it beside the copy it covers."""
 
     __slots__ = ("_owner", "_size")
 
@@ -39,11 +44,11 @@ class Reservation:
 
 
 class SpareMemory:
-    """Counts the bytes that lossless pulls keep in one process, and refuses more when the host has little free memory.
+    """Counts the bytes that lossless pulls keep in one process, and refuses more when free memory is low.
 
     Args:
-        free_bytes: returns the memory that the host, or the process's container, has free.
-        clock: returns seconds.
+        free_bytes: Returns the free memory of the host, or of the process's container.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -59,10 +64,14 @@ class SpareMemory:
 
     @classmethod
     def unlimited(cls) -> SpareMemory:
+        """Return an instance that grants every reservation."""
         return cls(lambda: math.inf)
 
     def room(self) -> float:
-        """Return how many more bytes may be reserved. That is negative if the free memory has shrunk."""
+        """Return how many more bytes may be reserved, which is negative if the free memory has shrunk.
+
+        The free memory is measured again after a second, or after the reservations have grown by 16 MiB.
+        """
         now = self._clock()
         if now >= self._next_look or self.used >= self._used_at_look + _GROWTH_BETWEEN_LOOKS:
             self._free = self._free_bytes()
@@ -72,18 +81,18 @@ class SpareMemory:
 
     @property
     def is_overdrawn(self) -> bool:
-        """Whether the rest of the process has grown so much that copies should be given up."""
+        """Whether the reserved bytes exceed the memory that was last free, so that copies should be dropped."""
         return self.used > self._free
 
     def reserve(self, size: int) -> Reservation | None:
-        """Count `size` more bytes as used, or return None if there is no room for them."""
+        """Return a `Reservation` of `size` bytes. If there is no room, warn once and return None."""
         if size <= self.room():
             return Reservation(self, size)
         self.warn_once()
         return None
 
     def warn_once(self) -> None:
-        """Tell the user that pulls are longer than they could be, for lack of memory."""
+        """Warn, at most once, that some pulls are uncompressed for lack of memory."""
         if not self._has_warned:
             self._has_warned = True
             log.warning(

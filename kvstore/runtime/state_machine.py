@@ -1,7 +1,8 @@
-"""A state machine: the interface of every part that decides. It has no sockets, threads or clocks.
+"""The interface of the state machines that hold all protocol logic, and the actions that they return.
 
-It takes (message, now) and returns the messages to send. `kvstore.runtime.loop` runs one over a transport;
-`tests/simulator` runs a whole cluster of them in one process, on simulated time.
+A state machine has no sockets, threads or clocks. It takes a message and the time, and returns the messages to send.
+`kvstore.runtime.loop` runs one over a transport. `tests/simulator` runs a whole cluster of them in one process, on
+simulated time.
 """
 
 from __future__ import annotations
@@ -16,17 +17,17 @@ import msgspec
 from kvstore.network.messages import Message
 from kvstore.shared_types import Frame
 
-SCHEDULER = "scheduler"  # address of the scheduler as seen from workers and servers
+SCHEDULER = "scheduler"  # The scheduler's address, as workers and servers see it.
 
 
 @cache
 def server_address(rank: int) -> str:
-    """Address of a server as seen from workers: 'server-0', 'server-1', ..."""
+    """Return the address by which workers know a server: 'server-0', 'server-1', and so on."""
     return f"server-{rank}"
 
 
-class Send(msgspec.Struct, frozen=True):  # made for every message, which takes a frozen dataclass ten times as long
-    """Send `message` and its payload frames to an address. The frames must not change afterwards."""
+class Send(msgspec.Struct, frozen=True):  # One is made per message, and a frozen dataclass takes ten times as long.
+    """The action of sending `message` and its payload frames to an address. The frames must not change afterwards."""
 
     to: str
     message: Message
@@ -35,7 +36,7 @@ class Send(msgspec.Struct, frozen=True):  # made for every message, which takes 
 
 @dataclass(frozen=True)
 class Connect:
-    """Open a connection to `endpoint` and call it `to` from now on."""
+    """The action of opening a connection to `endpoint`, which then has the address `to`."""
 
     to: str
     endpoint: str
@@ -43,14 +44,14 @@ class Connect:
 
 @dataclass(frozen=True)
 class Reconnect:
-    """Drop the connection called `to`, with everything that is queued for it, and open it again."""
+    """The action of dropping the connection `to`, with everything that is queued for it, and opening it again."""
 
     to: str
 
 
 @dataclass(frozen=True)
 class Adopt:
-    """From now on, read and write messages of this job only."""
+    """The action of adopting a job's id, after which only messages of this job are read and written."""
 
     job: str
 
@@ -59,17 +60,23 @@ Action = Send | Connect | Reconnect | Adopt
 
 
 class StateMachine(Protocol):
-    """A process of the job. An address is a name given at Connect, or the node id of a process that connected."""
+    """The protocol logic of one process of the job, without I/O.
+
+    An address is a name that was given in `Connect`, or the node id of a process that has connected.
+    """
 
     @property
     def finished(self) -> bool:
-        """True once the process may end; whatever runs it stops then."""
+        """Whether the process may end. The loop that runs the state machine stops then."""
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
-        """Handle a message. Nobody writes to `frames` later, so they may be stored. Raises KVStoreError."""
+        """Handle a message, and return the actions to take. Raise KVStoreError to refuse it.
+
+        Nobody writes to `frames` later, so they may be stored.
+        """
 
     def unreachable(self, to: str, now: float) -> Iterable[Action]:
         """React to a lost connection: one that we opened broke, or a message to that address could not be sent."""
 
     def tick(self, now: float) -> Iterable[Action]:
-        """Check deadlines, repeat messages, send heartbeats. Called several times per heartbeat."""
+        """Check deadlines, repeat messages and send heartbeats. This is called several times per heartbeat."""

@@ -32,17 +32,17 @@ from kvstore.terminal import inform
 
 log = logging.getLogger("kvstore")
 SAY_EVERY = 3.0
-"""Every so many seconds `start` checks why it still waits, and logs the reason if that has changed."""
-CHECK_EVERY = 0.1  # seconds after which the thread checks again whether it has to stop
+"""The interval in seconds at which `start` checks why it still waits, and logs the reason if that has changed."""
+CHECK_EVERY = 0.1  # Seconds after which the thread checks again whether it has to stop.
 LINGER = 0.005
-"""Seconds for which a task that may linger waits for others at most."""
+"""The maximum seconds for which a task that may linger waits for other tasks."""
 HEAD_START = 0.3
-"""Seconds in which a Ctrl-C of the job reaches workers on other machines, before they learn that this one is lost."""
+"""Seconds that a job's Ctrl-C gets to reach workers on other machines, before they learn that this one is lost."""
 FLUSH = 2.0
-"""Seconds that leaving the job may take; queued messages get as many to be sent."""
+"""Seconds that leaving the job may take. Queued messages get as long again to be sent."""
 
 Task = Callable[[float], Iterable[Action]]
-OnFailure = Callable[[KVStoreError], None]  # what to do with a task that cannot be carried out
+OnFailure = Callable[[KVStoreError], None]  # Called with the error of a task that cannot be carried out.
 M = TypeVar("M", bound=MemberStateMachine)
 
 
@@ -51,7 +51,10 @@ def _ignore(error: KVStoreError) -> None:
 
 
 class StateMachineThread(Generic[M]):
-    """Runs a state machine in a thread of its own. All methods may be called from any thread."""
+    """A background thread that runs a member's state machine over its sockets, and executes posted tasks.
+
+    Any thread may call its public methods.
+    """
 
     def __init__(self, config: Config, state_machine: M) -> None:
         self._config = config
@@ -61,8 +64,11 @@ class StateMachineThread(Generic[M]):
         self._is_attentive = False
         """Whether the thread will look for tasks within `LINGER` seconds, even if it is not woken."""
         self._ended = True
-        """The thread takes no tasks. `Thread.is_alive` cannot be used for this: if Ctrl-C interrupts that call, a
-        running thread counts as ended from then on (CPython 3.11 and 3.12)."""
+        """Whether the thread takes no tasks.
+
+        `Thread.is_alive` cannot be used for this: if Ctrl-C interrupts that call, a running thread counts as ended from
+        then on (CPython 3.11 and 3.12).
+        """
         self._settled = threading.Event()
         """Set when this process has joined or was refused, or when the thread has ended."""
         self._stop = threading.Event()
@@ -75,19 +81,22 @@ class StateMachineThread(Generic[M]):
         self._thread = threading.Thread(target=self._run, name="kvstore-worker", daemon=True)
 
     def start(self) -> None:
-        """Join the job, and return when all its processes are there. Logs who is missing, and when that changes.
+        """Start the thread, join the job, and return when all its processes are there. Log who is missing meanwhile.
 
-        Raises JoinError, MismatchError, AddressError, PeerLostError: the job did not come together, or refused us.
-        ConfigError: an earlier process of this command has finished in the job.
+        Raises:
+            JoinError, MismatchError, AddressError, PeerLostError: The job did not assemble, or refused this process.
+            ConfigError: An earlier process of this command has already finished in the job.
         """
-        if os.environ.get("DMLC_ROLE") and not log.isEnabledFor(logging.DEBUG):  # a launcher started this program
+        if os.environ.get("DMLC_ROLE") and not log.isEnabledFor(logging.DEBUG):  # A launcher has started this program.
             report_briefly()
+
         config = self._config
         has_finished = self._command.read() is CommandState.FINISHED
         # A script may leave an elastic or gossip job early, and return while the others train.
         may_return = (config.max_workers or not config.num_servers) and not config.local_steps
         if has_finished and not may_return:
             raise ConfigError(SECOND_STAGE)
+
         self._ended = False
         try:
             self._thread.start()
@@ -97,19 +106,25 @@ class StateMachineThread(Generic[M]):
                 raise JoinError(f"{error.text}. Diagnosis: {reason}", **error.facts)
             if error is not None:
                 raise error
-        except BaseException:  # Ctrl-C too: nothing of a store that was never made stays in the job
+        except BaseException:  # Even after Ctrl-C, a store that was never created must not stay in the job.
             self.close(leave=False)
             raise
         self._command.write(CommandState.JOINED)
 
     def _await_start(self, has_finished: bool) -> None:
+        """Block until this process has joined or was refused, and log the reason for the wait when it changes.
+
+        Raise ConfigError if the command `has_finished` earlier and the scheduler is silent. Raise JoinError if the
+        thread does not report its own timeout.
+        """
         member = self.state_machine.member
         timeout = max(self._config.timeout, self._config.join_timeout or 0.0) + 2.0
         began = said_at = time.monotonic()
         last_reason = ""
         while not self._settled.wait(SAY_EVERY):
-            if has_finished and member.silence_text:  # the scheduler has exited with the job's last worker
+            if has_finished and member.silence_text:  # The scheduler has exited with the job's last worker.
                 raise ConfigError(SECOND_STAGE)
+
             refusal = self._why_refused()
             reason = refusal or member.waiting_text
             now = time.monotonic()
@@ -118,16 +133,18 @@ class StateMachineThread(Generic[M]):
                 say("waiting to join the job: %s", reason)
                 last_reason = reason
                 said_at = now
+
             if math.isfinite(member.waits_since):
                 began = member.waits_since
-            if now > began + timeout:  # the state machine times out first
+            if now > began + timeout:  # The state machine normally times out first.
                 raise JoinError(f"could not join the job: {reason} (KVSTORE_JOIN_TIMEOUT sets the limit)")
 
     def post(self, task: Task, on_failure: OnFailure = _ignore, may_linger: bool = False) -> None:
-        """Let the thread call `task(now)` and perform what it returns, or call `on_failure` with the error.
+        """Have the thread call `task(now)` and carry out its actions. If that fails, `on_failure` gets the error.
 
-        A task that `may_linger` does not wake a thread that has just been active. It runs within `LINGER` seconds or
-        after `hurry`, together with the next such tasks, and `after_lingering` follows them.
+        `on_failure` is called at once if the thread has ended. A task that `may_linger` does not wake a thread that has
+        just been active. It runs within `LINGER` seconds or after `hurry`, together with the next such tasks, and
+        `after_lingering` follows them.
         """
         with self._handover:
             if not self._ended:
@@ -138,49 +155,54 @@ class StateMachineThread(Generic[M]):
         on_failure(self._why_ended())
 
     def hurry(self) -> None:
-        """Let the tasks that linger run now."""
+        """Wake the thread, so that lingering tasks run now."""
         if self._tasks:
             self._wake()
 
     def after_lingering(self, now: float) -> Iterable[Action]:
-        """Return what a group of tasks that lingered has left to be sent together. The thread calls this."""
+        """Return the actions that a group of lingering tasks has left to be sent together. The thread calls this."""
         return ()
 
     def close(self, leave: bool = True) -> None:
-        """Leave the job and end the thread, in bounded time. `leave=False` tells the others of an end by an error."""
+        """Leave the job and end the thread, in a bounded time. `leave=False` reports this process as failed instead.
+
+        The outcome is also recorded in the command's file.
+        """
         error = sys.exception() or getattr(sys, "last_value", None)
         if not leave:
             self._command.note_failure(error)
         if self._stop.is_set() or not self._thread.is_alive():
             self._stop.set()
             return
+
         if leave and self.state_machine.member.joined and self.state_machine.member.error is None:
             self._command.write(CommandState.FINISHED)
             self.post(self.state_machine.member.leave)
-            self._thread.join(silence_limit(self._config) if self._config.gateway else FLUSH)  # an outage may delay it
+            self._thread.join(silence_limit(self._config) if self._config.gateway else FLUSH)  # An outage may delay it.
         elif not leave:
             if isinstance(error, KeyboardInterrupt):
                 time.sleep(HEAD_START)
             is_refused = self._command.read() is CommandState.REFUSED
             self.post(lambda now: self.state_machine.member.abort(is_refused))
+
         self._stop.set()
         self._wake()
         self._thread.join(FLUSH + 1.0)
 
     def open(self) -> Transport:
-        """Make the transport. The thread calls this first."""
+        """Create and return the transport. The thread calls this first."""
         self.network = ZmqTransport(self._config)
         return self.network
 
     def check_links(self, network: ZmqTransport) -> None:
-        """Look for peers that cannot be reached. The thread calls this every `CHECK_EVERY` seconds."""
+        """Record whether the scheduler can be reached. The thread calls this every `CHECK_EVERY` seconds."""
         self._scheduler_problem = network.link(SCHEDULER).problem
 
     def _why_refused(self) -> str:
-        """Say why the scheduler refuses this process, or its gateway cannot be reached, and what to do; else ''."""
+        """Return why the scheduler refuses this process or its gateway is unreachable, with advice, or else ""."""
         if self._config.gateway:
             return self._scheduler_problem and f"cannot reach the scheduler at {self._scheduler_problem}"
-        with contextlib.suppress(AddressError):  # a name service that fails for a moment ends nothing
+        with contextlib.suppress(AddressError):  # A name service that fails for a moment is not fatal.
             return ": ".join(why_refused(scheduler_endpoint(self._config), self._config) or ())
         return ""
 
@@ -196,18 +218,23 @@ class StateMachineThread(Generic[M]):
                 transport = PacedTransport(transport, self._config.rate_limit * 1e6, exempt=SCHEDULER)
             self._transport = transport
             self._serve(transport)
-        except BaseException as error:  # handed to whoever waits: a thread's exceptions would be lost
+        except BaseException as error:  # The waiting callers get it, since a thread's exception would be lost.
             self._failure = error
             log.debug("the worker's background thread is exiting", exc_info=True)
         finally:
             self._end()
 
     def _serve(self, transport: Transport) -> None:
+        """Join the job, and run the event loop and the posted tasks until stopped, finished or refused.
+
+        The loop also updates the progress display and checks the links.
+        """
         loop = Loop.for_job(self._config, self.state_machine, transport)
         loop.perform(self.state_machine.member.join(time.monotonic()))
         member = self.state_machine.member
         display = TransferDisplay(self._config.progress)
         next_look = 0.0
+
         while not (self._stop.is_set() or self.state_machine.finished or (member.error and not member.joined)):
             is_active = loop.step(LINGER if self._is_attentive else CHECK_EVERY) or bool(self._tasks)
             if not self._settled.is_set() and (member.joined or member.error is not None):
@@ -215,15 +242,23 @@ class StateMachineThread(Generic[M]):
             self._work(loop)
             with self._handover:
                 self._is_attentive = is_active or bool(self._tasks)
+
+            # Do the periodic checks.
             if (now := time.monotonic()) >= next_look:
                 next_look = now + CHECK_EVERY
                 display.show(self.state_machine.transfer(), member.name, now)
                 if self.network is not None:
                     self.check_links(self.network)
+
+        # Run the tasks that were posted last, such as the notice of a failure.
         self._work(loop)
         display.show(None, member.name, time.monotonic())
 
     def _work(self, loop: Loop) -> None:
+        """Run all posted tasks, and carry out their actions. Consecutive lingering tasks are sent together.
+
+        An exception goes to the `on_failure` handlers of the tasks in that group.
+        """
         while self._tasks:
             task, on_failure, lingered = self._tasks.popleft()
             handlers = [on_failure]
@@ -235,12 +270,13 @@ class StateMachineThread(Generic[M]):
                     handlers.append(on_failure)
                     actions += task(now)
                 loop.perform([*actions, *self.after_lingering(now)] if lingered else actions)
-            except Exception as error:  # what cannot be encoded, for example: the user's mistake, and only these calls'
+            except Exception as error:
+                # A message that cannot be encoded, for example, is the user's mistake, and fails only these calls.
                 for on_failure in handlers:
                     on_failure(_as_error(error))
 
     def _end(self) -> None:
-        """Close the network, then end every call that is in flight and every task that was handed over."""
+        """Close the network, and then fail every call that is in flight and every task that was posted."""
         error = self._why_ended()
         try:
             if self._transport is not None:
@@ -254,7 +290,7 @@ class StateMachineThread(Generic[M]):
                 self._transport.close(FLUSH if flushes else 0.0, to=SCHEDULER)
         finally:
             self.state_machine.end(error)
-            while not self._ended:  # what is posted meanwhile fails here too, one after the other
+            while not self._ended:  # Tasks that are posted meanwhile fail here too, one after the other.
                 if self._tasks:
                     _, on_failure, _ = self._tasks.popleft()
                     on_failure(error)
@@ -263,32 +299,34 @@ class StateMachineThread(Generic[M]):
             self._settled.set()
 
     def _why_ended(self) -> KVStoreError:
+        """Return the error for calls after the thread's end: its exception, the member's error, or ClosedError."""
         if self._failure is not None:
             return _as_error(self._failure)
         return self.state_machine.member.error or ClosedError("the store was closed before this operation completed")
 
 
 def _as_error(error: BaseException) -> KVStoreError:
+    """Return `error` if it is a KVStoreError, and otherwise one that describes it as a failure of this thread."""
     if isinstance(error, KVStoreError):
         return error
     return KVStoreError(f"the operation failed in the worker's background thread: {type(error).__name__}: {error}")
 
 
 def avoid_preempting() -> None:
-    """Let this thread, and those that it starts, wake without interrupting one that computes. Linux only.
+    """Give this thread, and those that it starts, Linux's batch policy, so they do not preempt a computing thread.
 
-    By default a thread that a message wakes may take the core of a thread in the middle of backward, although another
-    core is about to be free.
+    By default, a thread that a message wakes may take the core of a thread in the middle of its backward pass, although
+    another core is about to be free. On other systems, this does nothing.
     """
     with contextlib.suppress(AttributeError, OSError):
-        if os.sched_getscheduler(0) == os.SCHED_OTHER:  # leave idle or real-time scheduling as the user chose it
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:  # Leave idle or real-time scheduling as the user chose it.
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 class AtExit:
-    """Calls `close(failed)` at the interpreter's end, unless cancelled, and never in a forked child.
+    """An exit handler that calls `close(failed)` unless it is cancelled, and never in a forked child.
 
-    `failed`: an uncaught exception ends the process; then the others should hear of it at once.
+    `failed` is true if an uncaught exception ends the process. The other processes should then learn of it at once.
     """
 
     def __init__(self, close: Callable[[bool], object]) -> None:
@@ -298,9 +336,10 @@ class AtExit:
         atexit.register(self._run)
 
     def cancel(self) -> None:
-        """Do nothing at the interpreter's end, since the store was closed before."""
+        """Unregister the handler, because the store has already been closed."""
         atexit.unregister(self._run)
 
     def _run(self) -> None:
+        """Call `close` in the original process, with whether a new uncaught exception has occurred since the start."""
         if os.getpid() == self._pid:
             self._close(getattr(sys, "last_value", None) is not self._last_error)

@@ -1,8 +1,8 @@
-"""`KVSTORE_TRACE=job.json.gz`: where the time of each round went, as a file for https://ui.perfetto.dev.
+"""`KVSTORE_TRACE=job.json.gz`: records where the time of each round went, as a file for https://ui.perfetto.dev.
 
-Each process keeps what it did, and adds it to the file when it ends. The format is Chrome's, a list of events with a
-beginning and a length; a process of the job is a process there, and a group of keys a row of it. Events of a row lie
-within each other or side by side, so the parts of a worker's round follow each other:
+Each process records its steps in memory, and adds them to the file when it ends. The format is Chrome's, a list of
+events with a start and a duration. A process of the job is a process there, and a group of keys is one of its rows.
+Events of a row must be nested or disjoint, so the phases of a worker's round follow each other:
 
     round    ├────────────────────────────────────────────────┤
     encode   ├────────┤                                           until the last key of the group is encoded
@@ -34,8 +34,8 @@ from kvstore.values.keys import group_names
 
 log = logging.getLogger("kvstore")
 
-MOST = 500_000  # steps that one process keeps: some 100 MB
-TOGETHER = 1e-3  # sums of a group that are fewer seconds apart than this are shown as one
+MOST = 500_000  # The most steps that one process records, which take about 100 MB.
+TOGETHER = 1e-3  # Sums of a group that are fewer seconds apart than this are shown as one.
 ENCODE = "encode"
 SEND = "send"
 WAIT = "wait"
@@ -44,7 +44,7 @@ SUM = "sum"
 
 
 class Step(NamedTuple):
-    """What a process did for one key, or a group of them, in one round, in seconds of `time.perf_counter`."""
+    """One timed activity of a process for a key or a group of keys in one round, in `time.perf_counter` seconds."""
 
     name: str
     key: Key
@@ -58,10 +58,10 @@ Timer: TypeAlias = Callable[[str, Key, int], AbstractContextManager[None]]
 
 
 class Trace:
-    """Keeps the steps of one process of a job. For any thread."""
+    """The recorded steps of one process of a job, which `write` adds to the trace file. Any thread may use it."""
 
     def __init__(self, path: str) -> None:
-        """Raises ConfigError if the file cannot be written: now, not at the end of a training."""
+        """Raise ConfigError if `path` cannot be written, so that this is not found only at the end of training."""
         self._path = Path(path)
         try:
             self._path.open("ab").close()
@@ -71,12 +71,13 @@ class Trace:
 
     @contextmanager
     def step(self, name: str, key: Key, round: int) -> Iterator[None]:
+        """Record the duration of the block as a step of this key and round."""
         start = time.perf_counter()
         yield
         self.add(name, key, round, start)
 
     def add(self, name: str, key: Key, round: int, start: float | None = None) -> None:
-        """Keep a step that ends now, and began at `start`, or now too."""
+        """Record a step that ends now and began at `start`, by default also now. Steps beyond `MOST` are dropped."""
         now = time.perf_counter()
         if len(self._steps) < MOST:
             self._steps.append(Step(name, key, round, now if start is None else start, now))
@@ -84,12 +85,17 @@ class Trace:
                 log.warning("the trace buffer is full: the trace ends at round %d", round)
 
     def write(self, job: str, role: Role, rank: int) -> None:
-        """Add what was kept to the job's file; that of another job is replaced. What goes wrong is logged."""
+        """Add the recorded steps to the job's file, and clear them. A file of another job is replaced.
+
+        A failure to write is logged.
+        """
         steps = self._steps
         self._steps = []
         if not steps:
             return
-        number = rank if role is Role.WORKER else 100_000 + rank  # its pid in the trace: unlike any worker's
+
+        # The number is the process's pid in the trace. A server's differs from any worker's.
+        number = rank if role is Role.WORKER else 100_000 + rank
         offset = time.time() - time.perf_counter()
         try:
             add_to_file(self._path, job, chrome(events_of(steps), f"{role} {rank}", number, offset))
@@ -98,9 +104,14 @@ class Trace:
 
 
 def events_of(steps: Sequence[Step]) -> list[Step]:
-    """Return the events of one process, by group in the order of time; none reaches into the next one of its group."""
+    """Merge one process's steps into the events of each group of keys, which do not overlap within a group.
+
+    A worker's steps become one event for each round, with its phases. A server's sums are joined if they are close
+    together.
+    """
     keys = list(dict.fromkeys(step.key for step in steps))
     groups: Mapping[Key, str] = dict(zip(keys, group_names(keys), strict=True))
+
     rounds: defaultdict[tuple[str, int], list[Step]] = defaultdict(list)
     sums: list[Step] = []
     for step in steps:
@@ -111,6 +122,7 @@ def events_of(steps: Sequence[Step]) -> list[Step]:
             sums[-1] = sums[-1]._replace(end=step.end)
         else:
             sums.append(step._replace(key=group))
+
     free: defaultdict[str, float] = defaultdict(float)
     events = []
     for (group, round), parts in rounds.items():
@@ -121,12 +133,17 @@ def events_of(steps: Sequence[Step]) -> list[Step]:
 
 
 def _of_round(group: str, round: int, steps: Iterable[Step], free: float) -> list[Step]:
-    """Return a worker's round and its phases. None begins before `free`, when the group's previous round ended."""
+    """Return the event of a worker's round for one group, followed by its encode, send, wait and decode phases.
+
+    No event begins before `free`, the end of the group's previous round. Empty phases are omitted, and a round without
+    a push has no events.
+    """
     by_name: defaultdict[str, list[Step]] = defaultdict(list)
     for step in steps:
         by_name[step.name].append(step)
-    if not by_name[ENCODE]:  # a value was pulled without a push
+    if not by_name[ENCODE]:  # A value was pulled without a push.
         return []
+
     times = [
         min(step.start for step in by_name[ENCODE]),
         max(step.end for step in by_name[ENCODE]),
@@ -134,6 +151,8 @@ def _of_round(group: str, round: int, steps: Iterable[Step], free: float) -> lis
         min((step.start for step in by_name[DECODE]), default=0.0),
         max((step.end for step in by_name[DECODE]), default=0.0),
     ]
+
+    # Make the boundaries ascend, so that the phases cannot overlap.
     for place, moment in enumerate(times):
         times[place] = free = max(moment, free)
     names = (ENCODE, SEND, WAIT, DECODE)
@@ -142,12 +161,16 @@ def _of_round(group: str, round: int, steps: Iterable[Step], free: float) -> lis
 
 
 def chrome(events: Sequence[Step], process: str, number: int, offset: float) -> list[dict[str, Any]]:
-    """Return events in Chrome's format. `number`: of the process. `offset`: seconds to add to all times."""
+    """Convert events to records of Chrome's trace format, with one row for each group of keys.
+
+    `process` is the name of the process, and `number` its pid in the trace. `offset` is added to all times, in seconds.
+    """
     rows = {group: row for row, group in enumerate(dict.fromkeys(event.key for event in events), 1)}
     names = [("process_name", 0, process), *(("thread_name", row, group) for group, row in rows.items())]
     records: list[dict[str, Any]] = [
         {"name": kind, "ph": "M", "pid": number, "tid": row, "args": {"name": name}} for kind, row, name in names
     ]
+
     for event in events:
         # Round both ends rather than the duration, so that nested events stay nested.
         start, end = (round(1e6 * (seconds + offset)) for seconds in (event.start, event.end))
@@ -167,19 +190,23 @@ def chrome(events: Sequence[Step], process: str, number: int, offset: float) -> 
 
 
 class _File(msgspec.Struct):
+    """The JSON content of a trace file: its events, and the id of their job in `other`."""
+
     events: list[msgspec.Raw] = msgspec.field(name="traceEvents")
     other: dict[str, str] = msgspec.field(name="otherData")
 
 
 def add_to_file(path: Path, job: str, events: Sequence[Mapping[str, Any]]) -> None:
     """Append events to those of the job's other processes, under a file lock. A file of another job is replaced."""
-    import fcntl  # Windows has none, and imports this file for the DDP hook
+    import fcntl  # Windows has no fcntl, and imports this file for the DDP hook.
 
     opened: Callable[..., Any] = partial(gzip.open, compresslevel=5) if path.suffix == ".gz" else open
     trace = _File([], {"job": job})
     with path.open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with suppress(OSError, EOFError, msgspec.DecodeError), opened(path, "rb") as file:  # none is there yet
+
+        # The file may have no trace yet.
+        with suppress(OSError, EOFError, msgspec.DecodeError), opened(path, "rb") as file:
             known = msgspec.json.decode(file.read(), type=_File)
             trace = known if known.other == trace.other else trace
         trace.events += [msgspec.Raw(msgspec.json.encode(event)) for event in events]

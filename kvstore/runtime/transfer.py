@@ -9,13 +9,18 @@ from typing import NamedTuple
 from kvstore.terminal import inform
 
 BAR_AFTER = 1.0
+"""Seconds until a transfer gets a progress bar."""
 REDRAW = 0.25
+"""Seconds between two updates of the bar."""
 LOG_AFTER = 5.0
 """Seconds until the first log line of a transfer. The pauses double from there."""
 
 
 class Transfer(NamedTuple):
-    """What is being transferred, since when, and the `share` that is done. Nothing is shown for `quiet` seconds."""
+    """The progress of one transfer: its name (`what`), its start time, and the `share` that is done, from 0 to 1.
+
+    Nothing is shown in its first `quiet` seconds.
+    """
 
     what: str
     started: float
@@ -24,7 +29,7 @@ class Transfer(NamedTuple):
 
 
 class TransferDisplay:
-    """Shows one transfer at a time. `mode` is `Config.progress`."""
+    """Shows the progress of one transfer at a time on stderr. `mode` is `Config.progress`."""
 
     def __init__(self, mode: str) -> None:
         self._mode = mode
@@ -34,21 +39,27 @@ class TransferDisplay:
         self._next = 0.0
 
     def show(self, transfer: Transfer | None, who: str, now: float) -> None:
-        """Bring the display up to date; None says that no transfer is in progress."""
+        """Redraw the bar or log a line if one is due, and report the end of the transfer that was shown before.
+
+        `transfer` is None if none is in progress. `who` names this process.
+        """
         shown = self._shown
         bar = self._mode == "bar"
         if shown is not None and (transfer is None or transfer.started != shown.started):
-            self._shown, self._next = None, now + shown.quiet  # a step may consist of many late calls
+            self._shown = None
+            self._next = now + shown.quiet  # A step may consist of many late calls.
             text = f"{who}: {shown.what} finished after {now - shown.started:.0f} s"
             if bar:
                 _write(f"\rgradkv: {text}\x1b[K\n")
             else:
                 inform("%s", text)
+
         if self._mode == "off" or transfer is None or not transfer.share or now < self._next:
             return
         seconds = now - transfer.started
         if seconds < max(transfer.quiet, BAR_AFTER if bar else LOG_AFTER):
             return
+
         self._shown = transfer
         self._next = now + (REDRAW if bar else seconds)
         share = min(transfer.share, 1.0)
@@ -60,7 +71,8 @@ class TransferDisplay:
 
 
 def _bar(share: float) -> str:
-    from rich.console import Console  # most jobs never show a bar, and start faster without rich
+    """Return a progress bar of 20 columns, filled to `share`, as a string with terminal escape codes."""
+    from rich.console import Console  # Most jobs never show a bar, and start faster without rich.
     from rich.progress_bar import ProgressBar
 
     console = Console(stderr=True, force_terminal=True)
@@ -70,6 +82,7 @@ def _bar(share: float) -> str:
 
 
 def _write(text: str) -> None:
-    with contextlib.suppress(OSError, ValueError):  # a closed terminal does not end the job
+    """Write `text` to stderr at once, and ignore errors."""
+    with contextlib.suppress(OSError, ValueError):  # A closed terminal must not end the job.
         sys.stderr.write(text)
         sys.stderr.flush()

@@ -1,1 +1,1 @@
-"""What users hand in: arrays of any library, their keys, types, sums, chunks, and the file that keeps them."""
+"""The handling of user input: arrays of any library, and their keys, dtypes, sums, chunks and rows."""

@@ -1,7 +1,7 @@
-"""The one place where users' arrays, of whatever library, meet NumPy.
+"""Converts between users' arrays, of whatever library, and NumPy.
 
-No array library is imported here: an object of cupy, torch or jax proves that its library is loaded. Libraries that
-are not known by name come in by `__array_interface__`, `__array__`, `__cuda_array_interface__` or DLPack.
+No array library is imported up front: an object of CuPy, PyTorch or JAX proves that its library is loaded. Arrays of
+other libraries are read through `__array_interface__`, `__array__`, `__cuda_array_interface__` or DLPack.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvstore.values.machine_sum import MachineSum
 _KINDS = {"numpy": "numpy", "cupy": "cupy", "torch": "torch", "jax": "jax", "jaxlib": "jax"}
 _PROTOCOLS = ("__array_interface__", "__array__", "__cuda_array_interface__", "__dlpack__")
 _DLPACK_CPU = 1
-_DLPACK_HOST = (_DLPACK_CPU, 3, 11, 13)  # and what the host can address: pinned for CUDA or ROCm, and managed
+_DLPACK_HOST = (_DLPACK_CPU, 3, 11, 13)  # Also memory that the host can address: pinned for CUDA or ROCm, and managed.
 _NO_DEVICE = nullcontext()
 _Item = TypeVar("_Item")
 _FAILURES = (TypeError, ValueError, RuntimeError, BufferError, OverflowError)
@@ -37,10 +37,11 @@ _FAILURES = (TypeError, ValueError, RuntimeError, BufferError, OverflowError)
 
 @dataclass(frozen=True)
 class Template:
-    """What an array looks like: enough to make another one like it.
+    """The description of an array without its values, which suffices to create another one like it.
 
-    `kind`: 'numpy', 'cupy', 'torch', 'jax', 'other' (by protocol) or 'python' (numbers, lists). `device`: what that
-    library calls the device (a CuPy device number, a torch.device, a jax sharding); None on the host.
+    Attributes:
+        kind: The library: 'numpy', 'cupy', 'torch', 'jax', 'other' (read by a protocol) or 'python' (numbers, lists).
+        device: That library's device: a CuPy device number, a `torch.device` or a JAX sharding. None on the host.
     """
 
     shape: tuple[int, ...]
@@ -57,7 +58,7 @@ class Template:
 
 
 def is_array(value: object) -> bool:
-    """Is this an array of some library, rather than a number or a list?"""
+    """Return whether `value` is an array of some library, rather than a number or a list."""
     if type(value) is np.ndarray or _is_plain_tensor(value):
         return True
     if isinstance(value, np.generic | int | float | list | tuple):
@@ -66,28 +67,34 @@ def is_array(value: object) -> bool:
 
 
 def is_immutable(value: object) -> bool:
-    """Is this an array that nobody can write into (jax)?"""
+    """Return whether `value` is an array that cannot be written to, which means a JAX array."""
     return is_array(value) and _kind(value, "") == "jax"
 
 
 def is_out_of_memory(error: Exception) -> bool:
-    """CuPy's error is a MemoryError. PyTorch has its own class, but not for pinned memory, the driver or cuBLAS."""
+    """Return whether `error` says that the host or a GPU is out of memory.
+
+    CuPy's error is a MemoryError. PyTorch has its own class, but raises RuntimeError for pinned memory, the driver and
+    cuBLAS.
+    """
     if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
         return True
-    is_foreign = isinstance(error, RuntimeError) and not isinstance(error, KVStoreError)  # ours may quote another rank
+    is_foreign = isinstance(error, RuntimeError) and not isinstance(error, KVStoreError)  # Ours may quote another rank.
     return is_foreign and any(text in str(error) for text in ("out of memory", "ALLOC_FAILED"))
 
 
 def describe(array: Any, key: Key) -> Template:
-    """Return what `array` looks like, without moving or copying its elements.
+    """Return the `Template` of `array`: its shape, dtype, library and device, without copying its elements.
 
     Raises:
-        ArrayError: not an array, or of a type that cannot be stored. NotSupportedError: a sparse array.
+        ArrayError: It is not an array, or has a dtype that cannot be stored.
+        NotSupportedError: It is a sparse array.
     """
     if isinstance(array, LazyDifference):
         return Template(array.shape, array.dtype)
     if isinstance(array, MachineSum | DevicePseudoGradient):
         return describe(array.array, key)
+
     kind = _kind(array, key)
     if kind in ("torch", "cupy", "jax"):
         device: Any = getattr(array, "sharding", None) if kind == "jax" else array.device
@@ -98,9 +105,10 @@ def describe(array: Any, key: Key) -> Template:
 
 
 def host_view(array: Any, key: Key, dtype: DType | None = None) -> NDArray:
-    """Return `array` as a C-contiguous, aligned NumPy array in native byte order; a view of its memory where possible.
+    """Return `array` as a C-contiguous, aligned NumPy array in native byte order, without a copy where possible.
 
-    `dtype` is what Python numbers become; arrays keep their own. Raises as `describe`, and for numbers that do not fit.
+    Python numbers are converted to `dtype`, while arrays keep their own. This raises the errors of `describe`, and
+    ArrayError for numbers that do not fit.
     """
     kind = _kind(array, key)
     host = _numbers(array, key, dtype) if kind == "python" else _host(array, kind, key)
@@ -111,7 +119,7 @@ def host_view(array: Any, key: Key, dtype: DType | None = None) -> NDArray:
 
 
 def flattened(array: Any, key: Key, dtype: DType, on_device: bool) -> Any:
-    """Return `host_view` with the shape (n,); with `on_device` CuPy arrays stay on their device."""
+    """Return `array` as a flat, contiguous NumPy array. With `on_device`, a CuPy array stays on its device."""
     if on_device and _kind(array, key) == "cupy":
         with array.device:
             return import_module("cupy").ascontiguousarray(array).reshape(-1)
@@ -126,6 +134,7 @@ def check_match(template: Template, array: Any, key: Key, what: str) -> None:
     if found.kind == "python":
         host_view(array, key, template.dtype)
         found = replace(found, dtype=template.dtype)
+
     if (found.shape, found.dtype) != (template.shape, template.dtype):
         name = template.dtype.name
         conversion = f".to(torch.{name})" if found.kind == "torch" else f".astype('{name}')"
@@ -133,7 +142,7 @@ def check_match(template: Template, array: Any, key: Key, what: str) -> None:
 
 
 def check_outs(outs: Iterable[tuple[Key, Iterable[Any]]], templates: Mapping[Key, Template]) -> None:
-    """Raise ArrayError if one of the arrays to write into has not its key's shape and type, or cannot be written."""
+    """Raise ArrayError if an output array differs from its key's shape or dtype, or cannot be written."""
     for key, arrays in outs:
         template = templates[key]
         for out in arrays:
@@ -146,11 +155,12 @@ def check_outs(outs: Iterable[tuple[Key, Iterable[Any]]], templates: Mapping[Key
 
 
 def _is_exactly(array: Any, template: Template) -> bool:
-    """Whether it is a plain NumPy array of this shape and dtype. It spares many small keys the slower checks."""
+    """Return whether `array` is a plain NumPy array of this shape and dtype: the fast path for many small keys."""
     return type(array) is np.ndarray and array.shape == template.shape and array.dtype == template.dtype
 
 
 def _mismatch(template: Template, found: Template, key: Key, what: str, advice: str) -> ArrayError:
+    """Return the error for an array whose shape or dtype is not its key's. `advice` applies to a wrong dtype."""
     return ArrayError(
         f"{what} of key {key!r}: got shape {found.shape} of {found.dtype.name}, but the key has shape "
         f"{template.shape} of {template.dtype.name}; "
@@ -160,13 +170,18 @@ def _mismatch(template: Template, found: Template, key: Key, what: str, advice: 
 
 
 def check_writable(out: Any, key: Key) -> Template:
-    """Describe an array that is to be written into. Raises ArrayError if it is read-only, immutable or no array."""
+    """Return the `Template` of an output array, or raise ArrayError if it cannot be written in place.
+
+    That is the case if it is not an array, is sparse, immutable or read-only, or has elements that share memory.
+    """
     if _is_plain_tensor(out) and out.is_contiguous() and not out.is_neg():
         return describe(out, key)
+
     if not is_array(out):
         raise ArrayError(f"out for key {key!r} is a {type(out).__name__}, not a writable array", key=key)
     if _is_sparse(out) and not isinstance(out, np.ndarray):
         raise ArrayError(f"out for key {key!r} is sparse: pass a dense array, or omit out and use the result", key=key)
+
     template = describe(out, key)
     if template.kind == "jax":
         raise ArrayError(
@@ -174,6 +189,7 @@ def check_writable(out: Any, key: Key) -> Template:
         )
     if template.kind == "torch" and out.device.type != "cpu":
         return template
+
     memory = out if template.kind == "cupy" else _target(out, template.kind, key)
     if template.kind != "cupy" and not memory.flags.writeable:
         raise ArrayError(f"out for key {key!r} is read-only: pass a writable array, or omit out", key=key)
@@ -183,8 +199,8 @@ def check_writable(out: Any, key: Key) -> Template:
 
 
 def memory_of(out: Any, key: Key) -> NDArray | None:
-    """Return a view of the memory of a NumPy array or a torch tensor on the CPU; None for others (matrices too)."""
-    if type(out) is np.ndarray:  # a matrix keeps two dimensions whatever one does
+    """Return a NumPy view of a plain NumPy array or a CPU tensor, and None for anything else, even `np.matrix`."""
+    if type(out) is np.ndarray:  # A matrix keeps two dimensions even when it is reshaped.
         return out
     return _torch_host(out) if _kind(out, key) == "torch" and out.device.type == "cpu" else None
 
@@ -194,6 +210,7 @@ def flat_memory(array: Any, template: Template) -> NDArray | None:
     if type(array) is np.ndarray:
         fits = array.shape == template.shape and array.dtype == template.dtype and array.flags.carray
         return array.ravel() if fits else None
+
     if not _is_plain_tensor(array) or not array.is_cpu or array.is_nested or array.is_neg():
         return None
     dtype = template.dtype
@@ -203,42 +220,47 @@ def flat_memory(array: Any, template: Template) -> NDArray | None:
     # A view by address takes a fraction of the time of `_torch_host`. A tracer's tensor has no memory to view, nor has
     # one whose storage was freed or shrunk.
     try:
-        address, storage = array.data_ptr(), array.untyped_storage()
+        address = array.data_ptr()
+        storage = array.untyped_storage()
     except RuntimeError:
         return None
     end = array.storage_offset() * dtype.itemsize + array.nbytes
     if not address or address % dtype.itemsize or storage.nbytes() < end:
         return None
     memory = _memory_type(array.nbytes).from_address(address)
-    memory.storage = storage  # it lives as long as the view, even if the tensor gets another one
+    memory.storage = storage  # The storage lives as long as the view, even if the tensor gets another one.
     return np.frombuffer(memory, dtype)
 
 
 @lru_cache(maxsize=1024)
 def _memory_type(nbytes: int) -> Any:
-    """Return a ctypes array of this size that can refer to its `storage`."""
+    """Return a ctypes array type of `nbytes` bytes, with a `storage` slot that keeps the memory alive."""
     return type("Memory", (ctypes.c_char * nbytes,), {"__slots__": ("storage",)})
 
 
 @cache
 def _dtype_of_tensor(dtype: Any) -> DType | None:
+    """Return the NumPy dtype for a PyTorch dtype, or None if the store does not support it."""
     return DTYPES.get(str(dtype).removeprefix("torch."))
 
 
 def write_into(out: Any, values: Any, key: Key, copy: Callable[[NDArray, NDArray], None] | None = None) -> None:
-    """Set every element of `out`, which passed `check_writable`, to `values`: as many, in C order, NumPy or CuPy.
+    """Copy `values`, a NumPy or CuPy array with as many elements in C order, into the output array `out`.
 
-    Memory between the elements of a strided `out` is left alone. `copy(source, target)` writes host memory, if given.
+    `out` must have passed `check_writable`. Memory between the elements of a strided `out` is left alone. If `copy` is
+    given, `copy(source, target)` does the writing to host memory.
     """
     kind = _kind(out, key)
     if kind == "cupy":
         with out.device:
             out[...] = moved_to(out, values).reshape(out.shape)
         return
+
     host = host_view(values, key)
     if kind == "torch" and out.device.type != "cpu":
         out.detach().copy_(torch_tensor(host.reshape(out.shape)))
         return
+
     target = _target(out, kind, key)
     if copy is None:
         target[...] = host.reshape(target.shape)
@@ -247,7 +269,10 @@ def write_into(out: Any, values: Any, key: Key, copy: Callable[[NDArray, NDArray
 
 
 def write_at(out: Any, positions: NDArray, values: NDArray, key: Key) -> None:
-    """`write_into` where only the elements at `positions` (flat, C order) may differ from `values`."""
+    """Make `out` equal to the flat `values`, given that only the elements at the flat `positions` may differ.
+
+    Only these elements are written if `out` is contiguous host memory, and otherwise all of them.
+    """
     memory = memory_of(out, key)
     if memory is not None and memory.flags.c_contiguous:
         memory.reshape(-1)[positions] = values[positions]
@@ -276,7 +301,8 @@ def like(template: Template, values: Any) -> Any:
             copy = cupy.empty(template.shape, template.dtype)
         write_into(copy, values, "")
         return copy
-    host = host_view(values, "").reshape(template.shape).astype(template.dtype)  # astype copies
+
+    host = host_view(values, "").reshape(template.shape).astype(template.dtype)  # `astype` makes the copy.
     if template.kind == "torch":
         return torch_tensor(host).to(template.device)
     if template.kind == "jax":
@@ -285,9 +311,10 @@ def like(template: Template, values: Any) -> Any:
 
 
 def sum_in_order(arrays: Sequence[Any], dtype: DType) -> Any:
-    """Add flat arrays of one key, NumPy or CuPy, of the key's `dtype`: ((first + second) + third) ...
+    """Return the sum of flat NumPy or CuPy arrays of one key, added strictly from first to last.
 
-    The sum (n,) is new, lies where the first one does, and is of the accumulator's type.
+    The arrays have the key's `dtype`. The sum is a new array on the first one's device, in that dtype's `accumulator`
+    type.
     """
     first = arrays[0]
     with current(first):
@@ -298,12 +325,15 @@ def sum_in_order(arrays: Sequence[Any], dtype: DType) -> Any:
 
 
 def current(flat: Any) -> AbstractContextManager[object]:
-    """Make the device of a CuPy array the current one, as its kernels need; nothing for anything else."""
+    """Return a context that makes a CuPy array's device the current one, and does nothing for other arrays."""
     return flat.device if type(flat) is not np.ndarray and is_cupy(flat) else _NO_DEVICE
 
 
 def steps_on(flat: Any, steps: Iterator[_Item]) -> Iterator[_Item]:
-    """Run each step of a generator, its last too, with the device of `flat` current. Between steps it is not."""
+    """Yield the items of `steps`, each computed with the device of `flat` as the current one.
+
+    That includes the generator's last step, but not the time between steps.
+    """
     while True:
         with current(flat):
             item = next(steps, None)
@@ -313,12 +343,17 @@ def steps_on(flat: Any, steps: Iterator[_Item]) -> Iterator[_Item]:
 
 
 def _kind(array: Any, key: Key) -> str:
-    if type(array) is np.ndarray:  # asked several times for each key of each call
+    """Return the name of the array's library, as in `Template.kind`.
+
+    Raise NotSupportedError for a sparse or masked array, and ArrayError for a value that is not an array.
+    """
+    if type(array) is np.ndarray:  # This is the fast path. It is taken several times for each key of each call.
         return "numpy"
     if _is_plain_tensor(array):
         return "torch"
     if isinstance(array, int | float | list | tuple) and not isinstance(array, np.generic):
         return "python"
+
     if _is_sparse(array):
         raise NotSupportedError(
             f"the value for key {key!r} is a {type(array).__name__}: this sparse or masked array is not supported "
@@ -326,12 +361,14 @@ def _kind(array: Any, key: Key) -> str:
             "shape), or tensor.to_dense().to_sparse(1)",
             key=key,
         )
+
     for base in type(array).__mro__:
         kind = _KINDS.get(base.__module__.partition(".")[0])
         if kind is not None:
             return kind
     if is_array(array):
         return "other"
+
     if isinstance(array, Mapping):
         advice = "pass a mapping from keys to arrays as the key argument"
     elif isinstance(array, Iterable) and not isinstance(array, str | bytes):
@@ -342,13 +379,13 @@ def _kind(array: Any, key: Key) -> str:
 
 
 def _is_plain_tensor(value: Any) -> bool:
-    """Whether it is a dense `torch.Tensor` of no subclass. It spares a model's many tensors the slower checks."""
+    """Return whether `value` is a dense `torch.Tensor` and no subclass: the fast path for a model's many tensors."""
     torch: Any = sys.modules.get("torch")
     return type(value) is getattr(torch, "Tensor", None) and value.layout is torch.strided
 
 
 def _is_sparse(value: Any) -> bool:
-    """Recognise row-sparse pairs, torch's sparse layouts, scipy's matrices and NumPy's masked arrays."""
+    """Return whether `value` is a row-sparse pair, a sparse PyTorch or SciPy array, or a masked NumPy array."""
     if type(value).__name__ in ("RowSparse", "RowSparseNDArray", "MaskedArray"):
         return True
     module = type(value).__module__
@@ -358,7 +395,10 @@ def _is_sparse(value: Any) -> bool:
 
 
 def _host(array: Any, kind: str, key: Key) -> NDArray:
-    """Return the array as one of NumPy, with any strides. It is a view where the memory is on the host."""
+    """Return `array` as a NumPy array with any strides, which is a view if its memory is on the host.
+
+    Raise ArrayError if it cannot be read.
+    """
     try:
         if kind == "python":
             return _numbers(array, key, None)
@@ -375,6 +415,10 @@ def _host(array: Any, kind: str, key: Key) -> NDArray:
 
 
 def _numbers(value: Any, key: Key, dtype: DType | None) -> NDArray:
+    """Convert a Python number or nested list to a NumPy array, of `dtype` if that is given.
+
+    Raise ArrayError if the list is ragged, or if `dtype` cannot represent the numbers.
+    """
     try:
         found = np.asarray(value)
     except _FAILURES as error:
@@ -382,11 +426,13 @@ def _numbers(value: Any, key: Key, dtype: DType | None) -> NDArray:
     named_dtype(found.dtype.name, key)
     if dtype is None:
         return found
+
     # Floats fit only a floating-point key, and a bool key takes only bools.
     if (not is_float(dtype) and is_float(found.dtype)) or (dtype.kind == "b" != found.dtype.kind):
         raise ArrayError(
             f"key {key!r} has dtype {dtype.name}, which cannot represent {found.dtype.name} values", key=key
         )
+
     cast = found.astype(dtype)
     if dtype.kind in "iu" and not np.array_equal(cast, found):
         raise ArrayError(f"key {key!r} has dtype {dtype.name}: a number is out of its range", key=key)
@@ -394,12 +440,13 @@ def _numbers(value: Any, key: Key, dtype: DType | None) -> NDArray:
 
 
 def _by_protocol(array: Any) -> NDArray:
-    """Read an array of a library that is not in `_KINDS`; CuPy reads what lies on a CUDA device."""
+    """Convert an array of an unknown library to NumPy through an array protocol. CUDA memory needs CuPy."""
     if hasattr(array, "__array_interface__") or hasattr(array, "__array__"):
         return np.asarray(array)
     on_cuda = hasattr(array, "__cuda_array_interface__")
     if not on_cuda and array.__dlpack_device__()[0] == _DLPACK_CPU:
         return np.from_dlpack(array)
+
     try:
         cupy = import_module("cupy")
     except ImportError as error:
@@ -418,12 +465,16 @@ def _by_protocol(array: Any) -> NDArray:
 
 
 def _target(out: Any, kind: str, key: Key) -> NDArray:
-    """Return a NumPy view of `out`. `__array__` may return a copy, so it counts only where DLPack confirms it."""
+    """Return a NumPy view of the host memory of `out`, or raise ArrayError if there is none.
+
+    `__array__` may return a copy, so its result counts only where DLPack confirms it.
+    """
     if kind != "other" or hasattr(out, "__array_interface__"):
         return _host(out, kind, key)
     with suppress(AttributeError, *_FAILURES):
         if out.__dlpack_device__()[0] in _DLPACK_HOST:
-            host, view = _host(out, kind, key), np.from_dlpack(out)  # before NumPy 2.1 the view is read-only
+            host = _host(out, kind, key)
+            view = np.from_dlpack(out)  # Before NumPy 2.1, this view is read-only.
             return host if np.may_share_memory(host, view) else view
     raise ArrayError(
         f"out for key {key!r} is a {type(out).__name__}, which cannot be written in place: pass a view of it, such as "
@@ -433,11 +484,14 @@ def _target(out: Any, kind: str, key: Key) -> NDArray:
 
 
 def _torch_host(tensor: Any) -> NDArray:
-    """A CPU tensor as a view of its memory; NumPy has no bfloat16 of its own, so that one goes through int16."""
+    """Return a tensor as a NumPy array: a view of a CPU tensor's memory, or a copy of a device tensor.
+
+    NumPy has no bfloat16 of its own, so that dtype is viewed through int16.
+    """
     torch = import_module("torch")
     tensor = tensor.detach().cpu()
     if type(tensor) is torch.Tensor and tensor.untyped_storage().resizable() and not tensor.is_neg():
-        # `numpy` forbids resizing a storage for good, but some buffers get their size later. So it is given an alias.
+        # `numpy` makes a storage permanently unresizable, but some buffers get their size later. So use an alias.
         tensor = torch.from_dlpack(torch.to_dlpack(tensor))
     if tensor.dtype == torch.bfloat16:
         return np.asarray(tensor.view(torch.int16).numpy()).view(DTYPES["bfloat16"])

@@ -20,17 +20,21 @@ from kvstore.values.chunks import group_by_size
 T = TypeVar("T")
 
 BUCKET_BYTES = 1 << 24
+"""The maximum size of a bucket."""
 _ALIGNMENT = 64
-"""The rounding of a product may depend on the address of its operands."""
+"""The alignment in bytes of scratch tensors. The rounding of a product may depend on its operands' addresses."""
 
 
 def buckets(items: Iterable[tuple[T, Hashable, int]]) -> Iterator[list[T]]:
-    """Group triples of an item, its kind and its bytes by kind. An item is alone if it is large, or of kind None."""
+    """Group (item, kind, bytes) triples into lists of items of one kind, with up to `BUCKET_BYTES` each.
+
+    An item is alone in its bucket if it is large, or if its kind is None.
+    """
     return group_by_size(items, BUCKET_BYTES)
 
 
 def scratch(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return an uninitialized 1-d tensor for brief use.
+    """Return an uninitialized 1-d tensor of `size` elements for brief use. On the CPU, NumPy allocates it.
 
     glibc reuses PyTorch's aligned blocks so poorly that one for each bucket would grow the heap by the model's size.
     """
@@ -41,19 +45,19 @@ def scratch(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
 
 
 def pack(tensors: Sequence[Tensor], pinned: bool = False) -> Tensor:
-    """Return a new flat tensor with the elements of tensors that have one device and dtype."""
+    """Concatenate tensors of one device and dtype into a new flat tensor, in pinned memory if `pinned`."""
     flat = tensors[0].new_empty(sum(tensor.numel() for tensor in tensors), pin_memory=pinned)
-    return torch.cat([tensor.reshape(-1) for tensor in tensors], out=flat)  # with `out`, autocast has no effect
+    return torch.cat([tensor.reshape(-1) for tensor in tensors], out=flat)  # With `out`, autocast has no effect.
 
 
 def unpack(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
-    """Undo `pack`: return views of `flat` with the shapes of these tensors."""
+    """Undo `pack`: return views of `flat` with the shapes of the tensors in `like`."""
     parts = flat.split([tensor.numel() for tensor in like])
     return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
 
 def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
-    """Take triples of a label, a tensor and a device. Yield each label with `tensor.to(device)`, in any order.
+    """Move (label, tensor, device) triples in buckets, and yield each label with its moved tensor, in any order.
 
     With `pinned`, results on the host may be in pinned memory. That is faster, but PyTorch never returns it to the
     system, so use it only if each result is dropped at once.
@@ -63,17 +67,20 @@ def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False)
         labels, tensors, devices = zip(*bucket, strict=True)
         arrived = _move_together(tensors, devices[0], pinned) or [tensor.to(devices[0]) for tensor in tensors]
         yield from zip(labels, arrived, strict=True)
-        del arrived  # before the next bucket is allocated
+        del arrived  # Free it before the next bucket is allocated.
 
 
 def on_host(items: Iterable[tuple[T, Tensor]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
-    """`moved` to the CPU, for pairs of a label and a tensor."""
+    """Move (label, tensor) pairs to the CPU with `moved`, and yield each label with its tensor, in any order."""
     host = torch.device("cpu")
     return moved(((label, tensor, host) for label, tensor in items), pinned)
 
 
 def copy_all(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
-    """Do `target.copy_(source)` for each pair of detached tensors. A large one needs no extra memory."""
+    """Do `target.copy_(source)` for each (target, source) pair of detached tensors, in buckets across devices.
+
+    A large tensor needs no extra memory.
+    """
     routed = (((target, source), _route(source, target.device), source.nbytes) for target, source in pairs)
     for bucket in buckets(routed):
         targets, sources = zip(*bucket, strict=True)
@@ -83,14 +90,21 @@ def copy_all(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
 
 
 def _route(tensor: Tensor, device: torch.device) -> Hashable:
-    """Return its kind for `buckets`. A subclass may not support `pack`."""
+    """Return the source device, target device and dtype by which a tensor is bucketed, or None to move it alone.
+
+    It is moved alone if it is already on `device`, or is of a subclass, which may not support `pack`.
+    """
     if tensor.device == device or type(tensor) not in (Tensor, torch.nn.Parameter):
         return None
     return tensor.device, device, tensor.dtype
 
 
 def _move_together(tensors: Sequence[Tensor], device: torch.device, pinned: bool) -> list[Tensor] | None:
-    """None for a single tensor, or without room. The copy blocks, so that the next bucket reuses its pinned memory."""
+    """Move `tensors` to `device` in one copy, and return views of the result with their shapes.
+
+    Return None for a single tensor, or if memory runs out. The copy blocks, so that the next bucket reuses its pinned
+    memory.
+    """
     if len(tensors) == 1:
         return None
     try:

@@ -64,9 +64,7 @@ class Definitions:
         self._checkpoints = checkpoints
 
     def init(self, pairs: Iterable[tuple[Key, Any]], trainable: bool) -> None:
-        """Create the keys in `pairs`, and wait until the servers have rank 0's values, or those of a resumed
-        checkpoint.
-        """
+        """Create the keys in `pairs`, and wait until the servers have rank 0's values or the resumed ones."""
         values = {self._new_key(name, array, trainable): array for name, array in pairs}
         self._assign(values | self._resumed_values(values))
 
