@@ -1,35 +1,36 @@
 """Messages of gossip jobs (SAPS-PSGD): workers exchange parts of their models in pairs that a coordinator chooses.
 
-    worker ── Register ─▶ coordinator      until everybody is there; Waiting tells for whom it waits
-           ◀── Start ──                    rank, settings, whom to get the model from
+    worker ── Register ─▶ coordinator      repeated until all have registered; Waiting says who is missing
+           ◀── Start ──                    the rank, the settings, and the worker to get the model from
     worker ── Fetch ──▶ source worker      for rank 0's initial values; a late joiner gets a current model
            ◀── Model ──
     worker ── Ready ──▶ coordinator        it has all its keys; rounds begin when all have the same ones
            ◀── Round ──                    this round's peer
     worker ◀─ Exchange ─▶ worker           the selected elements of both; each answers the other's with Exchanged
-    worker ── Exchanging ──▶ coordinator   only if that is slow: the round has to wait
-    worker ── RoundEnd ──▶ coordinator     how it went, and how fast; the next Round follows when all have reported
-    worker ── Finish ──▶ coordinator       the last round is done: who waits for the final model, who has one
+    worker ── Exchanging ──▶ coordinator   only if the exchange is slow: the round has to wait
+    worker ── RoundEnd ──▶ coordinator     the outcome and the speed; the next Round follows when all have reported
+    worker ── Finish ──▶ coordinator       its last round is done: whether it waits for the final model, or has one
            ◀── Gather ──                   its place in a tree of workers, along which models are summed
     worker ── Fetch ──▶ child worker       answered by Model, the sum of the models below
     worker ── Fetch ──▶ parent worker      answered by Model, the mean of all
-           ◀── Agreed ──                   all who wait have the same final model; to train on, send Ready again
+           ◀── Agreed ──                   all waiting workers have the same final model; to resume, send Ready again
 
-Workers answer each other at the address that they listen on, which the coordinator tells. They send heartbeats by
-`Beat`, answered by a `Roster` of those that are out (also sent at once to those who may wait for one of them), and
-close with `Leave`. What is lost on the way is made up for by repeats:
+Workers answer each other at their listening addresses, which the coordinator distributes. They send heartbeats as
+`Beat`, and close with `Leave`. A `Beat` is answered by a `Roster` of the workers that are gone, which is also sent at
+once to any worker that may be waiting for one of them. Lost messages are recovered by repeating them:
 
-- A Round that is unanswered after two heartbeats is sent again. A worker that has answered it repeats its RoundEnd.
-  If the exchange has not begun, the new Round replaces the old one (it may have no peer any more). Every Round is
-  answered before the next one comes.
-- A Gather is repeated at each heartbeat until the worker confirms it by a Finish with the same `attempt`.
-- A Failed with PeerLostError of role `scheduler` says that the coordinator does not know the sender (any more), or
-  is shutting down. After a pause the worker registers again with its job, rank and round. After `Start` it repeats its
-  last Ready or Finish.
-- Exchange, Model and Load have payloads, which `Segment` and `Receipt` carry. Only the message is repeated, and of the
-  payload only what the receiver lacks; see `kvstore/gossip/transfers.py`.
-- A worker that has not answered for a while gets a Probe, which it answers with Ack. Else it is reported Unreachable.
-- A worker that trains no more refuses exchanges, with Exchanged and a failure, and answers a Round as idle.
+- A Round that is unanswered after two heartbeats is sent again. A worker that has answered it repeats its RoundEnd. If
+  the exchange has not begun, the new Round replaces the old one (it may no longer have a peer). Every Round is answered
+  before the next one is sent.
+- A Gather is repeated at each heartbeat, until the worker confirms it by a Finish with the same `attempt`.
+- A Failed with a PeerLostError of role `scheduler` means that the coordinator does not know the sender (any more), or
+  is shutting down. After a pause, the worker registers again with its job, rank and round. After `Start`, it repeats
+  its last Ready or Finish.
+- Exchange, Model and Load have payloads, which `Segment` carries and `Receipt` confirms. Only the message is repeated,
+  along with any part of the payload that the receiver lacks. See `kvstore/gossip/transfers.py`.
+- A worker that has not answered for a while gets a Probe, which it answers with Ack. Otherwise it is reported as
+  Unreachable.
+- A worker that has stopped training refuses exchanges, by an Exchanged with a failure, and answers a Round as idle.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from kvstore.shared_types import Count, Entry, Failure, Key, PatientRequest, Ran
 
 
 class Peer(Entry, frozen=True):
-    """Another worker and where it listens."""
+    """Another worker's rank, and the address on which it listens."""
 
     rank: Rank
     endpoint: str
@@ -53,14 +54,20 @@ class Peer(Entry, frozen=True):
 
 
 class AskSource(Tagged, frozen=True, kw_only=True, tag="ask_source"):
-    """The worker named `lost` does not hand over its model; answered by a `Start` with another source."""
+    """A worker's request for another source of the model, because the worker `lost` does not deliver it.
+
+    The coordinator answers with a `Start` that names the new source.
+    """
 
     rank: Rank
     lost: Rank
 
 
 class Unreachable(Tagged, frozen=True, kw_only=True, tag="unreachable"):
-    """Worker `rank` has had no answer from `peer` at `checks` checks in a row; see `kvstore/gossip/outage.py`."""
+    """Reports that worker `rank` has had no answer from `peer` in `checks` consecutive checks.
+
+    See `kvstore/gossip/outage.py`.
+    """
 
     rank: Rank
     peer: Peer
@@ -68,9 +75,11 @@ class Unreachable(Tagged, frozen=True, kw_only=True, tag="unreachable"):
 
 
 class Ready(Tagged, frozen=True, kw_only=True, tag="ready"):
-    """The model is complete: `schema` is a hash of its names, shapes, dtypes and of what selects elements.
+    """Tells the coordinator that a worker's model is complete. It is repeated until the next `Round` arrives.
 
-    `size`: the bytes that a worker sends in an exchange, on average. Repeated until the next Round.
+    Attributes:
+        schema: A hash of the model's names, shapes and dtypes, and of the settings that select elements.
+        size: The average number of bytes that a worker sends in an exchange.
     """
 
     rank: Rank
@@ -79,11 +88,16 @@ class Ready(Tagged, frozen=True, kw_only=True, tag="ready"):
 
 
 class Round(Tagged, frozen=True, kw_only=True, tag="round"):
-    """The receiver's part of a round: `peer` to exchange with, None to idle.
+    """The coordinator's instructions to one worker for one round.
 
-    `timeout`: seconds from now within which both must begin; the coordinator waits a beat longer for RoundEnd. `undo`:
-    the receiver completed its last exchange, but its peer did not, or did not say so in time: take back what it
-    changed, once. `probe`: measure the speed to this worker too. `speed`: bytes per second to `peer`, if measured.
+    Attributes:
+        timeout: The seconds from now within which both workers must begin. The coordinator waits one heartbeat longer
+            for `RoundEnd`.
+        peer: The worker to exchange with, or None to idle.
+        undo: The receiver must revert its last exchange, once. It completed that exchange, but its peer did not, or did
+            not say so in time.
+        probe: Another worker to which the receiver should measure the speed.
+        speed: The bytes per second to `peer`, if that has been measured.
     """
 
     round: Count
@@ -95,7 +109,7 @@ class Round(Tagged, frozen=True, kw_only=True, tag="round"):
 
 
 class Exchanging(Tagged, frozen=True, kw_only=True, tag="exchanging"):
-    """Values of the sender's exchange are in flight: wait `timeout` seconds from now for it and its peer."""
+    """Asks the coordinator to wait `timeout` more seconds for the sender and its peer, whose values are in flight."""
 
     rank: Rank
     round: Count
@@ -103,7 +117,7 @@ class Exchanging(Tagged, frozen=True, kw_only=True, tag="exchanging"):
 
 
 class Outcome(StrEnum):
-    """How a round went for one worker."""
+    """The outcome of a round for one worker."""
 
     DONE = "done"
     IDLE = "idle"
@@ -111,14 +125,17 @@ class Outcome(StrEnum):
 
 
 class Speed(Entry, frozen=True):
-    """Payload bytes per second that reached a worker, 0 if it could not be reached."""
+    """The measured speed to worker `rank`, in payload bytes per second. It is 0 if the worker was unreachable."""
 
     rank: Rank
     speed: Annotated[float, Meta(ge=0)]
 
 
 class RoundEnd(Tagged, frozen=True, kw_only=True, tag="round_end"):
-    """How a round went. `distance`: mean square difference of the exchanged elements. `loss`: the training loss."""
+    """A worker's report to the coordinator of a round's outcome, and of the link speeds that it measured.
+
+    `distance` is the mean squared difference of the exchanged elements, and `loss` is the training loss.
+    """
 
     rank: Rank
     round: Count
@@ -130,7 +147,7 @@ class RoundEnd(Tagged, frozen=True, kw_only=True, tag="round_end"):
 
 
 class Result(Entry, frozen=True, order=True):
-    """A final model: the last round of the models in it, the attempt that made it, and a hash of its values."""
+    """Identifies a final model: the last round of the models in it, the attempt that made it, and its hash."""
 
     round: Count
     attempt: Count
@@ -138,11 +155,17 @@ class Result(Entry, frozen=True, order=True):
 
 
 class Finish(PatientRequest, frozen=True, kw_only=True, tag="finish"):
-    """This worker trains no more. It waits `timeout` seconds for the final model, 0: not at all.
+    """Tells the coordinator that this worker has stopped training, and waits `timeout` seconds for the final model.
 
-    Repeated until `Agreed` or Failed comes, and also after the worker has registered again. `schema`: as in Ready.
-    `round`: of its model. `attempt`: of the last Gather that it got. `result`: the final model that it has.
-    `nearest`: the source that it chose for its first model, if it chose one.
+    With a timeout of 0, it does not wait at all. The message is repeated until `Agreed` or `Failed` arrives, and also
+    after the worker has registered again.
+
+    Attributes:
+        round: The round of the worker's model.
+        schema: The hash from `Ready`.
+        attempt: The attempt of the last `Gather` that the worker has received.
+        result: The final model that the worker has, if any.
+        nearest: The source that the worker chose for its first model, if it chose one.
     """
 
     round: Count
@@ -154,11 +177,15 @@ class Finish(PatientRequest, frozen=True, kw_only=True, tag="finish"):
 
 
 class Gather(Tagged, frozen=True, kw_only=True, tag="gather"):
-    """The receiver's place in the `attempt`-th tree, down which a final model comes. No parent: it is the root.
+    """Assigns a worker its place in the tree along which the final model is computed and distributed.
 
-    `sums`: each asks its `children` for their sums, adds its own model, and hands the sum to the parent; the root
-    divides by the number of models. Otherwise the root hands down the final model that it has, `result`, or its own
-    model. If a worker of the tree is lost, a higher `attempt` replaces this one. `undo`: as in Round.
+    Attributes:
+        attempt: The number of the tree. If one of its workers is lost, a higher attempt replaces it.
+        sums: If true, each worker asks its `children` for their sums, adds its own model, and passes the sum to its
+            parent. The root divides by the number of models. If false, the root distributes an existing model.
+        result: The final model that the root has and distributes. Without one, it distributes its own model.
+        parent: The worker's parent, or None for the root.
+        undo: The worker must revert its last exchange, as in `Round`.
     """
 
     attempt: Count
@@ -171,7 +198,10 @@ class Gather(Tagged, frozen=True, kw_only=True, tag="gather"):
 
 
 class Agreed(Tagged, frozen=True, kw_only=True, tag="agreed"):
-    """Answer to the Finish `sequence`: all who wait have this final model; None if the receiver does not wait."""
+    """The coordinator's answer to the `Finish` numbered `sequence`: all waiting workers have the final model.
+
+    `result` identifies that model. It is None if the receiver does not wait.
+    """
 
     sequence: Count
     result: Result | None = None
@@ -181,11 +211,13 @@ class Agreed(Tagged, frozen=True, kw_only=True, tag="agreed"):
 
 
 class Fetch(Tagged, frozen=True, kw_only=True, tag="fetch"):
-    """Asks another worker for its values of `keys`, of the whole model if there are none; answered by `Model` once it
-    has them.
+    """Asks another worker for its values. The answer is a `Model`, which is sent once that worker has them.
 
-    `attempt`: asks for the final model instead, or with `sums` for the sum of a child, in the tree of that Gather.
-    `digests`: of the sender's own `keys`.
+    Attributes:
+        keys: The keys that are wanted. If empty, the whole model is.
+        attempt: If set, asks for the final model instead, in the tree of the `Gather` with this attempt.
+        sums: With `attempt`, asks a child for its sum.
+        digests: The digests of the sender's own values of `keys`.
     """
 
     sequence: Count = 0
@@ -197,7 +229,7 @@ class Fetch(Tagged, frozen=True, kw_only=True, tag="fetch"):
 
 
 class ModelEntry(Entry, frozen=True):
-    """One key. The flat values of all entries, one after the other, are the payload."""
+    """Describes one key of a `Model`. The payload is the flat values of all entries, concatenated."""
 
     key: Key
     shape: Shape
@@ -205,10 +237,10 @@ class ModelEntry(Entry, frozen=True):
 
 
 class Bulk(Tagged, frozen=True, kw_only=True, omit_defaults=True):
-    """A message of worker `rank` with a payload of `size` bytes, which is in the frames or follows in `Segment`s.
+    """The base of messages from worker `rank` with a payload of `size` bytes, in the frames or in later `Segment`s.
 
-    `transfer` numbers the sender's payloads. With a `turn`, this is a repeat without payload, which asks whether the
-    first `sent` bytes have arrived; answered by `Receipt`.
+    `transfer` numbers the sender's payloads. A message with a `turn` is a repeat without payload, which asks whether
+    the first `sent` bytes have arrived. It is answered by a `Receipt`.
     """
 
     rank: Rank
@@ -219,14 +251,17 @@ class Bulk(Tagged, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Segment(Tagged, frozen=True, kw_only=True, tag="segment"):
-    """The frames hold the bytes of a payload from `offset` on."""
+    """A part of the payload numbered `transfer`. The frames hold its bytes from `offset` on."""
 
     transfer: Count
     offset: Count
 
 
 class Receipt(Tagged, frozen=True, kw_only=True, tag="receipt"):
-    """The first `received` bytes of a payload have arrived. `lacks`: the `turn` of a repeat that found a gap."""
+    """Confirms that the first `received` bytes of a payload have arrived.
+
+    `lacks` is the `turn` of a repeat that has found a gap.
+    """
 
     transfer: Count
     received: Count
@@ -234,10 +269,13 @@ class Receipt(Tagged, frozen=True, kw_only=True, tag="receipt"):
 
 
 class Model(Bulk, frozen=True, kw_only=True, tag="model"):
-    """Whole values. `round`: after which round; `sequence`, `attempt`: of the Fetch that it answers.
+    """The answer to a `Fetch`: the whole values of the keys in `entries`.
 
-    If `models` is set, the values are float64 sums over that many models, and only of the keys that are exchanged.
-    The payload of a first model leaves out the keys whose digests are the `same`.
+    Attributes:
+        sequence, attempt: Those of the `Fetch` that this answers.
+        round: The round after which the values were taken.
+        models: If set, the values are float64 sums over this many models, and cover only the keys that are exchanged.
+        same: The keys that the payload of a first model leaves out, because their digests match.
     """
 
     sequence: Count = 0
@@ -249,14 +287,14 @@ class Model(Bulk, frozen=True, kw_only=True, tag="model"):
 
 
 class Exchange(Bulk, frozen=True, kw_only=True, tag="exchange"):
-    """The payload is the sender's selected elements of this round; `schema`: as in Ready."""
+    """A worker's selected elements of one round, as the payload for its peer. `schema` is the hash from `Ready`."""
 
     round: Count
     schema: str
 
 
 class Exchanged(Tagged, frozen=True, kw_only=True, tag="exchanged"):
-    """Answer to an Exchange: it is whole and will be averaged (no `failure`), or why it was refused."""
+    """The answer to an `Exchange`. Without a `failure`, it has arrived whole and will be averaged."""
 
     rank: Rank
     round: Count
@@ -264,18 +302,22 @@ class Exchanged(Tagged, frozen=True, kw_only=True, tag="exchanged"):
 
 
 class Load(Bulk, frozen=True, kw_only=True, tag="load"):
-    """A probe: its payload of zeros measures the speed of a link."""
+    """A probe whose payload of zeros measures the speed of a link."""
 
 
 # --- inspection ---------------------------------------------------------------------------------------------------
 
 
 class GossipStatus(Entry, frozen=True):
-    """What the coordinator knows. `speeds`: bytes/s between live workers, in the order of `ranks`; -1: unknown.
+    """The coordinator's view of a gossip job, for status queries.
 
-    `distance`: mean square difference of exchanged elements in the last round, which tells how far models are apart.
-    Links faster than `threshold` are preferred. `asymmetric_exchanges` were completed by one side only, and undone.
-    `partitioned`: some workers cannot reach each other, even indirectly.
+    Attributes:
+        speeds: The bytes per second between live workers, in the order of `ranks`, or -1 if unknown.
+        threshold: Links faster than this are preferred.
+        distance: The mean squared difference of the elements exchanged in the last round, which shows how far apart the
+            models are.
+        asymmetric_exchanges: The number of exchanges that only one side completed, and that were undone.
+        partitioned: Whether some workers cannot reach each other, even indirectly.
     """
 
     round: Count

@@ -1,7 +1,7 @@
 """Messages between `gradkv launch` and `gradkv join`, which runs a remote worker, and from `launch` to its scheduler.
 
-All describe the current state and not a change, so a lost message does no harm. Each start of a worker is a *run*,
-and has a number of its own.
+All of them describe the current state and not a change, so a lost message does no harm. Each start of a worker is a
+*run*, and has its own number.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from kvstore.shared_types import Count, Rank, Tagged
 
 
 class CommandState(StrEnum):
-    """How far a worker's command has come: see `runtime/command_file.py`."""
+    """The stage that a worker's command has reached. See `runtime/command_file.py`."""
 
     STARTING = "starting"
     JOINED = "joined"
-    FINISHED = "finished"  # it has left the job in good order, and may still run
-    REFUSED = "refused"  # it fails because of its settings, model or data
+    FINISHED = "finished"  # It has left the job cleanly, and may still be running.
+    REFUSED = "refused"  # It is failing because of its settings, model or data.
 
 
 class LauncherHeartbeat(Tagged, frozen=True, kw_only=True, tag="launcher_heartbeat"):
-    """From `gradkv launch` to the scheduler. Not answered.
+    """The heartbeat from `gradkv launch` to the scheduler. It is not answered.
 
     Attributes:
-        starting: the workers whose commands run, on any machine, and have not joined the job yet.
-        is_ending: the job is being stopped, or a refusal may be about to stop it. The launcher explains that itself.
+        starting: The workers whose commands are running, on any machine, but have not joined the job yet.
+        is_ending: The job is being stopped, or a refusal may be about to stop it. The launcher explains that itself.
     """
 
     starting: list[Rank] = []
@@ -33,24 +33,24 @@ class LauncherHeartbeat(Tagged, frozen=True, kw_only=True, tag="launcher_heartbe
 
 
 class JoinToken(Tagged, frozen=True, kw_only=True, tag="join_token"):
-    """A `join` that has only the secret sends it empty, and the launcher answers with the `token`."""
+    """Asks for, or delivers, the job's token. A `join` that has only the secret sends it empty to the launcher."""
 
     token: str = ""
 
 
 class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
-    """From `join` to the launcher, several times a second. The answer is a `JoinAssignment`.
+    """The heartbeat from `join` to the launcher, sent several times a second. The answer is a `JoinAssignment`.
 
     Attributes:
-        run, code: the worker's run, and its exit code once it has exited.
-        state: of that run's command.
-        leaves: `join` itself exits.
-        machine: where `join` runs.
-        round_trip: of its link, in seconds.
-        interrupted: a signal is stopping `join`.
-        rank, local_rank: chosen in advance, by a launcher that started `join` through ssh.
-        last_rank, last_local_rank: those of its latest worker, which another launcher may have started.
-        pieces: requests these pieces of `JoinAssignment.files`.
+        run, code: The worker's run, and its exit code once it has exited.
+        state: The state of that run's command.
+        leaves: Whether `join` itself is exiting.
+        machine: The machine on which `join` runs.
+        round_trip: The round-trip time of its link, in seconds.
+        interrupted: Whether a signal is stopping `join`.
+        rank, local_rank: The ranks chosen in advance by a launcher that started `join` through ssh.
+        last_rank, last_local_rank: The ranks of its latest worker, which another launcher may have started.
+        pieces: The pieces of `JoinAssignment.files` that `join` requests.
     """
 
     run: Count = 0
@@ -68,20 +68,20 @@ class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
 
 
 class JoinAssignment(Tagged, frozen=True, kw_only=True, tag="join_assignment"):
-    """From the launcher: the worker that `join` should be running.
+    """The launcher's answer to a `JoinHeartbeat`, which describes the worker that `join` should be running.
 
     Attributes:
-        run: when this number changes, `join` ends its worker. Unless the number is 0, it then starts another one.
-        rank, local_rank, resume: the settings of that worker.
-        job, remote_workers: the id of its job, and how many workers that has on other machines than the first.
-        files: path and size of each file that the worker resumes from.
-        piece: the requested piece of `files` that is in the message's frame.
-        signal: to be sent to the worker, once.
-        code: set in the last assignment. 0: `join` waits for its worker to exit. Otherwise it ends the worker, and
-            exits with this code.
-        text: for the user.
-        outcome: the closing line of a job that has ended well. `join` shows it if its own command succeeds too.
-        has_left: this answers a heartbeat that `leaves`, which `join` repeats until then.
+        run: When this number changes, `join` stops its worker. Unless the number is 0, it then starts another one.
+        rank, local_rank, resume: The settings of that worker.
+        job, remote_workers: The ID of its job, and the number of the job's workers on machines other than the first.
+        files: The path and size of each file that the worker resumes from.
+        piece: The requested piece of `files` that is in the message's frame.
+        signal: A signal to send to the worker, once.
+        code: Set in the last assignment. With 0, `join` waits for its worker to exit. Otherwise it stops the worker,
+            and exits with this code.
+        text: A message for the user.
+        outcome: The closing line of a job that has succeeded. `join` shows it if its own command succeeds too.
+        has_left: Confirms a heartbeat with `leaves`, which `join` repeats until it gets this.
     """
 
     run: Count = 0

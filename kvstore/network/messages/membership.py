@@ -19,10 +19,14 @@ from kvstore.shared_types import (
 
 
 class Gone(Entry, frozen=True):
-    """A process that is out: it was `lost`, `age` seconds after its last heartbeat, or it closed in good order.
+    """The roster's entry for a process that is no longer in the job.
 
-    `incarnation`: how many processes had this rank before it.
-    `vacant`: in an elastic job, the rank was never taken, or was given up; that counts as `lost`, but is no failure.
+    Attributes:
+        lost: Whether the process was lost. Otherwise it has closed cleanly.
+        age: The seconds from its last heartbeat until it was declared lost.
+        incarnation: The number of processes that had this rank before it.
+        vacant: In an elastic job, the rank was never taken, or was given up. That counts as `lost`, but is not a
+            failure.
     """
 
     role: Role
@@ -35,12 +39,15 @@ class Gone(Entry, frozen=True):
 
     @property
     def has_failed(self) -> bool:
-        """Whether it has ended with an error of its own, and was neither killed nor cut off."""
+        """Whether the process has exited with an error of its own, and was neither killed nor cut off."""
         return self.exit_code is not None and self.exit_code > 0
 
 
 class Replacement(Entry, frozen=True):
-    """A live worker that took its slot after the start. `has_entered`: it has pushed, so it takes part in rounds."""
+    """The roster's entry for a live worker that took its slot after the job had started.
+
+    `has_entered` means that it has pushed, and so takes part in rounds.
+    """
 
     rank: Rank
     incarnation: Count
@@ -50,8 +57,8 @@ class Replacement(Entry, frozen=True):
 class Roster(Tagged, frozen=True, kw_only=True, tag="roster"):
     """The scheduler's table of slots. A slot that is not listed is held by the process that began the job.
 
-    It is sent on every departure and in answer to every beat, so a lost message does no harm.
-    `job_is_over`: no worker is left and none will come, so the servers leave.
+    It is sent on every departure and in answer to every heartbeat, so a lost message does no harm. `job_is_over` means
+    that no worker is left and none will come, so the servers exit.
     """
 
     gone: list[Gone] = []
@@ -60,11 +67,16 @@ class Roster(Tagged, frozen=True, kw_only=True, tag="roster"):
 
 
 class Register(Tagged, frozen=True, kw_only=True, tag="register"):
-    """First message of a worker or server, repeated until `Start` comes, and again when the scheduler was lost.
+    """A worker's or server's request to join the job, repeated until `Start` arrives.
 
-    `endpoint`: where the process listens. `rank`: the wanted one, None for any. `settings`: of a gossip worker, JSON
-    of `GossipSettings`. A process that was part of the job before names that `job`, its `rank` and `incarnation` (see
-    `Start`), whether it `trains` (see `Beat`), the last `round` in which it took part, and its copy of the `roster`.
+    It is sent again if the scheduler was lost. A process that was part of the job before names that `job`, its `rank`
+    and `incarnation` (see `Start`), whether it `trains` (see `Beat`), the last `round` in which it took part, and its
+    copy of the `roster`.
+
+    Attributes:
+        endpoint: The address on which the process listens.
+        rank: The wanted rank, or None for any.
+        settings: A gossip worker's `GossipSettings`, as JSON.
     """
 
     role: Role
@@ -84,9 +96,11 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
 
 
 class Waiting(Tagged, frozen=True, kw_only=True, tag="waiting"):
-    """The job is not complete: what has registered so far and who is missing, for people.
+    """The scheduler's answer to `Register` while the job is incomplete.
 
-    `extends`: the awaited workers are alive and starting, so the receiver gets its timeout again.
+    Attributes:
+        text: Tells the user which processes have registered, and which are missing.
+        extends: The awaited workers are alive and starting, so the receiver restarts its timeout.
     """
 
     text: str
@@ -94,14 +108,16 @@ class Waiting(Tagged, frozen=True, kw_only=True, tag="waiting"):
 
 
 class Start(Tagged, frozen=True, kw_only=True, tag="start"):
-    """The receiver is in the job: its rank, and where the servers listen, by rank.
+    """Admits the receiver to the job, with its `rank` and the addresses of the `servers`, by rank.
 
-    `min_workers`: rounds go on without lost workers while so many take part; 0: they do not. `incarnation`: how many
-    processes had this rank before.
+    A gossip worker also learns the current number of workers, the common `settings` (rank 0's), how many rounds have
+    begun, and the `source` from which it gets the model. There is no source for rank 0 at the start, nor for a worker
+    that comes back with its model. The worker may choose a nearer one among the `candidates`, which begin with
+    `source`.
 
-    A gossip worker also learns how many workers there are now, the `settings` of all (rank 0's), how many rounds have
-    begun, and from which worker it gets the model. There is no `source` for rank 0 at the start, nor for a worker that
-    comes back with its model. It may choose a nearer one among the `candidates`, which begin with `source`.
+    Attributes:
+        min_workers: Rounds continue without lost workers while at least this many take part. With 0, they do not.
+        incarnation: The number of processes that had this rank before.
     """
 
     job: str
@@ -118,7 +134,10 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
 
 
 class Activity(StrEnum):
-    """Whether a worker has a stalled call, and if so, whether it has time left to wait for busy peers."""
+    """A worker's state in its heartbeat: whether it has a stalled call, and if so, whether that is timing out.
+
+    A call that is not timing out has time left to wait for busy peers.
+    """
 
     BUSY = "busy"
     WAITING = "waiting"
@@ -126,10 +145,15 @@ class Activity(StrEnum):
 
 
 class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
-    """Heartbeat. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
-    `holds_model`: it has weights that the servers lack, and which a replacement could get only from a checkpoint.
-    `fingerprints`: of its first pushes, sent once; see `group/identical_batches.py`. `step`: of its local steps.
-    `since_exception`: the time since an exception ended its training loop, if one has."""
+    """A process's heartbeat to the scheduler, which answers with a `Roster`.
+
+    Attributes:
+        trains: Whether this worker of a job with servers has pushed anything.
+        step: The worker's count of local steps.
+        holds_model: Whether it has weights that the servers lack, which a replacement could get only from a checkpoint.
+        since_exception: The time since an exception ended its training loop, if one has.
+        fingerprints: The fingerprints of its first pushes, sent once. See `group/identical_batches.py`.
+    """
 
     trains: bool = False
     step: Count | None = None
@@ -141,16 +165,22 @@ class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
 
 
 class Probe(Tagged, frozen=True, kw_only=True, tag="probe"):
-    """Asks nothing; that it can be sent shows that the connection stands (ZeroMQ's own heartbeats see to that)."""
+    """An empty message that tests a connection.
+
+    Being able to send it shows that the connection is up, which ZeroMQ's own heartbeats ensure.
+    """
 
 
 class Progress(Tagged, frozen=True, kw_only=True, tag="progress"):
-    """Data has moved, so those who wait get their timeouts again. Not answered.
+    """Reports that data has moved, so that waiting processes restart their timeouts. It is not answered.
 
-    A worker tells the scheduler, at most once in `every` seconds. The scheduler tells all processes as often, and each
-    server tells the workers whose requests it keeps waiting. With `busy`, no data has moved: the scheduler extends the
-    deadlines because these workers are alive and have no stalled call. `starting`: they are commands of `gradkv launch`
-    or `gradkv join` that have not pushed yet.
+    A worker sends it to the scheduler, at most once in `every` seconds. The scheduler forwards it to all processes
+    equally often, and each server to the workers whose requests it keeps waiting.
+
+    Attributes:
+        busy: If not empty, no data has moved. The scheduler extends the deadlines because these workers are alive and
+            have no stalled call.
+        starting: The busy workers are commands of `gradkv launch` or `gradkv join` that have not pushed yet.
     """
 
     every: Seconds
@@ -159,7 +189,7 @@ class Progress(Tagged, frozen=True, kw_only=True, tag="progress"):
 
 
 class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
-    """This process closes in good order; answered by `Ack`."""
+    """Tells the scheduler that this process is closing cleanly. It is answered by `Ack`."""
 
     sequence: Count
     fingerprints: dict[str, list[float]] = {}
@@ -167,15 +197,21 @@ class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
 
 
 class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
-    """A launcher saw a process end. `replaced`: it starts another one in its place. `vacates`: the worker is
-    leaving an elastic job, and may still run. `refused`: it reports its own `CommandState.REFUSED`.
-    `report`: the last one of a process that reports its own failure."""
+    """Tells the scheduler that a process has ended. It comes from a launcher, or from the process itself.
+
+    Attributes:
+        replaced: The launcher starts another process in its place.
+        incarnation: Set by a process that reports its own exit, because another one may have its rank by now.
+        vacates: The worker is leaving an elastic job, and may still be running.
+        refused: The process reports its own `CommandState.REFUSED`.
+        report: The last report of a process that reports its own failure.
+    """
 
     role: Role
     rank: Rank
     code: int
     replaced: bool = False
-    incarnation: Count | None = None  # of a process that reports its own exit: another may have its rank by now
+    incarnation: Count | None = None
     vacates: bool = False
     refused: bool = False
     report: Report | None = None

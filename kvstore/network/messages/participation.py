@@ -1,4 +1,4 @@
-"""Messages by which workers report to the servers where training is, so that one that is behind can catch up."""
+"""Messages by which workers report the training's position to the servers, so that a late worker can catch up."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from kvstore.shared_types import Count, Entry, Key, WorkerRequest
 
 
 class Position(Entry, frozen=True):
-    """A point of the training that all workers pass: at `step`, they have begun so many `rounds` of the `keys`.
+    """A point in training that all workers pass: at `step`, they have begun `rounds[i]` rounds of `keys[i]`.
 
-    `number` grows with every round that begins. `final`: all workers have the same weights there, by `finish`.
+    `number` grows with every round that begins. `final` means that all workers have the same weights there, through
+    `finish`.
     """
 
     number: Count
@@ -27,14 +28,19 @@ class Position(Entry, frozen=True):
 
     @property
     def order(self) -> tuple[int, int, bool]:
+        """A sort key by which later positions compare as greater."""
         return self.number, self.step, self.final
 
     def by_key(self) -> dict[Key, int]:
+        """Return the number of rounds begun, by key."""
         return dict(zip(self.keys, self.rounds, strict=True))
 
 
 class AnnouncePosition(WorkerRequest, frozen=True, kw_only=True, tag="announce_position"):
-    """Precedes the pushes that lead to a position; answered by Ack. `deadline`: seconds that their rounds stay open."""
+    """Announces a position before the pushes that lead to it. It is answered by `Ack`.
+
+    `deadline` is the number of seconds for which the rounds of those pushes stay open.
+    """
 
     position: Position
     deadline: Annotated[float, msgspec.Meta(gt=0)] | None = None

@@ -19,14 +19,17 @@ from kvstore.values.throughput import Throughput
 
 
 class Ack(Tagged, frozen=True, kw_only=True, tag="ack"):
-    """Requests that were received (Push) or are done (all others). For `sent_at`, see `Values`."""
+    """Confirms the requests numbered `sequences`: a `Push` has been received, and any other request is done.
+
+    For `sent_at`, see `Values`.
+    """
 
     sequences: list[Count]
     sent_at: float = 0.0
 
 
 class Again(Tagged, frozen=True, kw_only=True, tag="again"):
-    """A Push was too many rounds ahead to be kept when it came: now is the time to send it again."""
+    """Asks a worker to resend a `Push`, which was too many rounds ahead to be kept when it first arrived."""
 
     sequence: Count
 
@@ -39,9 +42,12 @@ class Awaited(Tagged, frozen=True, kw_only=True, tag="awaited"):
 
 
 class Failed(Tagged, frozen=True, kw_only=True, tag="failed"):
-    """A request failed. `sequence` None: the message could not be read far enough to know.
+    """Reports that a request has failed.
 
-    `entries`: the chunks of a Push or Pull that failed, the others stand; empty: the whole request.
+    Attributes:
+        sequence: The number of the request, or None if the message could not be read far enough to know it.
+        entries: The chunks of a `Push` or `Pull` that failed, while its other chunks remain valid. If empty, the whole
+            request has failed.
     """
 
     failure: Failure
@@ -50,17 +56,25 @@ class Failed(Tagged, frozen=True, kw_only=True, tag="failed"):
 
 
 class AskStatus(Tagged, frozen=True, kw_only=True, tag="ask_status"):
-    """Asks any process what it is doing; needs no job id. `keys`: list every key, not only totals."""
+    """Asks any process for its `Status`.
+
+    It needs no job ID. With `keys`, the answer lists every key, not only totals.
+    """
 
     sequence: Count
     keys: bool = False
 
 
 class ProcessStatus(Entry, frozen=True):
-    """What the scheduler knows of one process. `state`: joining, active, lost or left; of a gossip worker
-    that is active, its phase. `report`: its latest. `failed`: it is lost because it reported an error of its own.
-    `samples`: the sum of `Report.samples` over all processes that have had its slot. `earlier_throughput`: that
-    of the fastest among the earlier ones."""
+    """The scheduler's record of one process, as part of a `Status`.
+
+    Attributes:
+        state: 'joining', 'active', 'lost' or 'left'. For an active gossip worker, its phase.
+        report: The process's latest report.
+        failed: Whether it is lost because it has reported an error of its own.
+        samples: The sum of `Report.samples` over all processes that have had its slot.
+        earlier_throughput: The throughput of the fastest earlier process in its slot.
+    """
 
     role: Role
     rank: Rank
@@ -76,10 +90,13 @@ class ProcessStatus(Entry, frozen=True):
 
 
 class Status(Tagged, frozen=True, kw_only=True, tag="status"):
-    """The answer to AskStatus.
+    """A process's answer to `AskStatus`.
 
-    `totals` has a server's numbers by name, and `per_key` has those of its `keys`, a column for each name.
-    `staleness` counts asynchronous pushes by their age in updates. `user_state` is that of the last snapshot.
+    Attributes:
+        per_key: A server's statistics for its `keys`, with one column for each name.
+        totals: A server's overall statistics, by name.
+        staleness: The counts of asynchronous pushes, by their age in updates.
+        user_state: The user state of the last periodic checkpoint.
     """
 
     sequence: Count

@@ -5,14 +5,17 @@ from __future__ import annotations
 from kvstore.shared_types import Count, Entry, Key, WorkerRequest
 
 ROWS = "rows"
-"""In place of a codec: the frame has numbered rows, and `meta` may say that it is one `piece` of several `pieces`."""
+"""The codec name of a frame that holds numbered rows. Its `meta` may say that it is one `piece` of several `pieces`."""
 OMITS_OWN = "omits_own"
-"""In the `meta` of a round's rows: those whose result is, bit for bit, what the receiver pushed are left out."""
+"""A flag in the `meta` of a round's rows: any row that is bit-identical to the receiver's own push is left out."""
 
 
 class RowQuery(Entry, frozen=True):
-    """The rows that a pull asks for: those that the round has `touched`, those numbered in a frame of the message
-    (`by_ids`), or else `count` rows from `start` on. `serial` distinguishes a worker's queries."""
+    """Selects the rows that a pull asks for.
+
+    They are the rows that the round has `touched`, those numbered in a frame of the message (`by_ids`), or else `count`
+    rows from `start` on. `serial` distinguishes one worker's queries.
+    """
 
     serial: Count
     touched: bool = False
@@ -22,7 +25,7 @@ class RowQuery(Entry, frozen=True):
 
 
 class ReadRows(WorkerRequest, frozen=True, kw_only=True, tag="read_rows"):
-    """Asks for `count` rows from `start` on of one array of a row-sparse key's chunk; answered by State."""
+    """Asks for `count` rows from `start` on, of the array `name` of a row-sparse key's chunk. The answer is `State`."""
 
     key: Key
     chunk: Count
@@ -32,7 +35,7 @@ class ReadRows(WorkerRequest, frozen=True, kw_only=True, tag="read_rows"):
 
 
 class Seed(Entry, frozen=True):
-    """The arguments of a `SeededTable`."""
+    """The arguments of a `SeededTable`, from which a server generates rows."""
 
     distribution: str
     scale: float
@@ -40,7 +43,10 @@ class Seed(Entry, frozen=True):
 
 
 class WriteRows(WorkerRequest, frozen=True, kw_only=True, tag="write_rows"):
-    """Sets `count` rows from `start` on, to those of one frame or of a `seed`. With `by_ids` the frame numbers them."""
+    """Sets `count` rows from `start` on, to the values in the message's frame or to those generated from `seed`.
+
+    With `by_ids`, the frame also has the numbers of the rows.
+    """
 
     key: Key
     chunk: Count

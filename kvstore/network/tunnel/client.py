@@ -15,14 +15,18 @@ from kvstore.errors import KVStoreError
 
 Address: TypeAlias = tuple[str, int]
 MAX_COMMAND = 1 << 16
+"""The maximum size of a datagram on the relay's control socket, in bytes."""
 _EXIT = 2.0
-"""Seconds that the relay gets to exit after it has flushed."""
+"""The seconds that the relay gets to exit after it has flushed."""
 
 
 class LinkStatus(msgspec.Struct, frozen=True):
-    """The state of a link, for people. `round_trip` is in seconds, 0 until it is known.
+    """The state of a stream's link, as the relay reports it.
 
-    `problem` says why the link is not `connected`. `is_rejected`: the peer has another secret or version.
+    Attributes:
+        round_trip: The round-trip time in seconds, or 0 until it is known.
+        problem: Tells the user why the link is not `connected`.
+        is_rejected: Whether the peer has another secret or version.
     """
 
     connected: bool = False
@@ -33,7 +37,7 @@ class LinkStatus(msgspec.Struct, frozen=True):
 
 
 class Settings(msgspec.Struct, tag=True):
-    """The first command. See `Tunnel`; `parent` is its process id."""
+    """The relay's first command, with the arguments of `Tunnel`. `parent` is the ID of the process that started it."""
 
     secret: str
     timeout: float
@@ -42,18 +46,21 @@ class Settings(msgspec.Struct, tag=True):
 
 
 class Serve(msgspec.Struct, tag=True):
-    """Be a gateway on the listening socket that comes with this command."""
+    """The command to act as a gateway on the listening socket that is attached to it."""
 
 
 class Route(msgspec.Struct, tag=True):
-    """Connect streams for `name` to `address`, or to the socket that comes with this command, or refuse them."""
+    """The command to connect streams for `name` to `address`, or to the attached socket.
+
+    With neither, to refuse them.
+    """
 
     name: str
     address: Address | None
 
 
 class Dial(msgspec.Struct, tag=True):
-    """Open a stream for the socket that comes with this command or, if it `listens`, for each of its connections."""
+    """The command to open a stream for the attached socket or, if that `listens`, for each of its connections."""
 
     gateway: Address
     name: str
@@ -61,31 +68,34 @@ class Dial(msgspec.Struct, tag=True):
 
 
 class Close(msgspec.Struct, tag=True):
-    """Exit when all streams are flushed, or have made no progress for `flush` seconds."""
+    """The command to exit once all streams are flushed, or have made no progress for `flush` seconds."""
 
     flush: float
 
 
 Command: TypeAlias = Settings | Serve | Route | Dial | Close
 Report: TypeAlias = tuple[Address, str, LinkStatus]
-"""What the relay sends back: a gateway, a route's name, and the state of the latest stream to it."""
+"""A report from the relay: a gateway, a route's name, and the state of the latest stream to that route."""
 
 
 class Tunnel:
-    """A relay process, which ends with this one. Use it from one thread at a time. Only `close` waits for the network.
+    """Starts and controls a relay process, which ends when this process does.
+
+    Use it from one thread at a time. Only `close` waits for the network.
 
     Args:
-        secret: authenticates connections; it must be the same at both ends.
-        timeout: the longest outage in seconds that a stream survives.
-        proxy: the URL of a SOCKS5 proxy through which gateways are dialed.
+        secret: Authenticates connections. It must be the same at both ends.
+        timeout: The longest outage that a stream survives, in seconds.
+        proxy: The URL of a SOCKS5 proxy through which gateways are dialed.
 
     Raises:
-        KVStoreError: the process cannot be started.
+        KVStoreError: The process cannot be started.
     """
 
     def __init__(self, secret: str, timeout: float, proxy: str = "") -> None:
         self._control, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
         self._statuses: dict[tuple[Address, str], LinkStatus] = {}
+
         with theirs:
             try:
                 self._process = subprocess.Popen(
@@ -94,48 +104,54 @@ class Tunnel:
                     pass_fds=[theirs.fileno()],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
-                    start_new_session=True,  # after a Ctrl-C it still has to deliver this process's last messages
+                    start_new_session=True,  # After Ctrl-C, it must still deliver this process's last messages.
                 )
             except OSError as error:
                 self._control.close()
                 raise KVStoreError(f"cannot start the process that relays data to other machines: {error}") from error
+
         self._command(Settings(secret, timeout, proxy, os.getpid()))
 
     def serve(self, listener: socket.socket) -> None:
-        """Be a gateway on a listening socket, which the caller may close afterwards."""
+        """Make the relay a gateway on this listening socket, which the caller may close afterwards."""
         self._command(Serve(), listener)
 
     def route(self, name: str, address: Address | None) -> None:
-        """Connect the streams that are opened to `name` to a local address; None removes the route."""
+        """Connect the streams that are opened to `name` to a local address. None removes the route."""
         self._command(Route(name, address))
 
     def accept(self, name: str) -> socket.socket:
-        """Return the local end of the one stream that will be opened to `name`."""
+        """Add a route for a single incoming stream to `name`, and return the socket that is its local end."""
         return self._local_end(Route(name, None))
 
     def open(self, gateway: Address, name: str) -> socket.socket:
-        """Return the local end of a stream to `name` at a gateway, which is dialed in the background."""
+        """Return a socket that is the local end of a new stream to `name` at `gateway`.
+
+        It connects in the background.
+        """
         return self._local_end(Dial(gateway, name, listens=False))
 
     def forward(self, gateway: Address, name: str) -> int:
-        """Return a port on 127.0.0.1. Each connection to it becomes a stream to `name` at a gateway."""
+        """Listen on a new port of 127.0.0.1, and return it. Each connection becomes a stream to `name` at `gateway`."""
         with socket.create_server(("127.0.0.1", 0)) as listener:
             self._command(Dial(gateway, name, listens=True), listener)
             return int(listener.getsockname()[1])
 
     def status(self, gateway: Address, name: str) -> LinkStatus:
-        """Return the state of the latest stream to `name` at a gateway."""
+        """Return the last reported state of the latest stream to `name` at `gateway`, without blocking."""
         if (code := self._process.poll()) is not None:
             return LinkStatus(problem=f"this process's relay (pid {self._process.pid}) has exited with code {code}")
+
         with contextlib.suppress(OSError):
             while True:
                 report = self._control.recv(MAX_COMMAND, socket.MSG_DONTWAIT)
                 address, route, status = msgspec.msgpack.decode(report, type=Report)
                 self._statuses[address, route] = status
+
         return self._statuses.get((gateway, name), LinkStatus())
 
     def close(self, flush: float = 0.0) -> None:
-        """End the relay. Bytes that were written to local ends get `flush` seconds to arrive."""
+        """Stop the relay process, and wait for it. Bytes written to local ends get `flush` seconds to arrive."""
         self._command(Close(flush))
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(flush + _EXIT)
@@ -144,11 +160,13 @@ class Tunnel:
         self._control.close()
 
     def _local_end(self, command: Command) -> socket.socket:
+        """Create a socket pair, send one end to the relay with `command`, and return the other end."""
         ours, theirs = socket.socketpair()
         with theirs:
             self._command(command, theirs)
         return ours
 
     def _command(self, command: Command, *sockets: socket.socket) -> None:
-        with contextlib.suppress(OSError):  # the relay has exited, which `status` reports
+        """Send a command and the descriptors of `sockets` to the relay, ignoring errors."""
+        with contextlib.suppress(OSError):  # The relay has exited, which `status` reports.
             socket.send_fds(self._control, [msgspec.msgpack.encode(command)], [each.fileno() for each in sockets])

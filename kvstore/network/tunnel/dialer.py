@@ -18,9 +18,9 @@ from kvstore.network.tunnel.pump import Pump, until_tick
 from kvstore.network.tunnel.sockets import connect, receive_exactly, spawn
 
 _ATTEMPT = 10.0
-"""Seconds that a connection attempt may take. Attempts overlap, so a repaired link is noticed much sooner."""
+"""The timeout of one connection attempt, in seconds. Attempts overlap, so a repaired link is noticed much sooner."""
 _NO_RESPONSE = 3.0
-"""Seconds after which the lack of any response is reported."""
+"""The seconds after which the lack of any response is reported."""
 REFUSALS = {
     None: "another program, or an older version of gradkv, listens at this port",
     Verdict.WRONG_VERSION: "it runs another version of gradkv: install the same version on all machines",
@@ -28,11 +28,12 @@ REFUSALS = {
     Verdict.NO_ROUTE: "the gateway is up, but this process of the job is not running",
     Verdict.UNKNOWN_STREAM: "the connection was closed",
 }
+"""The explanation for each verdict that refuses a connection. None is an answer that is not a verdict."""
 _REJECTIONS = (REFUSALS[Verdict.WRONG_VERSION], REFUSALS[Verdict.WRONG_SECRET])
 
 
 class Dialer:
-    """Gives a stream as many connections as it asks for, until it ends."""
+    """Keeps opening connections to a gateway for one stream, as many as the stream needs, until it ends."""
 
     def __init__(self, pump: Pump, gateway: Address, route: str, settings: Settings) -> None:
         self._pump = pump
@@ -48,6 +49,7 @@ class Dialer:
         self._connected_at = time.monotonic()
 
     async def run(self, report: Callable[[LinkStatus], None]) -> None:
+        """Start connection attempts and call `report` with the status on every tick, until the stream is closed."""
         while not self._pump.closed.is_set():
             now = time.monotonic()
             for _ in range(self._attempts_due(now)):
@@ -57,11 +59,17 @@ class Dialer:
                 attempt.add_done_callback(self._attempts.discard)
             report(self._status(now))
             await asyncio.sleep(until_tick())
+
         report(LinkStatus(problem=self._problem))
         for attempt in self._attempts:
             attempt.cancel()
 
     def _attempts_due(self, now: float) -> int:
+        """Return how many connection attempts to start now.
+
+        Without a connection, that is one every half heartbeat. With one, it is as many as the stream lacks, but none
+        for a heartbeat after a failure.
+        """
         stream = self._pump.stream
         if not stream.is_connected(now):
             return int(now - self._dialed_at >= stream.heartbeat / 2)
@@ -70,18 +78,23 @@ class Dialer:
         return stream.connections_to_open(now) - len(self._attempts)
 
     def _status(self, now: float) -> LinkStatus:
+        """Return the link's current status. A long silence is recorded as its problem, and a connection clears that."""
         stream = self._pump.stream
         if stream.is_connected(now):
             self._connected_at = now
             self._problem = ""
             return LinkStatus(True, stream.sender.link.round_trip, len(stream.connections))
+
         if not self._problem and now - self._connected_at > _NO_RESPONSE:
             self._problem = self._cause(TimeoutError())
         round_trip = stream.sender.link.round_trip if self._was_accepted else 0.0
         return LinkStatus(False, round_trip, 0, self._problem, self._problem in _REJECTIONS)
 
     def _cause(self, error: OSError) -> str:
-        """The address and the port are known to be right once a connection was accepted."""
+        """Return the likely cause of a connection error, as text for the user.
+
+        Once a connection has been accepted, the address and the port are known to be right.
+        """
         if self._was_accepted and isinstance(error, TimeoutError):
             return "no response: the link or the machine is down"
         if self._was_accepted and isinstance(error, ConnectionError):
@@ -89,19 +102,25 @@ class Dialer:
         return likely_cause(error)
 
     async def _attempt(self) -> None:
+        """Open one connection and add it to the stream, or record why that has failed.
+
+        If the gateway refuses a stream that it had accepted before, the stream is closed.
+        """
         connection = None
         resumes = self._was_accepted
         try:
             async with asyncio.timeout(_ATTEMPT):
                 connection = await self._connect()
                 verdict = await self._greet(connection, resumes)
+
             if verdict is Verdict.ACCEPTED:
                 self._was_accepted = True
                 self._pump.add(connection)
                 connection = None
                 return
+
             self._problem = REFUSALS[verdict]
-            if resumes and verdict is not None:  # the other end of the stream is gone for good
+            if resumes and verdict is not None:  # The other end of the stream is gone for good.
                 self._pump.close()
         except OSError as error:
             self._problem = self._cause(error)
@@ -111,6 +130,10 @@ class Dialer:
         self._failed_at = time.monotonic()
 
     async def _greet(self, connection: socket.socket, resumes: bool) -> Verdict | None:
+        """Send the hello, and return the gateway's verdict, or None for a foreign answer.
+
+        An accepted handshake also counts as a measurement of the round trip.
+        """
         hello = Hello(self._id, next(self._numbers), resumes, self._route)
         start = time.monotonic()
         await asyncio.get_running_loop().sock_sendall(connection, hello.encode(self._settings.secret))
@@ -120,9 +143,10 @@ class Dialer:
         return verdict
 
     async def _connect(self) -> socket.socket:
-        """Raises OSError."""
+        """Open a TCP connection to the gateway, through the SOCKS5 proxy if one is set. Raises OSError on failure."""
         if not self._settings.proxy:
             return await connect(self._gateway)
+
         from python_socks import ProxyConnectionError, ProxyError
         from python_socks.async_.asyncio import Proxy
 

@@ -1,4 +1,4 @@
-"""The end of streams that accepts their connections, and leads each stream to a target that was given a route."""
+"""The accepting end of streams, which authenticates their connections and connects each stream to its route's target."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from kvstore.network.tunnel.shares import SAMPLE, Shares
 from kvstore.network.tunnel.sockets import accepted, connect, receive_exactly, spawn
 
 MAX_HANDSHAKES = 512
-"""Beyond this many unauthenticated connections the oldest is closed, so idle ones cannot keep workers out."""
+"""Beyond this many unauthenticated connections, the oldest is closed, so that idle ones cannot keep workers out."""
 _HANDSHAKE = 10.0
+"""The timeout in seconds for reading a greeting, and for connecting to a route's target."""
 _ZEROMQ = b"\xff"
 """The first byte of ZeroMQ's greeting."""
 _REJECTIONS = {Verdict.WRONG_SECRET: "does not have this job's secret", Verdict.WRONG_VERSION: "runs another version"}
@@ -27,7 +28,7 @@ _REJECTIONS = {Verdict.WRONG_SECRET: "does not have this job's secret", Verdict.
 
 @dataclass
 class _Accepted:
-    """A stream, and the numbers of all connections that it has had."""
+    """A stream that the gateway has accepted, and the numbers of all connections that it has had."""
 
     pump: Pump
     route: str
@@ -35,12 +36,15 @@ class _Accepted:
 
     @property
     def carries_values(self) -> bool:
-        """A launcher names the route to each server by its port."""
+        """Whether this is an open stream to a server. A launcher names the route to each server by its port."""
         return self.route.isdecimal() and not self.pump.closed.is_set()
 
 
 class Gateway:
-    """`routes` has the target of each name: a local address, or a socket that serves one stream."""
+    """Accepts the connections of streams on one port, and connects each stream to a local target.
+
+    `routes` has the target of each name: a local address, or a socket that serves one stream.
+    """
 
     def __init__(self, secret: str, new_pump: Callable[[socket.socket], Pump]) -> None:
         self.routes: dict[str, Address | socket.socket] = {}
@@ -48,51 +52,69 @@ class Gateway:
         self._new_pump = new_pump
         self._streams: dict[bytes, _Accepted] = {}
         self._starting = asyncio.Lock()
-        self._handshakes: dict[asyncio.Task[None] | None, None] = {}  # oldest first
+        self._handshakes: dict[asyncio.Task[None] | None, None] = {}  # The oldest comes first.
         self._rejections = Throttle(10.0)
 
     async def serve(self, listener: socket.socket) -> None:
+        """Accept and handle the connections to `listener` forever, and start dividing the link among the streams."""
         spawn(self._share_link())
         async for connection in accepted(listener):
             spawn(self._handle(connection))
 
     async def _share_link(self) -> None:
-        """Only at a launcher's gateway do streams get shares. Other gateways see just a part of their link."""
+        """Every `SAMPLE` seconds, give each distant stream to a server its share of the link, in both directions.
+
+        So streams get shares only at a launcher's gateway. Other gateways see just a part of their link.
+        """
         incoming = Shares[bytes](time.monotonic())
         outgoing = Shares[bytes](time.monotonic())
+
         while True:
             await asyncio.sleep(SAMPLE)
             live = {key: known.pump.stream for key, known in self._streams.items() if known.carries_values}
             far = {key: stream for key, stream in live.items() if stream.sender.link.is_far}
+
             now = time.monotonic()
             theirs = incoming.update({key: stream.receiver.received_bytes for key, stream in far.items()}, now)
             ours = outgoing.update({key: stream.sender.acknowledged_bytes for key, stream in far.items()}, now)
             for key, stream in live.items():
-                stream.peer_share, stream.sender.pacer.share = theirs.get(key, 0), ours.get(key, 0)
+                stream.peer_share = theirs.get(key, 0)
+                stream.sender.pacer.share = ours.get(key, 0)
 
     async def _handle(self, connection: socket.socket) -> None:
+        """Read a new connection's greeting, and add the connection to its stream, or else send the refusing verdict.
+
+        A plain ZeroMQ connection is passed through to the scheduler. Wrong secrets and versions are logged.
+        """
         with connection, contextlib.suppress(OSError):
             greeting = await self._read_greeting(connection)
             if greeting == _ZEROMQ:
                 await self._pass_through(connection, greeting)
                 return
+
             hello = Hello.decode(greeting, self._secret)
             stream = await self._stream_of(hello) if isinstance(hello, Hello) else hello
             if isinstance(stream, Pump):
                 connection.send(Verdict.ACCEPTED.encode())
                 stream.add(socket.socket(fileno=connection.detach()))
                 return
+
             if stream in _REJECTIONS and greeting.startswith(MAGIC):
                 peer = connection.getpeername()[0]
                 self._rejections.log("rejected a connection from %s: it %s", peer, _REJECTIONS[stream])
             connection.send(stream.encode())
 
     async def _read_greeting(self, connection: socket.socket) -> bytes:
+        """Return a connection's hello bytes, or only the first byte if that is ZeroMQ's. Raises OSError on a timeout.
+
+        If too many handshakes are pending, the oldest is cancelled.
+        """
         task = asyncio.current_task()
         self._handshakes[task] = None
         if len(self._handshakes) > MAX_HANDSHAKES and (oldest := next(iter(self._handshakes))):
             del self._handshakes[oldest]
             oldest.cancel()
+
         try:
             async with asyncio.timeout(_HANDSHAKE):
                 first = await receive_exactly(connection, 1)
@@ -101,14 +123,19 @@ class Gateway:
             self._handshakes.pop(task, None)
 
     async def _stream_of(self, hello: Hello) -> Pump | Verdict:
-        """Return the stream that a connection belongs to, which the first one starts."""
-        async with self._starting:  # the first two connections of a stream may arrive together
+        """Return the pump of the stream that a hello belongs to, starting the stream on its first connection.
+
+        Return a refusing verdict instead if the route cannot be opened, the stream is unknown, or the hello is a
+        replay.
+        """
+        async with self._starting:  # The first two connections of a stream may arrive together.
             self._streams = {key: known for key, known in self._streams.items() if not known.pump.closed.is_set()}
             if hello.stream not in self._streams and not hello.resumes:
                 if (local := await self._open_route(hello.route)) is None:
                     return Verdict.NO_ROUTE
                 self._streams[hello.stream] = _Accepted(self._new_pump(local), hello.route)
                 self._streams[hello.stream].pump.stream.is_gateway = True
+
         stream = self._streams.get(hello.stream)
         if stream is None or hello.connection in stream.connections:
             return Verdict.UNKNOWN_STREAM
@@ -116,19 +143,28 @@ class Gateway:
         return stream.pump
 
     async def _open_route(self, name: str) -> socket.socket | None:
+        """Return a socket that is connected to the target of route `name`, or None if it is missing or unreachable.
+
+        A route to a socket serves only one stream, and is removed.
+        """
         target = self.routes.get(name)
         if isinstance(target, socket.socket):
             del self.routes[name]
             return target
+
         with contextlib.suppress(OSError):
             async with asyncio.timeout(_HANDSHAKE):
                 return None if target is None else await connect(target)
         return None
 
     async def _pass_through(self, connection: socket.socket, greeting: bytes) -> None:
-        """Connect a process that knows nothing of gateways to the scheduler, which authenticates it."""
+        """Relay a plain ZeroMQ connection to the scheduler, which authenticates it, until either side closes.
+
+        This serves processes that know nothing of gateways.
+        """
         if (scheduler := await self._open_route(SCHEDULER_ROUTE)) is None:
             return
+
         with scheduler:
             scheduler.send(greeting)
             copies = [spawn(_copy(connection, scheduler)), spawn(_copy(scheduler, connection))]
@@ -139,6 +175,7 @@ class Gateway:
 
 
 async def _copy(source: socket.socket, target: socket.socket) -> None:
+    """Copy bytes from `source` to `target` until the source ends or either socket fails."""
     loop = asyncio.get_running_loop()
     with contextlib.suppress(OSError):
         target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -135,7 +135,7 @@ class Pump:
         self._close_socket(self._local)
 
     def _tick(self) -> None:
-        """Run every `TICK` seconds: drop dead connections, close an ended stream, send heartbeats, and resume sending."""
+        """Drop dead connections, close an ended stream, send heartbeats, and resume sending. Runs every `TICK`."""
         now = time.monotonic()
         stream = self.stream
         self._tick_timer = self._loop.call_later(until_tick(), self._tick)

@@ -109,7 +109,7 @@ class Relay:
         self._latest[key] = pump
 
         def report(status: LinkStatus) -> None:
-            """Send the stream's status to the parent process, if it has changed and this is the route's latest stream."""
+            """Send the status to the parent process, if it has changed and this is the route's latest stream."""
             if self._latest[key] is pump and self._reported.get(key) != status:
                 with contextlib.suppress(OSError):  # The socket is full. The next report tries again.
                     self._control.send(msgspec.msgpack.encode((gateway, name, status)))

@@ -66,7 +66,7 @@ class Stream(Generic[C]):
 
     @property
     def ack_interval(self) -> float:
-        """The seconds between acknowledgements: the minimum on a short link, else a tenth of the round trip, clamped."""
+        """The seconds between acks: the minimum on a short link, else a tenth of the round trip, clamped."""
         least, most = _ACK_EVERY
         return min(max(self.sender.link.round_trip / 10, least), most) if self.sender.link.is_far else least
 
