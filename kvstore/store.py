@@ -395,7 +395,8 @@ class KVStore(BaseStore):
             priority: Higher priorities are sent first. It never affects results. Default: 0.
 
         Returns:
-            `out` if it is given. Otherwise a new array, a list for a list of keys, or a dict for a mapping.
+            `out` if it is given. Otherwise a new array, a list for a list of keys, or a dict for a mapping. A
+            row-sparse key that was pushed sparse values gives a `RowSparse` with the rows of the round.
 
         Raises:
             KeyNotInitializedError: This worker has not called `init` or `broadcast` for a key.
@@ -434,7 +435,8 @@ class KVStore(BaseStore):
                 round. Default: None, which keeps an existing key's setting and makes a new key trainable.
 
         Returns:
-            `out` if it is given. Otherwise a new array, a list for a list of keys, or a dict for a mapping.
+            `out` if it is given. Otherwise a new array, a list for a list of keys, or a dict for a mapping. A
+            `SeededTable` is not pulled without `out`, and gives None.
 
         Raises:
             ArrayError: A value is not a single array of a supported dtype or differs from rank 0's in shape or dtype,
@@ -653,7 +655,7 @@ class KVStore(BaseStore):
         Raises:
             UnknownNameError: The optimizer or the schedule is unknown.
             ParameterError: A parameter is unknown or out of range. Nothing has changed.
-            MismatchError: The ranks passed different arguments. All ranks raise it.
+            MismatchError: This rank's arguments differ from rank 0's.
 
         Example:
             import numpy as np

@@ -205,7 +205,7 @@ def did_you_mean(name: str, known: Collection[str], prefix: str = "") -> str:
     """
 
     def similarity(candidate: str) -> float:
-        """Return how closely `candidate` resembles `name`, from 0 to 1: 0 if their digits differ, and 1 for an anagram."""
+        """Return how closely `candidate` resembles `name`: from 0, as for other digits, to 1, as for an anagram."""
         one, other = (_folded(text.removeprefix(prefix)) for text in (name, candidate))
         if re.findall(r"\d", one) != re.findall(r"\d", other):
             return 0.0

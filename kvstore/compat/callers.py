@@ -13,14 +13,20 @@ from __future__ import annotations
 import inspect
 
 _GRADIENT_READERS = frozenset({"_unscale_grads_", "main_params"})
-"""The functions of `GradScaler` and of Lightning's precision plugins."""
+"""The functions of `GradScaler` and of Lightning's precision plugins that read gradients through `param_groups`."""
 
 
 def caller_reads_gradients() -> bool:
-    """Return whether the reader of `param_groups`, which must be the direct caller, needs a step's final gradients."""
+    """Return whether the code that is reading `param_groups` needs the step's final gradients.
+
+    It inspects the call stack for a function in `_GRADIENT_READERS`, so the property `param_groups` must call it
+    directly.
+    """
     frame = inspect.currentframe()
     assert frame is not None
     frame = frame.f_back
-    while frame is not None and frame.f_code.co_name == "param_groups":  # also the properties of other wrappers
+
+    # Skip that property, and the properties of other optimizer wrappers.
+    while frame is not None and frame.f_code.co_name == "param_groups":
         frame = frame.f_back
     return frame is not None and frame.f_code.co_name in _GRADIENT_READERS

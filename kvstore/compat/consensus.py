@@ -28,24 +28,27 @@ def run_on_all_ranks(action: Callable[[], Any], *exchanges: Exchange) -> list[An
         result = action()
     except Exception as error:
         failure = error
+
     results = [result]
     for exchange in exchanges:
         try:
             results = exchange(result, failure)
         except Exception as error:
             failure = error if failure is None else failure
+
     if failure is None:
         return results
     try:
         raise failure
     finally:
-        del failure  # its traceback refers to this frame, and that cycle would keep the callers' arrays alive
+        del failure  # Its traceback refers to this frame, and that cycle would keep the callers' arrays alive.
 
 
 def all_gather_exchange(all_gather: Callable[[NDArray], Sequence[NDArray]]) -> Exchange:
     """Return an exchange over an all-gather of bytes. It returns every process's result, which must fit JSON."""
 
     def exchange(result: Any, error: Exception | None) -> list[Any]:
+        """All-gather each process's result or error. Raise the first error, or else return all results."""
         own = msgspec.json.encode([result, None if error is None else Failure.of(error)])
         parts = all_gather(np.frombuffer(own, np.uint8))
         outcomes = [msgspec.json.decode(part.tobytes(), type=tuple[Any, Failure | None]) for part in parts]
@@ -65,6 +68,7 @@ def agreement_exchange(agree: Callable[[str], object], context: str) -> Exchange
     """
 
     def exchange(result: Any, error: Exception | None) -> list[Any]:
+        """Return `[result]` if all processes have the same result or error text, and raise CheckpointError otherwise."""
         try:
             agree(result or "ok" if error is None else f"failed: {error}")
         except MismatchError as mismatch:

@@ -31,10 +31,12 @@ def demo(gossip: bool, threshold: str, **options: Any) -> int:
     """Train a small classifier with and without 2-bit compression, and compare."""
     sys.path.insert(0, str(_root()))
     program = importlib.import_module("scripts.training.demo")
+
     arguments = [f"--{name}={value}" for name, value in options.items() if value is not None]
     arguments += ["--gossip"] if gossip else [f"--codec=2bit,threshold={threshold}"]
     parsed = program.main.make_context("kvstore-server demo", arguments).params
     code: int = program.run_demo(**parsed)
+
     if not gossip and (results := parsed["output"] / "accuracy.json").exists():
         shutil.copy2(results, results.with_name("results.json"))
     return code

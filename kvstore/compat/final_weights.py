@@ -17,12 +17,12 @@ DESCRIPTION = "kept state description"
 
 
 class Description(msgspec.Struct):
-    """How the store's keys make up a model.
+    """The description of a version 1 final model: how the store's keys make up a Hugging Face model.
 
     Attributes:
-        configs: the texts of its configuration files.
-        names: the name of each key in its file of weights.
-        missing: the tensors of that file which were not trained, so that the servers did not have them.
+        configs: The texts of its configuration files, by file name.
+        names: The name of each key in its file of weights.
+        missing: The tensors of that file which were not trained, so that the servers did not have them.
     """
 
     version: Literal[1]
@@ -32,14 +32,20 @@ class Description(msgspec.Struct):
 
     @classmethod
     def decode(cls, data: bytes) -> Description:
+        """Parse a description from zlib-compressed JSON. Raises CheckpointError if it is malformed."""
         try:
             return msgspec.json.decode(zlib.decompress(data), type=cls)
         except (zlib.error, msgspec.DecodeError) as error:
             raise CheckpointError(f"the description of the final model cannot be read: {error}") from error
 
     def weights_file(self, values: Mapping[str, NDArray]) -> tuple[str, Mapping[str, NDArray]]:
-        """Return the name and the tensors of the file of weights."""
-        if self.missing or values.keys() - self.names.keys():  # `from_pretrained` would load another model
+        """Return the name of the weights file to export, and its tensors by name.
+
+        A complete model or adapter gets its Hugging Face file name and tensor names. If tensors are missing or a key
+        has no name, `values` is returned unchanged under the file name `TRAINED`.
+        """
+        # From an incomplete file, `from_pretrained` would load a different model.
+        if self.missing or values.keys() - self.names.keys():
             return TRAINED, values
         name = "adapter_model.safetensors" if "adapter_config.json" in self.configs else "model.safetensors"
         return name, {self.names[key]: array for key, array in values.items()}

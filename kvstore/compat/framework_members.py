@@ -1,4 +1,4 @@
-"""The members that PyTorch's `LocalSteps` had for the bindings of frameworks, which now use its `FrameworkHandle`."""
+"""The members that earlier releases of PyTorch's `LocalSteps` had for the bindings of frameworks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ if TYPE_CHECKING:
 
 
 class EarlierFrameworkMembers:
-    """A base of that class. The handle documents these members."""
+    """A mixin of PyTorch's `LocalSteps` that forwards its earlier members to its `FrameworkHandle`.
+
+    The handle documents these members.
+    """
 
     _handle: FrameworkHandle
     register_state: Callable[..., None]

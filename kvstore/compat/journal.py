@@ -14,7 +14,7 @@ from kvstore.server.gossip.journal import Journal, Known
 
 
 class FirstKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A worker in the first format."""
+    """The record of one worker in the first format of the gossip journal."""
 
     rank: int
     endpoint: str
@@ -23,11 +23,15 @@ class FirstKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     schema: str
 
     def migrate(self) -> Known:
+        """Return this worker's record in the current format."""
         return Known(rank=self.rank, endpoint=self.endpoint, host=self.host, pid=self.pid, schema=self.schema)
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """The fields of a stored message that are still needed. The others differ between releases."""
+    """The fields of a worker's stored registration message that are still needed.
+
+    The others differ between releases.
+    """
 
     rank: int | None
     endpoint: str
@@ -36,13 +40,14 @@ class Registration(msgspec.Struct, frozen=True):
 
 
 class SecondKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A worker in the second format."""
+    """The record of one worker in the second format of the gossip journal, with its registration message."""
 
     rank: int
     register: Registration
     schema: str
 
     def migrate(self) -> Known:
+        """Return this worker's record in the current format, with the requested rank and address from its registration."""
         return Known(
             rank=self.rank,
             wanted_rank=self.register.rank,
@@ -54,7 +59,7 @@ class SecondKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class OldJournal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The fields that both formats share with `Journal`."""
+    """The base class of both earlier formats of the gossip journal, with the fields that they share with `Journal`."""
 
     job: str
     settings: str
@@ -65,20 +70,20 @@ class OldJournal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class FirstJournal(OldJournal, frozen=True, kw_only=True):
-    """The speeds are not needed, since workers measure them again."""
+    """A gossip journal in the first format. Its link speeds are not migrated, since workers measure them again."""
 
     workers: list[FirstKnown]
     speeds: list[list[float]]
 
 
 class SecondJournal(OldJournal, frozen=True, kw_only=True):
-    """The format up to release 170fa16."""
+    """A gossip journal in the second format, which releases up to commit 170fa16 wrote."""
 
     workers: list[SecondKnown]
 
 
 def migrate_journal(text: bytes) -> Journal | None:
-    """Convert a journal of an earlier format. Return None if `text` is not one."""
+    """Parse a gossip journal of an earlier format into a `Journal`. Return None if `text` has neither format."""
     for layout in (FirstJournal, SecondJournal):
         try:
             old = cast(FirstJournal | SecondJournal, msgspec.json.decode(text, type=layout))

@@ -57,6 +57,7 @@ MODULES = {
     "kvstore.server.shard.state": "kvstore.server.shard.checkpoint.chunk_state",
     "kvstore.terms": "kvstore.shared_types",
 }
+"""The earlier names of modules, each with its current name."""
 PACKAGES = ("kvstore.dist", "kvstore.distributed.saving", "kvstore.machines", "kvstore.server.shard.saving")
 """Packages that exist only as the parents of some of `MODULES`."""
 MEMBERS = {
@@ -70,7 +71,11 @@ MEMBERS = {
 
 
 def moved_member(module: str, name: str) -> Any:
-    """Implement `__getattr__` for a module of `MEMBERS`, or a package that once had some of `MODULES`."""
+    """Import and return the member or submodule `name` that `module` had in an earlier release.
+
+    It implements `__getattr__` for the modules of `MEMBERS`, and for packages that contained some of `MODULES`. Any
+    other name raises AttributeError.
+    """
     if f"{module}.{name}" in MODULES:
         return importlib.import_module(f"{module}.{name}")
     if name not in MEMBERS.get(module, ()):
@@ -79,9 +84,13 @@ def moved_member(module: str, name: str) -> Any:
 
 
 class MovedModules:
-    """An import finder and loader for `MODULES`. It belongs at the end of `sys.meta_path`."""
+    """An import finder and loader that resolves the earlier module names in `MODULES` to the current modules.
+
+    It belongs at the end of `sys.meta_path`.
+    """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Return a spec for an earlier module name, or an empty package for one of `PACKAGES`, and else None."""
         if name in PACKAGES:
             return ModuleSpec(name, None, is_package=True)
         return ModuleSpec(name, self) if name in MODULES else None  # type: ignore[arg-type]
@@ -90,4 +99,5 @@ class MovedModules:
         """Let Python create the placeholder that `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
+        """Import the current module, and put it into `sys.modules` under the earlier name, in place of `module`."""
         sys.modules[module.__name__] = importlib.import_module(MODULES[module.__name__])

@@ -10,7 +10,11 @@ TAGS_1 = frozenset({"tensor"})
 
 
 def saved_shapes(state: Mapping[str, Any], current: list[list[int]]) -> list[list[int]]:
-    """Return the parameters' shapes, which this format lacks, as far as the optimizer's tensors show them."""
+    """Infer the shapes that the parameters had when this optimizer `state` was saved, since the format lacks them.
+
+    A parameter gets the shape of its first non-scalar state tensor that differs from its `current` shape. If there is
+    none, it gets its current shape.
+    """
     places = [place for group in state["param_groups"] for place in group["params"]]
     shapes = []
     for place, shape in zip(places, current, strict=True):

@@ -10,22 +10,25 @@ import torch
 from kvstore.errors import CheckpointError
 
 _FIRST_SAFE_VERSION = "2.6"
-"""In earlier versions of PyTorch a crafted file can run code despite `weights_only=True` (CVE-2025-32434)."""
+"""The oldest PyTorch in which a crafted file cannot run code despite `weights_only=True` (CVE-2025-32434)."""
 
 
 def load_pickled(file: Path | IO[bytes], source: str) -> Any:
-    """Return the state in a file, with its tensors on the CPU. `source` names the file in errors.
+    """Load a file written by `torch.save`, with `weights_only=True`, and return its state with tensors on the CPU.
+
+    `source` names the file in errors.
 
     Raises:
-        CheckpointError: the file is damaged, holds more than tensors and plain values, or PyTorch is too old.
+        CheckpointError: The file is damaged or holds more than tensors and plain values, or PyTorch is too old.
     """
-    if torch.__version__ < _FIRST_SAFE_VERSION:  # it compares as a version, not as text
+    if torch.__version__ < _FIRST_SAFE_VERSION:  # This compares versions, not text.
         raise CheckpointError(
             f"{source} was written with torch.save, and PyTorch {torch.__version__} cannot load such a file safely "
             f"(CVE-2025-32434): upgrade to PyTorch {_FIRST_SAFE_VERSION} or later",
             path=source,
         )
+
     try:
         return torch.load(file, map_location="cpu", weights_only=True)
-    except Exception as error:  # the kind depends on where the file is damaged
+    except Exception as error:  # The type depends on where the file is damaged.
         raise CheckpointError(f"{source} cannot be read: {error}", path=source) from error

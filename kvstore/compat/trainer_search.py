@@ -13,19 +13,22 @@ from typing import Any
 
 
 def find_trainer(state: Any) -> Any:
-    """Return the Trainer that has this `TrainerState` and is calling a callback, or None."""
+    """Search the call stack for the Trainer that has this `TrainerState`, and return it or None."""
     for variables in _trainer_frames(state):
         return variables["self"]
     return None
 
 
 def find_train_arguments(state: Any) -> dict[str, Any]:
-    """Return `resume_from_checkpoint` and `trial` of that Trainer's current run, or nothing if no method has them."""
+    """Search the call stack for the `resume_from_checkpoint` and `trial` of the Trainer that has this state.
+
+    Returns them as a dictionary, which is empty if no running method of the Trainer has both.
+    """
     for variables in _trainer_frames(state):
         if "resume_from_checkpoint" not in variables or "trial" not in variables:
             continue
         checkpoint = variables["resume_from_checkpoint"]
-        if not checkpoint or isinstance(checkpoint, str | os.PathLike):  # True does not name the directory
+        if not checkpoint or isinstance(checkpoint, str | os.PathLike):  # True does not name the directory.
             return {"resume_from_checkpoint": checkpoint, "trial": variables["trial"]}
     return {}
 

@@ -1,7 +1,7 @@
-"""What a job trains, in a few kilobytes, and the rules by which two such descriptions differ. Pure.
+"""A description of what a job trains, in a few kilobytes, and the rules by which two descriptions differ.
 
-A description has one `Part` for each `Subject`. Only names that both sides have are compared. So a side leaves out what
-it cannot know, such as quantized weights, or a setting that its version of a library lacks.
+A description has one `Part` for each `Subject`. Only names that both sides have are compared. So a side omits anything
+that it cannot know, such as quantized weights, or a setting that its version of a library lacks.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LAST_STEP = "last step"
 _ROUNDING = 2**-7
 """Twice the relative error of bfloat16, the coarsest format whose weights are compared."""
 _DECODING = 0.02
-"""How much the mean of an image or a recording may depend on the library that has decoded it."""
+"""The relative amount by which the mean of an image or a recording may depend on the library that decoded it."""
 _PRECOMPUTED = re.compile(r"sample\['(ref|reference)_(chosen_|rejected_|KL_)?logps'\]")
 """The columns that TRL's `precompute_ref_log_probs` adds, with each machine's own model. No tolerance would do for
 them, since that model may have any precision or quantization. The columns that they come from are compared."""
@@ -39,6 +39,8 @@ _CHARACTERS_KEPT = 120
 
 
 class Subject(StrEnum):
+    """An aspect of a training job that is described and compared between machines, named as in messages."""
+
     CONFIGURATION = "model configuration"
     WEIGHTS = "frozen model"
     DATA = "data"
@@ -47,6 +49,7 @@ class Subject(StrEnum):
 
     @property
     def topic(self) -> str:
+        """The topic of the all-gather that compares this subject."""
         return f"the description of the {self}"
 
 
@@ -55,15 +58,19 @@ _REMEDIES = {
     Subject.WEIGHTS: "Load the same base model, and seed it and its adapters, by the tool's seed or torch.manual_seed",
     Subject.DATA: "Use the same files and tokenizer, seed every split and shuffle, and number labels in a sorted order",
 }
+"""The advice in the error about a difference in each subject."""
 
 
 class Part(msgspec.Struct, omit_defaults=True):
-    """Attributes:
-    settings: results of `as_text`, which must be equal.
-    by_size: more settings, under a name for the machine's size. Machines of other sizes count other steps.
-    weights: a few values of each tensor, which may be rounded differently.
-    samples: for each field of the data, a checksum (int) or a mean (float) of each sample that was read.
-    accepts: the process has `ALLOW_MISMATCH`.
+    """The description of one `Subject` on one machine, such as its data or its frozen model.
+
+    Attributes:
+        settings: Results of `as_text` by name, which must be equal.
+        by_size: More settings, under a name for the machine's size. They are compared only between machines of the same
+            size, because other sizes count other steps.
+        weights: A few values of each tensor, which may be rounded differently.
+        samples: For each field of the data, a checksum (int) or a mean (float) of each sample that was read.
+        accepts: Whether the process has set `ALLOW_MISMATCH`.
     """
 
     settings: dict[str, str] = {}
@@ -74,18 +81,22 @@ class Part(msgspec.Struct, omit_defaults=True):
 
 
 class _Saved(msgspec.Struct):
-    """The format in checkpoints, as JSON."""
+    """The versioned form in which checkpoints store a description, as JSON."""
 
     format: Literal[1]
     parts: dict[Subject, Part]
 
 
 def encode(parts: Mapping[Subject, Part]) -> str:
+    """Serialize a description as JSON for a checkpoint."""
     return msgspec.json.encode(_Saved(1, dict(parts))).decode()
 
 
 def decode(text: str) -> dict[Subject, Part]:
-    """The text is empty for a checkpoint without a description. Raises CheckpointError."""
+    """Parse the description in a checkpoint. Empty text, from a checkpoint without one, gives no parts.
+
+    Raises CheckpointError if the text is malformed or has an unknown format.
+    """
     if not text:
         return {}
     try:
@@ -95,7 +106,7 @@ def decode(text: str) -> dict[Subject, Part]:
 
 
 def as_text(value: Any) -> str:
-    """Return a setting in a form that does not depend on the order of a dict, or on the type of a number."""
+    """Return a setting as short text that does not depend on the order of a dict, or on the type of a number."""
     if isinstance(value, float):
         return f"{value:.9g}"
     if isinstance(value, Mapping):
@@ -104,6 +115,10 @@ def as_text(value: Any) -> str:
 
 
 def differences(own: Part, other: Part) -> list[str]:
+    """Return a phrase for each setting, tensor or data field in which `own` differs from `other`.
+
+    Names that only one side has are ignored, and so are TRL's precomputed reference log-probabilities.
+    """
     found = _different_settings(own.settings, other.settings)
     for size in own.by_size.keys() & other.by_size.keys():
         found += _different_settings(own.by_size[size], other.by_size[size])
@@ -114,16 +129,23 @@ def differences(own: Part, other: Part) -> list[str]:
 
 
 def has_grown(data: Part, earlier: Part) -> bool:
-    """Whether there is more data. Then the two have read other samples, so nothing else can be compared."""
+    """Return whether `data` describes a longer dataset, or more stream shards, than `earlier`.
+
+    The two have then read other samples, so nothing else can be compared.
+    """
     sizes = {DATASET_LENGTH, STREAM_SHARDS} & data.settings.keys() & earlier.settings.keys()
     return any(int(data.settings[name]) > int(earlier.settings[name]) for name in sizes)
 
 
 def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> str:
-    """Return a sentence on how `own` differs, or ''."""
+    """Return a sentence that lists the first few differences of `own` from `other`, or '' if there are none.
+
+    `who` and `whose` name the owners of `own` and `other` in it, such as "rank 1" and "the job".
+    """
     found = differences(own, other)
     if not found:
         return ""
+
     if len(found) > _DIFFERENCES_SHOWN:
         found[_DIFFERENCES_SHOWN:] = [f"and {len(found) - _DIFFERENCES_SHOWN} more"]
     text = f"the {subject} of {who} differs from that of {whose}: it has {'; '.join(found)}"
@@ -133,7 +155,11 @@ def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> st
 
 
 def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: str = "") -> None:
-    """Act on a result of `report`. Raises MismatchError."""
+    """Raise MismatchError with the `report` in `text` and a remedy, or do nothing if `text` is empty.
+
+    It only logs a warning if `is_accepted`, or if the subject is the optimizer. `alternative` is appended to the
+    message.
+    """
     if not text:
         return
     if is_accepted or subject is Subject.OPTIMIZER:
@@ -143,17 +169,21 @@ def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: 
 
 
 def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> Gathered[Part]:
-    """Compare the parts of a group's ranks with the root's, and return them.
+    """All-gather the ranks' parts for `subject`, compare each with the root's, and return them.
 
-    Raises MismatchError on all ranks. A worker that has joined a running job raises it alone.
+    A difference raises MismatchError on all ranks, but only warns if any rank accepts mismatches or the subject is the
+    optimizer. A worker that has joined a running job compares its own part with the job's, and raises alone. `member`
+    overrides the group's word for a rank in messages.
     """
     member = member or group.member
     parts: Gathered[Part] = group.all_gather(own, subject.topic, Part)
+
     if parts.is_late:
         for job in parts.values():
             refuse_or_warn(subject, report(subject, f"{member} {group.rank}", own, "the job", job), own.accepts)
             _warn_of_precomputed(f"{member} {group.rank}", own, "the job", job)
         return parts
+
     is_accepted = any(part.accepts for part in parts.values())
     for rank, part in parts.items():
         text = report(subject, f"{member} {rank}", part, f"{member} {parts.root}", parts[parts.root])
@@ -164,6 +194,7 @@ def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> G
 
 
 def _warn_of_precomputed(who: str, own: Part, whose: str, other: Part) -> None:
+    """Log a warning if TRL's precomputed reference log-probabilities differ between the two parts."""
     if names := [name for name in _different_samples(own, other) if _PRECOMPUTED.fullmatch(name)]:
         log.warning(
             "the reference log-probabilities of %s differ from those of %s (%s). That is expected if the machines "
@@ -175,6 +206,7 @@ def _warn_of_precomputed(who: str, own: Part, whose: str, other: Part) -> None:
 
 
 def _different_samples(own: Part, other: Part) -> dict[str, str]:
+    """Return, for each data field whose samples differ between the parts, a phrase that counts the differences."""
     found = {}
     for name, samples in own.samples.items():
         are_same = list(map(_is_same_sample, samples, other.samples.get(name, [])))
@@ -184,17 +216,23 @@ def _different_samples(own: Part, other: Part) -> dict[str, str]:
 
 
 def _different_settings(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
+    """Return a phrase such as 'lr=1, not 2' for each setting that both sides have with different values."""
     return [f"{name}={value}, not {other[name]}" for name, value in own.items() if other.get(name, value) != value]
 
 
 def _are_same_weights(own: Sequence[float], other: Sequence[float]) -> bool:
+    """Return whether two samples of a tensor are equal up to bfloat16 rounding.
+
+    Extra values on one side are ignored.
+    """
     # A weight that was computed, as by merging an adapter, has the rounding error of a typical one even if it is small.
     typical = math.hypot(*own) / math.sqrt(len(own) or 1)
-    tolerance = typical * _ROUNDING / 2 + 1e-7  # float16 has no smaller numbers
+    tolerance = typical * _ROUNDING / 2 + 1e-7  # float16 has no numbers much smaller than 1e-7.
     return all(math.isclose(a, b, rel_tol=_ROUNDING, abs_tol=tolerance) for a, b in zip(own, other, strict=False))
 
 
 def _is_same_sample(own: int | float, other: int | float) -> bool:
+    """Return whether two samples match: means (floats) within `_DECODING`, and checksums exactly."""
     if isinstance(own, float) and isinstance(other, float):
         return math.isclose(own, other, rel_tol=_DECODING)
     return own == other

@@ -1,4 +1,7 @@
-"""Takes the fingerprints of pushes that `identical_batches` compares. The scheduler needs none of this, nor NumPy."""
+"""Takes the fingerprints of pushes that `identical_batches` compares.
+
+It is a separate module because the scheduler, which only compares them, does not import NumPy.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,9 @@ from kvstore.values.arrays import current, describe, host_view
 from kvstore.values.dtypes import NDArray, is_float
 
 BLOCKS = 32
+"""The maximum number of blocks into which a push is divided. Their sums are its fingerprint."""
 DISTINCT = 8
-"""A fingerprint needs so many different sums that are not integers. Zeros, constants and counters may well be equal."""
+"""The minimum number of distinct non-integer sums in a fingerprint. Zeros, constants and counters may well be equal."""
 KEYS = 16
 ELEMENTS = 1 << 24
 """A store takes fingerprints of its first `KEYS` keys, or of fewer once they have `ELEMENTS` elements in all."""
@@ -27,9 +31,9 @@ ATTEMPTS = 3
 
 @np.errstate(all="ignore")
 def block_sums(flat: Any, library: Any) -> Any:
-    """Return the sums of the blocks of a flat array that is not empty. They are on its device, which is not waited for.
+    """Return the float32 sums of up to `BLOCKS` consecutive blocks of a non-empty flat array.
 
-    `library` is the array's module, such as `torch`.
+    The result stays on the array's device, which is not synchronized. `library` is the array's module, such as `torch`.
     """
     elements = math.prod(flat.shape)
     length = math.ceil(elements / BLOCKS)
@@ -39,7 +43,10 @@ def block_sums(flat: Any, library: Any) -> Any:
 
 
 def as_fingerprint(sums: NDArray) -> list[float] | None:
-    """Return the result of `block_sums` as a list, or None if equal sums would prove nothing."""
+    """Return the result of `block_sums` as a list, or None if equal sums would prove nothing.
+
+    That is so if a sum is not finite, or if fewer than `DISTINCT` different sums have a fractional part.
+    """
     fractional = sums[sums != np.round(sums)]
     if not np.isfinite(sums).all() or len(np.unique(fractional)) < DISTINCT:
         return None
@@ -63,23 +70,32 @@ class FirstPushes:
 
     @property
     def is_active(self) -> bool:
-        """Whether it still takes fingerprints."""
+        """Whether fingerprints are still being taken."""
         return self._attempts > 0
 
     def stop(self) -> None:
-        """Publish nothing, because this worker is meant to push the same values as another."""
+        """Stop taking fingerprints and publish nothing, because this worker is meant to push the same values as
+        another.
+        """
         self._attempts = 0
         self._sums = {}
 
     def observe(self, pushes: Iterable[tuple[Key, int, Any]]) -> None:
-        """Take the key, the round and the flat array of each push of a call. The array is not kept."""
+        """Record the block sums of one call's pushes, given as (key, round, flat array). The arrays are not kept.
+
+        Only the first keys are tracked. Once each has two rounds, or one is pushed a third time, the attempt ends, and
+        its fingerprints may be published.
+        """
         if not self._attempts:
             return
+
         for key, round, flat in pushes:
-            if len(self._sums.get(key, ())) == 2:  # another key is pushed less often, and is not waited for
+            # This key comes a third time. Another key is pushed less often, so do not wait for it.
+            if len(self._sums.get(key, ())) == 2:
                 self._finish()
             if not self._attempts:
                 return
+
             is_full = len(self._sums) == KEYS or self._elements >= ELEMENTS
             if is_full and key not in self._sums:
                 continue
@@ -88,10 +104,11 @@ class FirstPushes:
                 self._finish()
 
     def _add(self, key: Key, round: int, flat: Any) -> None:
-        """Leave out tiny arrays, integers, and arrays on a second device."""
+        """Record the block sums of one push, unless the array is tiny, not floating-point, or on a second device."""
         elements = math.prod(flat.shape)
         if elements < DISTINCT:
             return
+
         library: Any = np
         if not isinstance(flat, LazyDifference):
             template = describe(flat, key)
@@ -102,17 +119,23 @@ class FirstPushes:
                     return
                 self._device = (template.kind, template.device)
                 library = sys.modules[template.kind]
+
         if key not in self._sums:
             self._sums[key] = {}
             self._elements += elements
         self._sums[key][round] = block_sums(flat, library)
 
     def _finish(self) -> None:
+        """End this attempt: turn the recorded sums into fingerprints, and publish them if some key has two.
+
+        Otherwise another attempt follows, unless none is left or the sums were on a device.
+        """
         sums: dict[str, Any] = {}
         for key, by_round in self._sums.items():
             sums |= {push_name(key, round): array for round, array in by_round.items()}
         self._sums = {}
         self._elements = 0
+
         on_device = {name: array for name, array in sums.items() if not isinstance(array, np.ndarray)}
         if on_device:
             sums |= self._to_host(on_device)
@@ -122,15 +145,17 @@ class FirstPushes:
             fingerprint = as_fingerprint(array)
             if fingerprint is not None:
                 found[name] = fingerprint
+
         if any(len(names) == 2 for names in names_by_key(found)):
             self._attempts = 0
             self._publish(found)
         elif on_device:
-            self._attempts = 0  # another attempt would wait for the device again
+            self._attempts = 0  # Another attempt would wait for the device again.
         else:
             self._attempts -= 1
 
     def _to_host(self, arrays: Mapping[str, Any]) -> dict[str, NDArray]:
+        """Copy several device arrays to the host in one transfer, and return them under the same names."""
         first = next(iter(arrays))
         library = sys.modules[self._device[0]]
         with current(arrays[first]):

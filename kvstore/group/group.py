@@ -51,13 +51,15 @@ class Gathered(dict[int, T]):
 
 
 class Group(ABC):
-    """Ranks that call collectives together. All calls block.
+    """A set of ranks that call collectives together, over a store or a process group. All calls block.
+
+    A subclass implements `all_gather_json` and `transfer`.
 
     Attributes:
-        rank: this process's rank, as the user knows it. The ranks of a group need not be consecutive.
-        size: the number of ranks, including any that are lost.
-        member: what messages call one of its ranks.
-        longest_text: the characters of a string that fit into one all-gather, even if JSON has to escape them all.
+        rank: This process's rank, as the user knows it. The ranks of a group need not be consecutive.
+        size: The number of ranks, including any that are lost.
+        member: The word for one of its ranks in messages.
+        longest_text: The maximum characters of a string in one all-gather, even if JSON has to escape them all.
     """
 
     rank: int
@@ -67,21 +69,26 @@ class Group(ABC):
 
     @abstractmethod
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
-        """Return each rank's text, which is JSON of at most a megabyte."""
+        """All-gather `text`, which is JSON of at most a megabyte, and return each rank's text by rank."""
 
     @abstractmethod
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
     ) -> dict[int, NDArray]:
-        """Send each sender's bytes to all receivers. A receiver gets them by sender, and other ranks get nothing.
+        """Send each sender's bytes to all receivers.
 
         Args:
-            data: an array of uint8 on a sender, and None on other ranks.
-            sizes: the number of bytes, by sender. No rank is both a sender and a receiver.
+            data: An array of uint8 on a sender, and None on other ranks.
+            sizes: The number of bytes, by sender. No rank is both a sender and a receiver.
+            receivers: The ranks that receive.
+            topic: The name of the call in error messages.
+
+        Returns:
+            On a receiver, the bytes by sender. On other ranks, an empty dictionary.
         """
 
     def all_gather(self, value: Any, topic: str, kind: Any = Any) -> Gathered[Any]:
-        """Return each rank's value, which must fit JSON. The values are converted to the type `kind`."""
+        """All-gather `value`, which must fit JSON, and return each rank's value, converted to the type `kind`."""
         gathered: Gathered[Any] = self.all_gather_json(msgspec.json.encode(value), topic)
         for rank, text in gathered.items():
             gathered[rank] = msgspec.json.decode(text, type=kind)
@@ -96,11 +103,13 @@ class Group(ABC):
         """
         if self.size == 1:
             return [action()]
+
         try:
             result = action()
         except Exception as error:
             self._report_failure(error, topic)
             raise
+
         outcomes = self.all_gather([result, None], topic, tuple[Any, Failure | None])
         for rank, (_, failure) in outcomes.items():
             if failure is None:
@@ -111,42 +120,59 @@ class Group(ABC):
         return [result for result, _ in outcomes.values()]
 
     def _report_failure(self, error: Exception, topic: str) -> None:
+        """Send `error` to the other ranks in the all-gather of `run_on_all_ranks`, and ignore a failure to do so."""
         try:
             self.all_gather([None, Failure.of(error)], topic)
         except Exception:
-            return  # the caller raises its own error, which is the more useful one
+            return  # The caller raises its own error, which is the more useful one.
 
     def check_equal(self, value: str, topic: str) -> None:
-        """Raise MismatchError on all ranks unless they pass the same text. Of JSON objects, it names the fields."""
+        """Raise MismatchError on all ranks unless they pass the same text.
+
+        If the texts are JSON objects, the error names the fields that differ. A worker that has joined a running job
+        compares its text with the job's, and raises alone.
+        """
         own = abridged(value)
         values = self.all_gather(own, topic, str)
         if all(other == own for other in values.values()):
             return
+
         if values.is_late:
             raise late_mismatch_error(topic, self.rank, own, values[values.root])
+
         if any(is_abridged(other) for other in values.values()):
             # The difference may lie in the part that was cut off, and the error has to name it.
             values = self.all_gather(abridged(value, self.longest_text), topic, str)
         raise mismatch_error(topic, values, self.member)
 
     def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:
-        """`check_equal` for the settings of a class such as 'LocalSteps'. They also bind workers that join later."""
+        """Raise MismatchError unless all ranks pass the same `settings` for `owner`, a class such as 'LocalSteps'.
+
+        Workers that join later are checked against these settings too.
+        """
         self.check_equal(json.dumps(settings), SETTINGS_TOPIC + owner)
 
     def broadcast_bytes(self, data: NDArray | None, topic: str) -> NDArray | None:
-        """Return the root's array of uint8, or None if it has none. A rank with the same bytes receives nothing."""
+        """Broadcast the root's array of uint8 and return it, or None if the root has none.
+
+        Sizes and checksums are compared first, so a rank that already has the same bytes receives nothing.
+        """
         summary = None
         if data is not None:
             summary = (len(data), zlib.crc32(data.data))
         summaries = self.all_gather(summary, topic, tuple[int, int] | None)
+
+        # A worker that has joined a running job may get no values, and then keeps its own data.
         if not summaries:
             return data
         root = summaries.root
         if summaries[root] is None:
             return None
+
         receivers = [rank for rank in summaries if summaries[rank] != summaries[root]]
         if not receivers:
             return data
+
         size, _ = summaries[root]
         outgoing = None
         if self.rank == root:
@@ -154,10 +180,14 @@ class Group(ABC):
         return self.transfer(outgoing, {root: size}, receivers, topic).get(root, data)
 
     def gather_bytes(self, data: NDArray, topic: str) -> dict[int, NDArray]:
-        """Return the other ranks' arrays of uint8 on the root, whose own is not read. The others get nothing."""
+        """Gather arrays of uint8 on the root, and return them there by rank, without the root's own.
+
+        Other ranks get an empty dictionary.
+        """
         sizes = self.all_gather(len(data), topic, int)
         if len(sizes) <= 1:
             return {}
+
         root = sizes.root
         del sizes[root]
         if self.rank == root:
@@ -165,12 +195,12 @@ class Group(ABC):
         return self.transfer(data, sizes, [root], topic)
 
     def find_hosts(self, host: str) -> list[list[int]]:
-        """Return `ranks_by_host` for this group, given the name of this rank's host."""
+        """All-gather the name of each rank's `host`, and return the ranks of each host, ordered by their lowest rank."""
         return ranks_by_host(self.all_gather(host, "the hosts of the ranks", str))
 
 
 class SingleProcessGroup(Group):
-    """The group of a process that is alone."""
+    """A group with only this process, as rank 0, whose collectives need no communication."""
 
     rank = 0
     size = 1
@@ -185,7 +215,7 @@ class SingleProcessGroup(Group):
 
 
 def ranks_by_host(host_of_rank: Mapping[int, Hashable]) -> list[list[int]]:
-    """Return the ranks of each host, ordered by their lowest. Hosts may differ in size, and interleave."""
+    """Group the ranks by host, ordered by each host's lowest rank. Hosts may differ in size, and interleave."""
     hosts: dict[Hashable, list[int]] = {}
     for rank in sorted(host_of_rank):
         hosts.setdefault(host_of_rank[rank], []).append(rank)

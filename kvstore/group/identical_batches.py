@@ -25,7 +25,7 @@ Fingerprints: TypeAlias = dict[str, list[float]]
 """One worker's fingerprints, by `push_name`."""
 
 LATE = 10.0
-"""Seconds after the latest fingerprints at which workers that have sent none are left out of the comparison."""
+"""The seconds after the latest fingerprints at which the comparison proceeds without workers that have sent none."""
 
 _TOLERANCE = 1e-4
 """The relative distance up to which fingerprints match."""
@@ -35,15 +35,17 @@ _GROUPS_SHOWN = 4
 
 
 def push_name(key: Key, round: int) -> str:
+    """Return the name under which the fingerprint of one push is sent, such as "'w'@3"."""
     return f"{key!r}@{round}"
 
 
 def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
-    """Return the warning about the ranks that are identical, or '' if there are none."""
+    """Return a warning, with advice, about the ranks whose fingerprints are identical, or '' if there are none."""
     groups = _groups(workers, _are_identical)
     named = [f"workers {listed_ranks(ranks)}" for ranks in groups[:_GROUPS_SHOWN]]
     if not named:
         return ""
+
     advice = remedy(
         script="Pass share_data=True to a framework's callback, or with local steps call local.share_data(loader). "
         "Otherwise shard the data by rank, as DistributedSampler does, or add the rank to the data's seed. With a "
@@ -57,14 +59,17 @@ def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
 
 
 def may_be_identical(workers: Mapping[int, Fingerprints]) -> bool:
-    """Whether some ranks match so far, so that the fingerprints of further rounds could show them to be identical."""
+    """Return whether some ranks' fingerprints match so far, so that further rounds could show them to be identical."""
     return bool(_groups(workers, _match))
 
 
 def _groups(
     workers: Mapping[int, Fingerprints], belong_together: Callable[[Fingerprints, Fingerprints], bool]
 ) -> list[list[int]]:
-    """Return the groups of two ranks or more. A rank is compared with each group's first."""
+    """Cluster the ranks by `belong_together`, and return the clusters of two ranks or more.
+
+    A rank joins the first cluster whose lowest rank it belongs with.
+    """
     groups: list[list[int]] = []
     for rank in sorted(workers):
         for group in groups:
@@ -77,7 +82,10 @@ def _groups(
 
 
 def _match(one: Fingerprints, other: Fingerprints) -> bool:
-    """Workers may push their keys in different orders, so only the pushes that both have are compared."""
+    """Return whether two workers have a push in common, and all common fingerprints agree within `_TOLERANCE`.
+
+    Workers may push their keys in different orders, so pushes that only one of them has are ignored.
+    """
     common = one.keys() & other.keys()
     if not common:
         return False
@@ -85,8 +93,14 @@ def _match(one: Fingerprints, other: Fingerprints) -> bool:
 
 
 def _are_identical(one: Fingerprints, other: Fingerprints) -> bool:
+    """Return whether two workers train on the same batches, judging by their fingerprints.
+
+    The fingerprints must match, and must change between rounds by at least `_CHANGE_FACTOR` times as much as they
+    differ between the workers. Fingerprints that never change prove nothing.
+    """
     if not _match(one, other):
         return False
+
     has_changed = False
     for names in names_by_key(name for name in one if name in other):
         if len(names) < 2:
@@ -101,12 +115,14 @@ def _are_identical(one: Fingerprints, other: Fingerprints) -> bool:
 
 
 def _distance(one: list[float], other: list[float]) -> float:
+    """Return the Euclidean distance between two fingerprints, or infinity if their lengths differ."""
     if len(one) != len(other):
         return math.inf
     return math.dist(one, other)
 
 
 def names_by_key(names: Iterable[str]) -> Collection[list[str]]:
+    """Group names from `push_name` by their key, and return one list of names for each key."""
     by_key: dict[str, list[str]] = {}
     for name in names:
         key, _, _ = name.rpartition("@")
@@ -115,7 +131,10 @@ def names_by_key(names: Iterable[str]) -> Collection[list[str]]:
 
 
 class IdenticalWorkers:
-    """Collects the fingerprints that arrive with heartbeats, and makes at most one warning for a job."""
+    """The scheduler's detector of workers that train on the same batches.
+
+    It collects the fingerprints that arrive with heartbeats, and produces at most one warning for a job.
+    """
 
     def __init__(self) -> None:
         self._workers: dict[int, Fingerprints] = {}
@@ -123,16 +142,25 @@ class IdenticalWorkers:
         self._warned = False
 
     def add(self, rank: int, fingerprints: Fingerprints, now: float) -> None:
+        """Store a worker's fingerprints and schedule a comparison within `LATE` seconds, unless the job was warned.
+
+        Empty fingerprints are ignored.
+        """
         if fingerprints and not self._warned:
             self._workers[rank] = fingerprints
             self._compare_at = now + LATE
 
     def warning(self, ranks: Collection[int], now: float) -> str:
-        """Return the warning once it is due, else ''. `ranks`: the workers that are in the job."""
+        """Compare the fingerprints if that is due, and return the warning about identical workers, or else ''.
+
+        A comparison is due once all `ranks`, the workers in the job, have sent fingerprints, or `LATE` seconds after
+        the latest ones. It is not repeated until new fingerprints arrive.
+        """
         if self._compare_at == math.inf:
             return ""
         if now < self._compare_at and any(rank not in self._workers for rank in ranks):
             return ""
+
         self._compare_at = math.inf
         text = identical_batches_warning(self._workers)
         self._warned = bool(text)

@@ -1,4 +1,4 @@
-"""The errors for ranks that passed different values. Of settings, they show only the fields that differ."""
+"""Builds the errors for ranks that passed different values. For settings, they show only the fields that differ."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ _VALUES_SHOWN = 8
 
 
 def accepts_mismatch() -> bool:
-    """Raises ParameterError."""
+    """Return whether KVSTORE_ALLOW_MISMATCH is set to true. Raises ParameterError if its value is no boolean."""
     return bool(convert_value(os.environ.get(ALLOW_MISMATCH) or False, bool, ALLOW_MISMATCH, "the environment"))
 
 
 def abridged(value: str, characters: int = _CHARACTERS_COMPARED) -> str:
-    """Return a text that is equal exactly where the values are, and short enough to send to all ranks."""
+    """Return `value`, cut to `characters` and followed by its length and digest if it is longer.
+
+    The results are short enough to send to all ranks, and are equal only if the values are.
+    """
     if len(value) <= characters:
         return value
     digest = hashlib.blake2b(value.encode(), digest_size=16).hexdigest()
@@ -31,15 +34,20 @@ def abridged(value: str, characters: int = _CHARACTERS_COMPARED) -> str:
 
 
 def is_abridged(text: str) -> bool:
-    """Whether this result of `abridged` lacks a part of its value."""
+    """Return whether `abridged`, with its default limit, has cut off a part of this text."""
     return len(text) > _CHARACTERS_COMPARED
 
 
 def mismatch_error(topic: str, values: Mapping[int, str], member: str = "rank") -> MismatchError:
-    """The text is one line, because the ranks' tracebacks interleave in a launcher's output."""
+    """Return a MismatchError that lists the distinct `values`, each with the ranks that passed it.
+
+    For JSON objects, it shows only the differing fields. `member` is the word for a rank. The message is one line,
+    because the ranks' tracebacks interleave in a launcher's output.
+    """
     ranks_by_value: dict[str, list[int]] = {}
     for rank in sorted(values):
         ranks_by_value.setdefault(values[rank], []).append(rank)
+
     parts = [f"agreement on {topic} failed: every {member} must pass the same value"]
     shown = list(zip(ranks_by_value.values(), differences(list(ranks_by_value)), strict=True))
     for ranks, text in shown[:_VALUES_SHOWN]:
@@ -52,7 +60,7 @@ def mismatch_error(topic: str, values: Mapping[int, str], member: str = "rank") 
 
 
 def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> MismatchError:
-    """The error of a worker that has joined a running job with another value."""
+    """Return the MismatchError for a worker that has joined a running job with another `value` than the job's."""
     own, agreed = differences([value, job_value])
     return MismatchError(
         f"worker {rank} has joined a running job, and {topic} differ from the job's: it has {own}, but the job has "
@@ -62,13 +70,17 @@ def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> Mi
 
 
 def differences(settings: Sequence[str]) -> list[str]:
-    """Return, for each setting (a JSON object), the fields in which it differs. Other texts stay as they are."""
+    """Return, for each of several JSON objects, text such as 'bits=4' with the fields that not all of them share.
+
+    If any text is not a JSON object, all are returned unchanged.
+    """
     if not all(text.startswith("{") for text in settings):
         return list(settings)
     try:
         flattened = [dict(_fields("", json.loads(text))) for text in settings]
     except (ValueError, RecursionError):
         return list(settings)
+
     common = set.intersection(*(set(fields.items()) for fields in flattened))
     texts = []
     for fields in flattened:
@@ -78,14 +90,19 @@ def differences(settings: Sequence[str]) -> list[str]:
 
 
 def _fields(path: str, value: Any) -> list[tuple[str, str]]:
-    """Return every field with its path: 'per_key.*.bias.type'."""
+    """Flatten nested JSON into (path, text) pairs, with dotted paths such as 'per_key.*.bias.type'.
+
+    `path` is the path of `value` itself. A leading 'params.' is dropped.
+    """
     if isinstance(value, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in value):
-        value = {str(name): inner for name, inner in value}  # a mapping whose order matters is sent as pairs
+        value = {str(name): inner for name, inner in value}  # A mapping whose order matters is sent as pairs.
+
     if isinstance(value, dict):
         fields = []
         for name, inner in value.items():
             fields += _fields(f"{path}.{name}" if path else str(name), inner)
         return fields
+
     if not isinstance(value, str):
         value = json.dumps(value)
     return [(path.removeprefix("params."), value)]

@@ -26,9 +26,11 @@ _FLOAT32 = np.dtype(np.float32)
 
 
 class GpuPush:
-    """Making it checks the gradients and changes no value. `keys` are those that `reduce` then sums.
+    """One push of CuPy arrays to a 'device' store, whose keys are encoded and summed in batches on the GPUs.
 
-    Raises MemoryError if it has no room.
+    The constructor selects the floating-point keys that are uncompressed or use `2bit`, checks their gradients and
+    allocates memory. It changes no value, and raises MemoryError if the GPU is full. `keys` holds the selected keys,
+    which `reduce` then sums. The caller must sum the other keys.
     """
 
     def __init__(self, pairs: Sequence[tuple[LocalKey, Sequence[Any]]], policy: CompressionPolicy | None) -> None:
@@ -46,15 +48,20 @@ class GpuPush:
             elif codec is not None:
                 pushes = zip(encoders, _flats(local, arrays), strict=True)
                 compressed += [(local, Gradient(encoder, flat, codec, turn)) for encoder, flat in pushes]
+
+        # Sum the uncompressed keys, and prepare the others as one float32 batch.
         self._sums = summed([*self._raw.values()], [accumulator(local.template.dtype) for local in self._raw])
         flats = converted([gradient.flat for _, gradient in compressed], [_FLOAT32] * len(compressed))
         gradients = [gradient._replace(flat=flat) for (_, gradient), flat in zip(compressed, flats, strict=True)]
         self._batch = TwoBitBatch(gradients, to_host=False)
+
+        # Keep a compressed key only if the gradients of all its devices are finite.
         encoders_of: dict[LocalKey, list[KeyEncoder]] = defaultdict(list)
         for local, gradient in compressed:
             encoders_of[local].append(gradient.encoder)
         finite = self._batch.prepared.keys()
         self._encoders = {local: own for local, own in encoders_of.items() if finite >= set(own)}
+
         self._totals = {
             local: device.empty(local.n, _FLOAT32, self._batch.prepared[own[0]].flat.device.id)
             for local, own in self._encoders.items()
@@ -63,35 +70,47 @@ class GpuPush:
 
     @property
     def first_positions(self) -> list[Prepared]:
-        """The push of the first array of each compressed key."""
+        """The prepared push of the first device's array, for each compressed key."""
         return [self._batch.prepared[own[0]] for own in self._encoders.values()]
 
     def reduce(self) -> dict[LocalKey, Any]:
-        """Count the pushes, and return each key's sum in the accumulator's type."""
+        """Encode and decode the compressed keys, update the counters, and return the flat sum of each key in `keys`.
+
+        The sums are on a GPU, in the accumulator's dtype.
+        """
         for local, flats in self._raw.items():
             local.count_raw(flats)
+
         pushes = self._batch.encode([encoder for own in self._encoders.values() for encoder in own])
         chunks = {local: [list(e.encode(pushes[e])) for e in own] for local, own in self._encoders.items()}
         started = time.perf_counter()
         _decode(chunks, self._totals)
         each = (time.perf_counter() - started) / max(len(chunks), 1)
+
         for local, own in self._encoders.items():
             local.count_encoded([pushes[encoder] for encoder in own], chunks[local], each)
+
         totals = converted([*self._totals.values()], [accumulator(local.template.dtype) for local in self._totals])
         return dict(zip([*self._raw, *self._totals], [*self._sums, *totals], strict=True))
 
 
 def _flats(local: LocalKey, arrays: Sequence[Any]) -> list[Any]:
+    """Return a key's pushed arrays as flat arrays, each on its own device."""
     return [flattened(array, local.key, local.template.dtype, on_device=True) for array in arrays]
 
 
 def _decode(chunks: dict[LocalKey, list[list[EncodedChunk]]], totals: dict[LocalKey, Any]) -> None:
-    """Write each key's sum over the positions of its list."""
+    """Decode each key's `2bit` chunks from all devices, and write their sum into its array in `totals`.
+
+    `chunks` has, for each key and each pushed array, the list of encoded chunks.
+    """
+    # Group the chunks by target device and by number of summands, so that each group takes one call of `decode_all`.
     alike = defaultdict(list)
     for local, positions in chunks.items():
         total = totals[local]
         for same in zip(*positions, strict=True):
             alike[total.device.id, len(same)].append((total[same[0].offset : same[0].offset + same[0].n], same))
+
     for (number, _), sums in alike.items():
         codes = iter(transfers.all_moved([chunk.payload.data for _, same in sums for chunk in same], number))
         payloads = [[(next(codes), float(chunk.payload.meta["threshold"])) for chunk in same] for _, same in sums]

@@ -1,4 +1,4 @@
-"""What a local store keeps of one key, and what a push does to it.
+"""`LocalKey`: the state of one dense key in a single-process store, and the steps of a push to it.
 
 A push brings a list of arrays, usually one for each device; an array's index in it is its position. With compression
 each position is encoded and decoded as if it were a worker. `current(array)` makes the array's device the current one.
@@ -49,11 +49,11 @@ from kvstore.values.state import (
 )
 
 MOST_POSITIONS = 4096
-"""`restore` refuses a file that names a higher position, since it makes an encoder for each."""
+"""The highest position that `restore` accepts in a file, since it creates an encoder for each position."""
 
 
 class LocalKey:
-    """Value, optimizer state, residuals and counters of one key."""
+    """One dense key of a single-process store, with its value, optimizer state, residuals and counters."""
 
     trainable = True
     """False for a key that holds the sum of its last push: no optimizer, updater or codec applies to it."""
@@ -72,17 +72,18 @@ class LocalKey:
         self.encoders: list[KeyEncoder] = []
         """Each position in the list of pushed arrays has an encoder, which holds its residual."""
         self.increments: Any = None
-        """The flat sum of all pushes under a codec that sends only its changes (ef21); else None."""
+        """The flat sum of all pushes under a codec that sends only changes (ef21), and otherwise None."""
         self.contributors = 0
-        """From how many positions of the list the increments came."""
+        """The number of positions, or arrays per push, from which `increments` was summed."""
 
     @property
     def sent(self) -> list[SentShare]:
-        """What got through of each array of the list, and of pushes that were summed as they were."""
+        """The statistics of elements sent as nonzero: for uncompressed pushes, then for each position's encoder."""
         return [self.raw, *(encoder.sent for encoder in self.encoders)]
 
     @property
     def n(self) -> int:
+        """The number of elements in the key."""
         return int(self.master.size)
 
     def value(self) -> Any:
@@ -91,9 +92,12 @@ class LocalKey:
             return self.master.astype(self.template.dtype, copy=False)
 
     def read(self, outs: Sequence[Any], writes: Writes, value: Any = None) -> Any:
-        """Write the value into every out; without any, return a new array like the one given to `init`.
+        """Count a pull, and write the value into each array of `outs`.
 
-        `value` is the result of `value()`, if the caller has it.
+        Without `outs`, return it as a new array instead.
+
+        The new array has the library and device of the one given to `init`. The caller must flush `writes` afterwards.
+        `value` is the result of `value()`, if the caller already has it.
         """
         self.counters.pulls += 1
         value = self.value() if value is None else value
@@ -107,16 +111,20 @@ class LocalKey:
     def fit(
         self, arrays: Sequence[Any], policy: CompressionPolicy | None, on_device: bool
     ) -> tuple[Sequence[Any], Sequence[Prepared]]:
-        """Return the flat arrays, and how each is to be encoded. The latter is empty if they are summed raw.
+        """Validate a push without changing any value, and return its flat arrays and their `Prepared` encodings.
+
+        The second list is empty if the arrays are to be summed uncompressed. With `on_device`, device arrays stay
+        there.
 
         Raises:
-            NonFiniteError: one of them is to be compressed and holds NaN or infinity.
-            ParameterError: the policy names a codec for a key that cannot be compressed.
+            NonFiniteError: An array that is to be compressed holds NaN or infinity.
+            ParameterError: The policy names a codec for a key that cannot be compressed.
         """
         dtype = self.template.dtype
         flats = [flattened(array, self.key, dtype, on_device) for array in arrays]
         if (params := self.params(policy)) is None:
             return flats, ()
+
         turn = self.counters.pushes + 1
         prepared = []
         for encoder, flat in zip(self.encoders_for(len(flats)), flats, strict=True):
@@ -125,7 +133,10 @@ class LocalKey:
         return flats, prepared
 
     def params(self, policy: CompressionPolicy | None) -> Params | None:
-        """Return the parameters of the next push's encoders, or None if its arrays are summed as they are."""
+        """Return the codec parameters for the next push, or None if its arrays are summed without encoders.
+
+        An uncompressed floating-point key still needs encoders if it has a momentum, or residuals to flush.
+        """
         dtype = self.template.dtype
         params = RAW if policy is None or not self.trainable else policy.params_for(self.key, self.n, dtype)
         raw = params.type == RAW.type and not params.momentum
@@ -133,12 +144,13 @@ class LocalKey:
         return None if is_plain else params
 
     def encoders_for(self, positions: int) -> list[KeyEncoder]:
+        """Return the encoders of the first `positions` positions, creating the missing ones."""
         while len(self.encoders) < positions:
             self.encoders.append(self._new_encoder())
         return self.encoders[:positions]
 
     def count_raw(self, flats: Sequence[Any]) -> None:
-        """Note a push whose arrays are summed as they are."""
+        """Update the counters for an uncompressed push of `flats`, and drop the state of an accumulating codec."""
         self._forget_increments()
         self.counters.sent_bytes += self._count_push(len(flats))
         self.raw.count_raw(self.n * len(flats), self.counters.pushes)
@@ -146,7 +158,10 @@ class LocalKey:
     def count_encoded(
         self, pushes: Sequence[Prepared], chunks: Sequence[Sequence[EncodedChunk]], decode_seconds: float
     ) -> None:
-        """Note a push that was encoded and summed with other keys. `chunks` are those of each position."""
+        """Update the counters for a push that `GpuPush` has encoded and summed, and drop any `increments`.
+
+        `pushes` and `chunks` have one entry for each position.
+        """
         self._forget_increments()
         self._count_push(len(pushes))
         self.counters.sent_bytes += sum(chunk.nbytes for position in chunks for chunk in position)
@@ -154,13 +169,16 @@ class LocalKey:
         self.counters.decode_seconds += decode_seconds
 
     def _count_push(self, positions: int) -> int:
-        """Return the push's uncompressed bytes."""
+        """Count one push of `positions` arrays, and return its uncompressed size in bytes."""
         self.counters.pushes += 1
         self.counters.raw_bytes += (size := positions * self.n * self.template.dtype.itemsize)
         return size
 
     def reduce(self, flats: Sequence[Any], prepared: Sequence[Prepared]) -> Any:
-        """Return the sum (n,) of a push in the accumulator's type, in list order; every array is encoded if one is."""
+        """Count a push and return the flat sum of its arrays, in list order and in the accumulator's dtype.
+
+        The arguments are the results of `fit`. If `prepared` is not empty, every array is encoded and decoded first.
+        """
         if not prepared:
             self.count_raw(flats)
             return sum_in_order(flats, self.template.dtype)
@@ -169,14 +187,18 @@ class LocalKey:
             return self._sum_encoded(flats, prepared)
 
     def set_value(self, value: NDArray) -> None:
+        """Overwrite the value with a flat copy of `value`, in the accumulator's dtype."""
         self.master = value.reshape(-1).astype(accumulator(value.dtype))
 
     def replace(self, total: Any) -> None:
-        """Let the sum be the value. The key keeps `total` itself, so the caller must not change it."""
+        """Make the sum `total` the new value. The key keeps the array itself, so the caller must not change it."""
         self.master = total
 
     def update(self, rule: Optimizer[Any], total: Any) -> None:
-        """Let the optimizer update the value by the sum, on the host. If it fails, the value is as it was."""
+        """Apply the optimizer to the summed gradient `total` on the host, and advance `step`.
+
+        If the optimizer fails, the value is unchanged.
+        """
         value = on_host(self.master)
         gradient = on_host(total)
         shape = self.template.shape
@@ -185,43 +207,55 @@ class LocalKey:
         self.step += 1
 
     def update_by(self, updater: Updater, total: Any) -> None:
-        """Let a Python function change the value. If it fails, the value is as it was."""
+        """Apply a user's updater to a copy of the value on the host, and keep the result unless the updater raises."""
         shape = self.template.shape
         value = on_host(self.master).copy()
         updater(self.key, on_host(total).reshape(shape), value.reshape(shape))
-        self.master = value.copy()  # the function may have kept its argument
+        self.master = value.copy()  # The updater may have kept its argument.
 
     # --- everything that `save` keeps, by the names of `kvstore/values/state` ------------------------------------
 
     def arrays(self) -> Arrays:
-        """Return what `save` keeps. 'codec/3/NAME' belongs to position 3; the positions' residuals are concatenated."""
+        """Return the key's value, optimizer state, residuals and codec state, by their names in a checkpoint.
+
+        'codec/3/NAME' belongs to position 3. The residuals of all positions are concatenated.
+        """
         shape = self.template.shape
         arrays: Arrays = {VALUE: on_host(self.value()).reshape(shape)}
         if self.master.dtype != self.template.dtype:
             arrays[MASTER] = on_host(self.master).reshape(shape)
         arrays |= prefixed(OPTIMIZER, self.state or {})
+
         encoder_states = [encoder.state() for encoder in self.encoders]
         if any(RESIDUAL in state for state in encoder_states):
             nothing = np.zeros(self.n, np.float32)
             arrays[RESIDUAL] = np.concatenate([state.pop(RESIDUAL, nothing) for state in encoder_states])
         for position, state in enumerate(encoder_states):
             arrays |= prefixed(f"{CODEC}{position}/", state)
+
         if self.increments is not None:
             arrays[f"{LOCAL_INCREMENTS}{self.contributors}"] = on_host(self.increments)
         return arrays
 
     def restore(self, path: str, arrays: Arrays, step: int) -> None:
-        """Let a new key take up the rest of what `arrays` returned, beside the value. Raises CheckpointError."""
+        """Load the master copy, optimizer state, residuals and codec state from a checkpoint into a new key.
+
+        `arrays` is a result of `arrays()`, and the key was already created with its value. `step` is the optimizer's
+        update count. Raises CheckpointError, naming `path`, for an invalid entry.
+        """
         if MASTER in arrays:
             self.master = arrays[MASTER].reshape(-1)
         self.restore_optimizer(arrays, step)
+
+        # Collect the saved residual and codec state of each position.
         positions: defaultdict[int, Arrays] = defaultdict(dict)
         if RESIDUAL in arrays and self.n:
             for position, residual in enumerate(arrays[RESIDUAL].reshape(-1, self.n)):
                 positions[position][RESIDUAL] = residual
+
         for name, array in arrays.items():
             if not name.startswith(CODEC) or name.startswith(SERVER_INCREMENTS):
-                continue  # a job's servers wrote those, and they go with the files of its ranks
+                continue  # Servers' increments are useless without the files of their job's ranks.
             summed = name.startswith(LOCAL_INCREMENTS)
             number, _, part = name.removeprefix(LOCAL_INCREMENTS if summed else CODEC).partition("/")
             if not (number.isdecimal() and int(number) <= MOST_POSITIONS):
@@ -232,37 +266,50 @@ class LocalKey:
                 self.contributors = int(number)
             else:
                 positions[int(number)][part] = array
+
         for position in range(max(positions, default=-1) + 1):
             self.encoders.append(filled_encoder(path, self._new_encoder(), positions[position]))
 
     def restore_optimizer(self, arrays: Arrays, step: int) -> None:
-        """Take up the optimizer's arrays; without any it starts afresh."""
+        """Set the optimizer's state from the entries in `arrays`, and its update count.
+
+        With none, the state is reset.
+        """
         self.state = below(OPTIMIZER, arrays) or None
         self.step = step
 
     # --- compression ----------------------------------------------------------------------------------------------
 
     def _new_encoder(self) -> KeyEncoder:
+        """Return a new encoder for the next position, without appending it to `encoders`."""
         template = self.template
         place = len(self.encoders)
         return KeyEncoder(self.key, self.n, template.dtype, place=place, shape=template.shape, raw_on_error=True)
 
     def _forget_increments(self) -> None:
+        """Discard the running sum of an accumulating codec (ef21), if there is one, and the encoders' codec state."""
         if self.increments is not None:
             self.increments = None
             for encoder in self.encoders:
                 encoder.forget_codec()
 
     def _sum_encoded(self, flats: Sequence[Any], prepared: Sequence[Prepared]) -> Any:
+        """Encode each position's array, decode the chunks, and return their flat sum on the first array's device.
+
+        This also updates the byte and time counters, and the `increments` of an accumulating codec.
+        """
         codec = prepared[0].codec
         accumulates = codec is not None and codec.accumulates
         if not accumulates or self.contributors != len(flats):
             self._forget_increments()
+
         total = np.zeros_like(flats[0], accumulator(self.template.dtype), shape=(self.n,))
         if accumulates:
             before = np.zeros_like(total) if self.increments is None else self.increments
             self.increments = moved_to(total, before)
             self.contributors = len(flats)
+
+        # Encode lazily, one chunk of every position at a time.
         sources = [steps_on(push.flat, push.encoder.encode(push)) for push in prepared]
         for _ in range(prepared[0].parts):
             start = time.perf_counter()
@@ -272,19 +319,22 @@ class LocalKey:
             self.counters.encode_seconds += middle - start
             self.counters.decode_seconds += time.perf_counter() - middle
             self.counters.sent_bytes += sum(chunk.nbytes for chunk in chunks)
+
+        # Exhaust the generators, so that each encoder finishes its bookkeeping of the residual.
         for source in sources:
-            next(source, None)  # lets each encoder finish its account of the residual
+            next(source, None)
         return total
 
     def _sum_chunk(self, chunks: Sequence[EncodedChunk], total: Any) -> None:
-        """Write the sum of one chunk of every array to its part of `total`, which is zero.
+        """Decode the same chunk of every position, and write their sum to its part of `total`, which must be zero.
 
-        What a codec that accumulates has sent is added to all increments before, and their sum counts.
+        Chunks of an accumulating codec are added to `increments`, and that running sum is then added to `total`.
         """
         span = slice(chunks[0].offset, chunks[0].offset + chunks[0].n)
         key = self.key
         turn = self.counters.pushes
         dtype = self.template.dtype
+
         accumulated = False
         for codec, group in itertools.groupby(chunks, key=lambda chunk: chunk.decoder):
             opened = [

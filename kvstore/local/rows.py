@@ -1,4 +1,4 @@
-"""What a local store keeps of a row-sparse key. `LocalKey` describes the methods."""
+"""`LocalRowKey`: the state of one row-sparse key in a single-process store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvstore.values.state import MASTER, OPTIMIZER, VALUE, Arrays, below
 
 
 class LocalRowKey(LocalKey):
-    """A row-sparse key. Its rows stay on the host, and are never compressed."""
+    """A row-sparse key of a single-process store. Its rows stay in a `Table` on the host, and are never compressed."""
 
     def __init__(self, key: Key, template: Template, value: Any) -> None:
         self.key = key
@@ -37,6 +37,8 @@ class LocalRowKey(LocalKey):
         self.master = self.table.master.reshape(-1)
         self.touched: Selection = slice(0, 0)
         """The rows that the last push has updated."""
+
+        # A new table is zero, so a `SeededTable` of zeros needs no writes.
         value = initial_value(template, value, key)
         if isinstance(value, Rows):
             self.table.replace(value._replace(ids=value.ids.copy()))
@@ -46,7 +48,10 @@ class LocalRowKey(LocalKey):
             self.table.fill(value.streamed())
 
     def read_rows(self, rows: Selection, outs: Sequence[Any] = ()) -> RowSparse | None:
-        """Write these rows into every out; without any, return them."""
+        """Count a pull, and write `rows` into each dense array of `outs`.
+
+        Without `outs`, return them as a `RowSparse`.
+        """
         ids = np.arange(rows.start, rows.stop) if isinstance(rows, slice) else rows.copy()
         found = Rows(ids, self.table.read(rows))
         self.counters.pulls += 1
@@ -56,9 +61,11 @@ class LocalRowKey(LocalKey):
     def fit(
         self, arrays: Sequence[Any], policy: CompressionPolicy | None, on_device: bool
     ) -> tuple[Sequence[Any], Sequence[Prepared]]:
-        return arrays, ()  # `KeyTable.with_gradients` has summed the devices
+        """Return `arrays` unchanged and no encodings, since `KeyTable.with_gradients` has summed the devices' rows."""
+        return arrays, ()
 
     def reduce(self, flats: Sequence[Any], prepared: Sequence[Prepared]) -> Rows:
+        """Count a push, and return a copy of its single `Rows` in the accumulator's dtype."""
         rows: Rows = flats[0]
         self.counters.pushes += 1
         self.counters.raw_bytes += rows.nbytes
@@ -67,31 +74,38 @@ class LocalRowKey(LocalKey):
         return Rows(rows.ids.copy(), rows.values.astype(self.master.dtype))
 
     def set_value(self, value: NDArray) -> None:
+        """Overwrite all rows with the dense array `value`."""
         self.table.fill(value)
 
     def replace(self, total: Rows) -> None:
+        """Make the sum `total` the new value, with zeros in all other rows, and record its rows in `touched`."""
         self.table.replace(total)
         self.touched = total.ids
 
     def update(self, rule: Optimizer[Any], total: Rows) -> None:
+        """Apply the optimizer to the summed rows `total`, record the updated rows in `touched`, and advance `step`."""
         self.touched = self.table.update(rule, total, self.step + 1)
         self.step += 1
 
     def update_by(self, updater: Updater, total: Rows) -> None:
+        """Call a user's updater with the dense gradient and a copy of the whole value, and store the result."""
         value = self.master.reshape(self.template.shape).copy()
         updater(self.key, dense_of(Template(value.shape, value.dtype), total), value)
         self.table.fill(value)
         self.touched = slice(0, self.table.rows)
 
     def arrays(self) -> Arrays:
+        """Return a snapshot of the value and the optimizer state as `Streamed` arrays, by their names in a checkpoint."""
         arrays = self.table.frozen()
         return arrays | {name: arrays[name].reshape(self.template.shape) for name in (VALUE, MASTER) if name in arrays}
 
     def restore(self, path: str, arrays: Arrays, step: int) -> None:
+        """Load the master copy, if the checkpoint has one, and the optimizer state into a key that has its value."""
         if MASTER in arrays:
             self.table.fill(arrays[MASTER])
         self.restore_optimizer(arrays, step)
 
     def restore_optimizer(self, arrays: Arrays, step: int) -> None:
+        """Copy the optimizer's entries in `arrays` into the table, and set `step`. With none, reset the state."""
         self.table.state = {name: np.array(array) for name, array in below(OPTIMIZER, arrays).items()} or None
         self.step = step

@@ -1,8 +1,8 @@
-"""The stores of one process: 'local' sums a list of arrays per key on the host, 'device' where the first one lies.
+"""The single-process stores: 'local' sums a list of arrays per key on the host, 'device' on the first one's device.
 
-On 'device', compression applies: every array of the list, the first too, is quantised with a residual of its own,
-dequantised and then summed in list order, so no sample is favoured. An optimizer or updater computes on the host.
-Calls of several threads take turns.
+On 'device', compression applies: every array of the list, the first too, is quantized with a residual of its own,
+dequantized and then summed in list order, so no sample is favored. An optimizer or updater computes on the host. A lock
+serializes the calls of several threads.
 """
 
 from __future__ import annotations
@@ -59,10 +59,11 @@ C = TypeVar("C", bound=Callable[..., Any])
 
 
 def _in_turn(call: C) -> C:
-    """Make a method wait for the calls of other threads, and refuse it once the store is closed."""
+    """Decorate a method so that it holds the store's lock, and raises ClosedError once the store is closed."""
 
     @functools.wraps(call)
     def alone(self: LocalStore, *args: Any, **kwargs: Any) -> Any:
+        """Call the method under the store's lock, after checking that the store is open."""
         with self._turn:
             self._check_open()
             return call(self, *args, **kwargs)
@@ -71,10 +72,10 @@ def _in_turn(call: C) -> C:
 
 
 class LocalStore(KVStore):
-    """A KVStore within one process; rank 0 of 1 worker. Its calls stand in the order of `KVStore`."""
+    """A `KVStore` within one process, which is rank 0 of 1 worker. Its methods are in the order of `KVStore`."""
 
     def __init__(self, kind: str = LOCAL, average: bool = False) -> None:
-        """`kind` is 'local' or 'device'. `average` changes nothing, since there is one worker."""
+        """Create an empty store of the `kind` 'local' or 'device'. `average` has no effect with its single worker."""
         self._kind = kind
         self._average = average
         self._keys: KeyTable[LocalKey] = KeyTable(self.rank)
@@ -83,10 +84,10 @@ class LocalStore(KVStore):
         self._own_optimizers: dict[Key, Optimizer[Any]] = {}
         """The optimizers of single row-sparse keys."""
         self._updater: Updater | None = None
-        """It is used only where there is no optimizer."""
+        """The user's update function, which applies only to keys that have no optimizer."""
         self._position = 0
-        """See `schedule_position`."""
-        self._turn = threading.RLock()  # an updater may call the store
+        """The largest update count of the keys that follow the optimizer's schedule, for `schedule_position`."""
+        self._turn = threading.RLock()  # It is reentrant, because an updater may call the store.
         self._key_table = self._keys
 
     @property
@@ -137,6 +138,8 @@ class LocalStore(KVStore):
         gradients = self._keys.with_gradients(pairs, "pushpull")
         outs = self._keys.with_outs(key, out, "pushpull")
         self._push(gradients)
+
+        # A row-sparse key may return only the rows that this push has updated.
         rows = {
             local: local.read_rows(local.touched)
             for (local, targets), (_, values) in zip(outs, pairs, strict=True)
@@ -161,10 +164,13 @@ class LocalStore(KVStore):
         pairs = single_values(key, value, "broadcast")
         outs = pair_outs(key, out, "broadcast")
         check_priority(priority)
+
         keys = {name: self._new_key(name, array, trainable=trainable) for name, array in pairs}
         check_outs(outs, {name: local.template for name, local in keys.items()})
         self._keys.update(keys)
         self._recount()
+
+        # A seeded table may be huge, so it is read only into an explicit `out`.
         seeded = {name for name, array in pairs if isinstance(array, SeededTable)}
         found = _read([(keys[name], targets) for name, targets in outs if targets or name not in seeded])
         results = [found.get(keys[name]) for name, _ in outs]
@@ -190,6 +196,7 @@ class LocalStore(KVStore):
         else:
             affected = self._keys.row_sparse(keys, "set_optimizer with keys")
             self._own_optimizers |= {local.key: rule for local in affected}
+
         for local in affected:
             local.restore_optimizer({}, 0)
         self._recount()
@@ -211,6 +218,7 @@ class LocalStore(KVStore):
             self._optimizer = create_optimizer(with_learning_rate(spec, learning_rate, multipliers))
             self._pattern_check.expect_multipliers(multipliers, of_tables=False)
             return
+
         changed = {}
         for local in self._keys.row_sparse(keys, "set_learning_rate with keys"):
             if (rule := self._own_optimizer(local)) is None:
@@ -267,11 +275,14 @@ class LocalStore(KVStore):
         source = find_checkpoint(os.fspath(path))
         registry = self.checkpoints.registry
         checkpoint, optimizer = load_state(source, self._extents(), self._optimizer, create=True, tables=self._tables())
+
+        # Build all keys and restore the registered state first, so that an error leaves the store unchanged.
         keys = {key: self._restored(str(source), key, checkpoint) for key in checkpoint.arrays}
-        with contextlib.suppress(CheckpointError):  # `finish_load` then warns of missing state
+        with contextlib.suppress(CheckpointError):  # `finish_load` then warns of missing state.
             checkpoint.registered |= source.read_worker(0).registered if registry.in_use else {}
         with registry.restoring(checkpoint, str(source)):
             self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
+
         self._keys.update(keys)
         self._optimizer = optimizer
         self._own_optimizers |= own_optimizers(str(source), checkpoint)
@@ -299,23 +310,32 @@ class LocalStore(KVStore):
         self._recount()
 
     def _scheduled(self, keys: Iterable[LocalKey]) -> list[LocalKey]:
-        """Return those that follow the schedule of the store's optimizer."""
+        """Return the keys among `keys` that follow the schedule of the store's optimizer; none if it has no schedule.
+
+        These are the trainable floating-point keys that have no optimizer of their own.
+        """
         if self._optimizer is None or self._optimizer.spec.schedule is None:
             return []
         updated = (local for local in keys if local.trainable and is_float(local.template.dtype))
         return [local for local in updated if self._own_optimizer(local) is None]
 
     def _recount(self) -> None:
+        """Recompute the schedule's position from the keys' update counts."""
         self._position = max((local.step for local in self._scheduled(self._keys.values())), default=0)
 
     def _own_optimizer(self, local: LocalKey) -> Optimizer[Any] | None:
+        """Return the optimizer that was set for this row-sparse key alone, or None."""
         return self._own_optimizers.get(local.key) if local.template.row_sparse else None
 
     def _tables(self) -> dict[Key, Optimizer[Any] | None]:
-        """Return the row-sparse keys, each with its own optimizer."""
+        """Return all row-sparse keys, each with its own optimizer or None."""
         return {key: self._own_optimizer(local) for key, local in self._keys.items() if local.template.row_sparse}
 
     def _checkpoint(self, dump_optimizer: bool = True) -> Checkpoint:
+        """Return a `Checkpoint` with every key's arrays, update count and round, under a new save identifier.
+
+        `dump_optimizer` says whether it includes the settings of row-sparse keys' own optimizers.
+        """
         return Checkpoint(
             arrays={key: local.arrays() for key, local in self._keys.items()},
             steps={key: local.step for key, local in self._keys.items()},
@@ -327,32 +347,40 @@ class LocalStore(KVStore):
         )
 
     def _extents(self) -> dict[Key, Extent]:
+        """Return the shape and dtype of each key, against which a checkpoint is validated."""
         return {key: (local.template.shape, local.template.dtype) for key, local in self._keys.items()}
 
     def _restored(self, path: str, key: Key, checkpoint: Checkpoint) -> LocalKey:
-        """Return the key as the file has it. Pulls go on returning arrays of the same library."""
+        """Build and return a key from `checkpoint`, without adding it to the store.
+
+        An existing key's template is kept, so that pulls continue to return arrays of the same library.
+        """
         arrays = checkpoint.arrays[key]
         value = arrays[VALUE]
         row_sparse = self._keys[key].template.row_sparse if key in self._keys else key in checkpoint.tables
         local = self._new_key(key, value, Template(value.shape, value.dtype, row_sparse=row_sparse))
         if key in self._keys:
             local.template = self._keys[key].template
+
         local.counters.pushes = checkpoint.rounds.get(key, 0)
         local.restore(path, arrays, checkpoint.steps.get(key, 0))
         return local
 
     def _leave(self, failed: bool) -> None:
+        """Mark the store as closed and free its keys. `failed` is ignored, since there are no other processes."""
         with self._turn:
             self._closed = True
             self._keys.clear()
 
     def _check_compressing(self, what: str) -> None:
+        """Raise NotSupportedError for the call `what` if this is a 'local' store, which does not compress."""
         if self._kind == LOCAL:
             raise NotSupportedError(
                 f"{what}: a 'local' store does not compress; use create('device') or a dist_* store"
             )
 
     def _require_optimizer(self, what: str) -> Optimizer[Any]:
+        """Return the store's optimizer, or raise ConfigError for the call `what` if none is set."""
         if self._optimizer is None:
             raise ConfigError(f"{what}: no optimizer is set; call set_optimizer first")
         return self._optimizer
@@ -360,11 +388,15 @@ class LocalStore(KVStore):
     def _new_key(
         self, key: Key, value: Any, template: Template | None = None, trainable: bool | None = None
     ) -> LocalKey:
-        """Return a new key. If it replaces another one, the counters go on."""
+        """Validate `value` and return a dense or row-sparse key with a copy of it, without adding it to the store.
+
+        If a key of this name exists, the new one inherits its counters, and its `trainable` unless that is given.
+        """
         template = template or describe_value(value, key, CHUNK_ELEMENTS)
         before = self._keys.get(key)
         trainable = is_trainable(trainable, key, template, before)
         check_compression(self._policy, key, template)
+
         local = LocalRowKey(key, template, value) if template.row_sparse else LocalKey(key, value)
         local.trainable = trainable
         if before is not None:
@@ -373,21 +405,34 @@ class LocalStore(KVStore):
         return local
 
     def _push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> None:
+        """Sum each key's arrays, and apply the optimizer or updater to the sum, or else store the sum as the value.
+
+        All keys are validated before any value changes. If encoding a pseudo-gradient fails, the error is raised as an
+        aborted round.
+        """
         if self._pattern_check.pending:
             self._pattern_check.before_push([local.key for local, _ in pairs])
         if self._kind == LOCAL:
             pairs = list(zip(dict(pairs), downloaded([arrays for _, arrays in pairs]), strict=True))
+
+        # Validate and prepare all keys: CuPy arrays in one batch where possible, and the others one by one.
         together = self._gpu_push(pairs)
         others = [pair for pair in pairs if together is None or pair[0] not in together.keys]
         fits = {local: local.fit(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in others}
-        if self._policy is not None:  # warns of ill-suited settings
+
+        # Warn of compression settings that do not suit the gradients.
+        if self._policy is not None:
             firsts = [prepared[0] for _, prepared in fits.values() if prepared]
             self._policy.watch.look(firsts if together is None else firsts + together.first_positions)
-        for local in self._scheduled(local for local, _ in pairs):  # the keys of one call get one rate
+
+        # Advance the schedule first, so that all keys of one call get the same rate.
+        for local in self._scheduled(local for local, _ in pairs):
             self._position = max(self._position, local.step + 1)
+
         totals = {} if together is None else together.reduce()
-        if self._optimizer is not None or self._updater is not None:  # they compute on the host
+        if self._optimizer is not None or self._updater is not None:  # They compute on the host.
             totals = dict(zip(totals, downloaded([[*totals.values()]])[0], strict=True))
+
         for local, arrays in pairs:
             try:
                 total = totals.pop(local) if local in totals else local.reduce(*fits[local])
@@ -397,6 +442,7 @@ class LocalStore(KVStore):
                 text = f"encoding key {local.key!r} failed ({error!r}), so this round is aborted"
                 number = local.counters.pushes
                 raise KVStoreError(f"{text}: continue with the next step", key=local.key, round=number) from error
+
             rule = self._own_optimizer(local) or self._optimizer
             if not local.trainable:
                 local.replace(total)
@@ -411,26 +457,31 @@ class LocalStore(KVStore):
                 local.replace(total)
 
     def _gpu_push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> GpuPush | None:
-        """Return the keys of a push that are summed together on GPUs, if any are."""
+        """Return a `GpuPush` for the keys whose arrays are on GPUs, or None if there are none or memory is short."""
         if not (on_gpus := [(local, arrays) for local, arrays in pairs if on_one_or_more_gpus(arrays)]):
             return None
-        from kvstore.local.gpu_push import GpuPush  # it needs CuPy
+        from kvstore.local.gpu_push import GpuPush  # It needs CuPy.
 
         try:
             return GpuPush(on_gpus, self._policy)
-        except MemoryError:  # one key at a time takes less
+        except MemoryError:  # Summing one key at a time takes less memory.
             return None
 
     def _pull(self, key: Keys, out: Array, outs: Sequence[tuple[LocalKey, list[Any]]]) -> Any:
+        """Read the keys in `outs`, and return `out` if it is given, or else new arrays in the structure of `key`."""
         results = [*_read(outs).values()]
         return mirrored(key, results) if out is None else out
 
 
 def _read(outs: Sequence[tuple[LocalKey, list[Any]]]) -> dict[LocalKey, Any]:
-    """`LocalKey.read` for the keys of a call."""
+    """Write each key's value into its output arrays, and return by key a new array, or None if it had outputs.
+
+    Half-precision keys on a GPU are converted from their float32 master copies in one batch.
+    """
     halves = [local for local, _ in outs if is_cupy(local.master) and local.master.dtype != local.template.dtype]
     halves = [local for local in halves if can_compute(local.master)]
     values = converted([local.master for local in halves], [local.template.dtype for local in halves])
+
     writes = Writes()
     by_key = dict(zip(halves, values, strict=True))
     results = {local: local.read(targets, writes, by_key.get(local)) for local, targets in outs}
