@@ -22,12 +22,14 @@ from kvstore.errors import NotSupportedError
 
 
 def stand_in_for_ddp(patches: Patches, accelerator: Any, model: nn.Module, compressor: Compressor) -> None:
-    """Have a machine of one process average its gradients in the same backward passes as one of several.
+    """Have a machine of one process average its gradients in the same backward passes as a machine of several.
 
-    accelerate ignores `no_sync` in a single process, and wraps the model in DDP only under torchrun.
+    accelerate ignores `no_sync` in a single process, and wraps the model in DDP only under torchrun. So this patches
+    `accelerator.no_sync`, and hooks the model if it has no DDP wrapper. With several processes it does nothing.
     """
     if accelerator.num_processes > 1:
         return
+
     wrapper: Any = uncompiled(model)
     if compressor.needs_after_backward:
         wrapper = _DdpStandIn(patches, model, compressor)
@@ -35,10 +37,12 @@ def stand_in_for_ddp(patches: Patches, accelerator: Any, model: nn.Module, compr
 
 
 class _DdpStandIn:
-    """Averages at the end of a backward pass through the model, unless the forward pass was under `no_sync`.
+    """Does DDP's work for an unwrapped model: it averages the gradients at the end of each backward pass.
 
-    The end is reached from the model's outputs. A parameter's hook may run in the nested backward pass of activation
-    checkpointing, which ends too early.
+    A pass whose forward ran under `no_sync` is not averaged.
+
+    The end of the pass is found through hooks on the model's outputs. A parameter's hook may run in the nested backward
+    pass of activation checkpointing, which ends too early.
     """
 
     def __init__(self, patches: Patches, model: nn.Module, compressor: Compressor) -> None:
@@ -49,11 +53,13 @@ class _DdpStandIn:
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
-            if module is model and torch.is_grad_enabled():  # a copy of the model has these hooks too
+            # A copy of the model has these hooks too, so compare the module.
+            if module is model and torch.is_grad_enabled():
                 compressor.before_forward()
 
         @torch.compiler.disable  # type: ignore[untyped-decorator]
         def after_forward(module: nn.Module, _: Any, output: Any) -> None:
+            """Hook the outputs of a training forward pass, unless it runs under `no_sync`."""
             if module is model and torch.is_grad_enabled() and not self._is_accumulating:
                 self._watch(output)
 
@@ -67,6 +73,7 @@ class _DdpStandIn:
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
+        """Within this context, forward passes do not lead to an average, as with DDP's `no_sync`."""
         before = self._is_accumulating
         self._is_accumulating = True
         try:
@@ -75,32 +82,45 @@ class _DdpStandIn:
             self._is_accumulating = before
 
     def _watch(self, output: Any) -> None:
+        """Hook each tensor in the model's `output`, so that a backward pass through it ends with an average.
+
+        Raises NotSupportedError if the output contains no tensors.
+        """
         tensors = tensors_in(output)
         if not tensors:
             raise NotSupportedError(
                 f"on a machine of one process, gradient compression follows the tensors that the model returns, but "
                 f"{self._name} has returned a {type(output).__name__}: return tensors, or a tuple, dict or dataclass"
             )
+
         for tensor in tensors:
             if tensor.grad_fn is not None:
                 tensor.register_hook(self._begin_backward)
 
     def _begin_backward(self, _: Tensor) -> None:
+        """Queue `_end_backward` for the end of the running backward pass."""
         at_end_of_pass(self._end_backward)
 
     def _end_backward(self) -> None:
-        if self._has_new_gradients.is_set():  # not after `autograd.grad`, and once for several outputs
+        """Average the gradients over the job, if the pass has accumulated new ones.
+
+        So nothing happens after `autograd.grad`, and a model with several outputs is averaged once.
+        """
+        if self._has_new_gradients.is_set():
             self._has_new_gradients.clear()
             self._average()
 
 
 def prepare_shard(job: Job, accelerator: Any, loader: Any, seed: int) -> Any:
-    """Return this process's share of an unprepared loader, as `accelerator.prepare` would. Raises as `shard_loader`."""
+    """Shard an unprepared loader over all processes of `job`, prepare the shard, and return it.
+
+    The result is appended to the accelerator's prepared loaders. `shard_loader` lists the errors.
+    """
     check_shared_data(accelerator)
     prepared = sys.modules["accelerate"].data_loader.prepare_data_loader(
         shard_loader(job, loader, seed),
         accelerator.device,
-        num_processes=1,  # so that it is not sharded again
+        num_processes=1,  # This keeps accelerate from sharding it again.
         process_index=0,
         put_on_device=accelerator.device_placement,
         dispatch_batches=False,

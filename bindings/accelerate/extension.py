@@ -31,7 +31,12 @@ _SAVE_TIMEOUT = 10.0
 
 
 class Extension:
-    """`cycles` has the life cycle of each module. They and `patches` last until `accelerator.free_memory`."""
+    """gradkv's addition to one accelerator, which extends its `save_state`, `load_state` and `log`.
+
+    Attributes:
+        cycles: The life cycle of each module, until `accelerator.free_memory`.
+        patches: The changes to the accelerator that `accelerator.free_memory` undoes.
+    """
 
     def __init__(self, accelerator: Any) -> None:
         self.cycles: dict[nn.Module, LifeCycle] = {}
@@ -45,41 +50,56 @@ class Extension:
 
     @classmethod
     def of(cls, accelerator: Any) -> Extension:
+        """Return the accelerator's extension. The first call creates it."""
         extension: Extension = internals.attached_to(accelerator, cls)
         return extension
 
     def add(self, module: nn.Module, cycle: LifeCycle) -> None:
+        """Register the life cycle of `module`, and start a new interval of the logged metrics."""
         self.cycles[module] = cycle
         self._metrics = IntervalMetrics(self, time.monotonic())
 
     def own_tensors(self, module: nn.Module) -> set[int]:
+        """Return the `id` of each tensor of `module` that any life cycle keeps out of broadcasts."""
         return {tensor for cycle in self.cycles.values() for tensor in cycle.own_tensors(module)}
 
     def count(self, kind: type[LifeCycle]) -> int:
+        """Return the number of life cycles of the class `kind`."""
         return sum(isinstance(cycle, kind) for cycle in self.cycles.values())
 
     def stats(self) -> dict[str, Any]:
+        """Return the sums of all life cycles' counters, under "total"."""
         total: Counter[str] = Counter()
         for cycle in self.cycles.values():
             total.update(cycle.stats()["total"])
         return {"total": total}
 
     def before_training(self) -> None:
-        """Resume with the other machines if this one has not called `load_state`, because it found no checkpoint."""
+        """Resume with the other machines if this one has not called `load_state`, because it found no checkpoint.
+
+        It acts only under local steps, and only once.
+        """
         cycle = self._local_training()
         if cycle is None or self._has_chosen_checkpoint:
             return
+
         self._has_chosen_checkpoint = True
         if cycle.resumes_from_framework(None, script_counts=True) and first_checkpoint_loads(cycle, flaw=None):
             self._restore_from_first_machine(cycle)
 
     def _restore_from_first_machine(self, cycle: LocalTraining) -> None:
+        """Restore the first machine's checkpoint without files of this machine's own, and clear the gradients."""
         cycle.restore(None, steps=0, strict=False)
         for optimizer in internals.prepared(self._accelerator).optimizers:
-            optimizer.zero_grad()  # the gradients belong to the initial weights
+            optimizer.zero_grad()  # The gradients belong to the initial weights.
 
     def _may_load(self, input_dir: Any) -> bool:
-        """The job decides where training begins. A later `load_state` is the script's own business."""
+        """Return whether accelerate should load the checkpoint of a `load_state(input_dir)` call.
+
+        Under local steps, the job decides the first such call. The result is False if the job continues from its own
+        state, or if the first machine's checkpoint is unusable. It is also False if only this machine's copy is missing
+        or incomplete; the state is then fetched from the first machine. Later calls always load.
+        """
         cycle = self._local_training()
         if cycle is None or self._has_chosen_checkpoint:
             return True
@@ -98,7 +118,7 @@ class Extension:
 
         if not cycle.resumes_from_framework(str(input_dir or "the latest checkpoint"), script_counts=True):
             if flaw is not None and script_counts and not cycle.local.kvstore.replaces:
-                # A save that was cut off early does not tell its step, so it may be ahead of the job.
+                # An interrupted save does not record its step, so it may be ahead of the job.
                 log.warning(
                     "a script that counts its steps from the name of %s may end before the job does: in that case "
                     "move it out of its folder, and start the job again",
@@ -120,21 +140,29 @@ class Extension:
         return next((cycle for cycle in self.cycles.values() if isinstance(cycle, LocalTraining)), None)
 
     def _save(self, models: Any, weights: Any, directory: str) -> None:
+        """Add each life cycle's files to `directory`. This is the accelerator's hook before `save_state`."""
         self._check_all_ranks_save(Path(directory))
         for cycle in self.cycles.values():
             cycle.save(Path(directory))
             if not isinstance(cycle, LocalTraining) or not cycle.local.group_spans_replicas:
                 continue
-            if cycle.local.replica_size > 1:  # so all ranks are known to be here
-                cycle.local.kvstore.barrier()  # unlike the script's next collective, it survives a slow download
+
+            # With replicas of several processes, the check above has shown that all ranks are here.
+            if cycle.local.replica_size > 1:
+                cycle.local.kvstore.barrier()  # Unlike the script's next collective, it survives a slow download.
 
     def _check_all_ranks_save(self, directory: Path) -> None:
-        """Many scripts call `save_state` in the main process only, which loses the state of the others."""
+        """Check that every rank has called `save_state`, if the other ranks have state of their own to save.
+
+        Many scripts call it in the main process only, which loses that state. With local steps and replicas of several
+        processes, this waits for all ranks, and raises on a timeout. With error feedback, rank 0 only warns, once.
+        """
         ranks = range(self._accelerator.num_processes)
         cycles = self.cycles.values()
         config = read_config(os.environ, ())
         main = self._accelerator.is_main_process
-        timeout = max(start_timeout(config), 0 if main else config.peer_timeout or 0)  # rank 0 may be evaluating
+        timeout = max(start_timeout(config), 0 if main else config.peer_timeout or 0)  # Rank 0 may be evaluating.
+
         if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
             Rendezvous("accelerator.save_state", None, timeout).values(ranks, timeout)
         elif len(ranks) > 1 and (compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]):
@@ -147,24 +175,33 @@ class Extension:
                     )
 
     def _restore(self, directory: Path) -> None:
+        """Restore each life cycle from `directory`, after accelerate has loaded its own files."""
         if self.count(Compressor):
             checks.check_compression_resumes(self._accelerator)
         for cycle in self.cycles.values():
             cycle.restore(directory, self._loaded_steps(cycle), strict=False)
 
     def _loaded_steps(self, cycle: LifeCycle) -> int:
-        """accelerate saves no step count, but optimizers and schedulers have one. Only shared data needs it."""
+        """Return the step count of the checkpoint that was just loaded, or 0 if the run does not share its data.
+
+        accelerate saves no step count, so it is read from the optimizers or else the schedulers. The result is also 0
+        if that count is at or beyond this run's end: the checkpoint is then a finished training from which this one
+        starts.
+        """
         if not isinstance(cycle, LocalTraining) or cycle.loader is None:
             return 0
+
         states = (state for one in internals.prepared(self._accelerator).optimizers for state in one.state.values())
         counts = [int(state["step"]) for state in states if "step" in state] or cycle.handle.schedules.positions()
         steps = max(counts, default=0)
-        return steps if cycle.loader.ends_after(steps) else 0  # otherwise another training is this one's starting point
+        return steps if cycle.loader.ends_after(steps) else 0
 
     def _read_metrics(self) -> dict[str, float]:
+        """Return the communication metrics since the last call, or {} if there is no life cycle."""
         return {} if self._metrics is None else self._metrics.read(time.monotonic())
 
     def _clear(self) -> None:
+        """Undo the patches and forget all life cycles, as part of `accelerator.free_memory`."""
         self.patches.close()
         self.cycles = {}
         self._metrics = None

@@ -48,13 +48,15 @@ from kvstore.bindings.torch.ddp.wrapping import synchronize, without_broadcast
 from kvstore.bindings.torch.internals import uncompiled
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
+"""The accelerator's lists of prepared objects, in the order of the fields of `Prepared`."""
 _WRAPPED = ("load_state", "log", "free_memory", "prepare_optimizer", "prepare_model", "prepare_scheduler")
+"""The accelerator's methods that the bindings wrap, and that `check` requires."""
 _WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
 """The accelerators that `replace_initial_broadcast` has patched."""
 
 
 def check(accelerator: Any) -> None:
-    """Raise NotSupportedError if this version of accelerate lacks one of the members."""
+    """Raise NotSupportedError if this version of accelerate lacks a member that the bindings need."""
     require("accelerate", accelerator, *_PREPARED, *_WRAPPED, "_custom_objects")
     require(
         "accelerate", sys.modules["accelerate"], "data_loader.DataLoaderDispatcher", "data_loader.BatchSamplerShard"
@@ -70,7 +72,7 @@ def uses_fsdp2(accelerator: Any) -> bool:
 
 
 def set_mesh(accelerator: Any, replicas: int, shards: int) -> None:
-    """Have `prepare` use HSDP, as if the accelerator had been given this `ParallelismConfig`."""
+    """Have `prepare` use HSDP, with `replicas` replicas that are each sharded over `shards` processes."""
     require("accelerate", accelerator, "state.parallelism_config", "state.device_mesh")
     config = sys.modules["accelerate"].ParallelismConfig(dp_replicate_size=replicas, dp_shard_size=shards)
     accelerator.state.parallelism_config = config
@@ -78,13 +80,15 @@ def set_mesh(accelerator: Any, replicas: int, shards: int) -> None:
 
 
 def save_first_replica(save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call `save` so that a sharded state dict has only the first replica's shards.
+    """Return `save(*args, **kwargs)`, during which a sharded state dict is saved from the first replica only.
 
     PyTorch assumes that replicas are equal, and would let each write some of the tensors.
     """
     from torch.distributed.checkpoint import default_planner
 
     class Planner(default_planner.DefaultSavePlanner):  # type: ignore[misc]  # torch is not read by mypy
+        """A save planner that has the lowest rank write each replicated tensor."""
+
         __init__ = partialmethod(default_planner.DefaultSavePlanner.__init__, dedup_save_to_lowest_rank=True)
 
     with Patches() as patches:
@@ -99,7 +103,7 @@ def save_state_of_first_replica(patches: Patches, accelerator: Any) -> None:
 
 
 def attached_to(accelerator: Any, create: Callable[[Any], Any]) -> Any:
-    """Return the one object of ours that lives as long as the accelerator. The first call creates it."""
+    """Return gradkv's one object on this accelerator. The first call stores `create(accelerator)` there."""
     if "_gradkv" not in vars(accelerator):
         accelerator._gradkv = create(accelerator)
     return accelerator._gradkv
@@ -115,15 +119,17 @@ class Prepared(NamedTuple):
 
 
 def prepared(accelerator: Any) -> Prepared:
+    """Return the accelerator's own lists of prepared models, optimizers, schedulers and loaders, not copies."""
     return Prepared(*(getattr(accelerator, name) for name in _PREPARED))
 
 
 def custom_objects(accelerator: Any) -> list[Any]:
+    """Return the objects that the script has passed to `register_for_checkpointing`."""
     return list(accelerator._custom_objects)
 
 
 def has_load_hooks_of_script(accelerator: Any) -> bool:
-    """Whether `load_state` may have other hooks than that of `add_hooks`."""
+    """Return whether `load_state` may have pre-hooks other than the one that `add_hooks` registers."""
     return len(getattr(accelerator, "_load_model_state_pre_hook", ())) != 1
 
 
@@ -145,14 +151,14 @@ def stop_synchronizing_generators(patches: Patches, loader: Any) -> None:
 
 
 def unprepared_loader(accelerator: Any, make_loader: Callable[[], Any]) -> Any:
-    """Call a function that makes and prepares a loader, but keep accelerate from sharding it."""
+    """Return `make_loader()`, during which `accelerator.prepare_data_loader` leaves loaders unchanged."""
     with Patches() as patches:
         patches.set(accelerator, "prepare_data_loader", lambda loader, **options: loader)
         return make_loader()
 
 
 def unsharded_batch_sampler(loader: Any) -> Any:
-    """Return the batch sampler of a prepared loader as it was before."""
+    """Return the batch sampler of a prepared loader, without the sharding that `prepare` has added."""
     batch_sampler = loader.batch_sampler
     if isinstance(batch_sampler, sys.modules["accelerate"].data_loader.BatchSamplerShard):
         return batch_sampler.batch_sampler
@@ -160,7 +166,10 @@ def unsharded_batch_sampler(loader: Any) -> Any:
 
 
 def add_generator(batch_sampler: Any) -> None:
-    """`prepare` does this only on a machine of several processes, but all machines have to draw the same batches."""
+    """Give the sampler within `batch_sampler` a generator seeded with `torch.initial_seed()`, if it has none.
+
+    `prepare` does this only on a machine of several processes, but all machines have to draw the same batches.
+    """
     sampler: Any = getattr(batch_sampler, "sampler", None)
     if hasattr(sampler, "generator") and sampler.generator is None:
         sampler.generator = torch.Generator().manual_seed(torch.initial_seed())
@@ -173,10 +182,20 @@ def add_hooks(
     metrics: Callable[[], dict[str, float]],
     before_free: Callable[[], None],
 ) -> None:
-    """Extend `load_state`, `log` and `free_memory` for as long as the accelerator lives."""
-    directories: list[Path] = []  # `load_state` may choose the directory itself
+    """Extend `load_state`, `log` and `free_memory` for as long as the accelerator lives.
+
+    Args:
+        accelerator: The accelerator to patch.
+        may_load: Gets the `input_dir` of `load_state`. If it returns False, nothing is loaded.
+        after_load: Gets the directory that `load_state` has loaded.
+        metrics: Returns the values to add to each `log`.
+        before_free: Runs before `free_memory`.
+    """
+    # `load_state` may choose the directory itself, so a pre-hook records it here.
+    directories: list[Path] = []
 
     def load_state(method: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Run accelerate's `load_state` and then `after_load`, unless `may_load` forbids it."""
         if not may_load(input_dir):
             return None
         result = method(input_dir, *args, **kwargs)
@@ -198,9 +217,13 @@ def add_hooks(
 def around_update(
     patches: Patches, accelerator: Any, optimizer: Any, before: Callable[[], None], after: Callable[[], None]
 ) -> None:
-    """Call these around each `step` that ends an accumulation, also one that the gradient scaler skips."""
+    """Call `before` and `after` around each `optimizer.step` that ends an accumulation.
+
+    That includes a step that the gradient scaler skips.
+    """
 
     def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run the optimizer's `step`, between `before` and `after` if this batch ends an accumulation."""
         if accelerator.sync_gradients:
             before()
         result = method(*args, **kwargs)
@@ -212,13 +235,19 @@ def around_update(
 
 
 def set_accumulation(accelerator: Any, batches: int, begins_step: bool) -> None:
+    """Set `gradient_accumulation_steps` to `batches`. With `begins_step`, also restart the count of batches."""
     accelerator.gradient_accumulation_steps = batches
-    if begins_step:  # `accumulate` ends a step when this count is a multiple of `batches`
+
+    # `accumulate` ends a step when this count is a multiple of `batches`.
+    if begins_step:
         accelerator.step = 0
 
 
 def before_backward(patches: Patches, accelerator: Any, callback: Callable[[Any], None]) -> None:
-    """Pass each batch's share of its step's loss to `callback`."""
+    """Call `callback` before each `accelerator.backward`, with that batch's share of its step's loss.
+
+    The share is the detached loss, divided by `gradient_accumulation_steps`.
+    """
 
     def backward(method: Callable[..., Any], loss: Any, **options: Any) -> Any:
         callback(loss.detach() / accelerator.gradient_accumulation_steps)
@@ -251,22 +280,30 @@ def extend_no_sync(patches: Patches, accelerator: Any, model: nn.Module, wrapper
 def step_for_all_processes(patches: Patches, accelerator: Any, processes: int, scheduler: Any) -> None:
     """Have a prepared scheduler take one step for each process of the job, instead of each of this machine."""
     require("accelerate", scheduler, "split_batches", "step_with_optimizer", "scheduler")
-    if scheduler.split_batches or not scheduler.step_with_optimizer:  # it takes one step, or has been patched
+
+    # Such a scheduler takes one step per call, or has already been patched.
+    if scheduler.split_batches or not scheduler.step_with_optimizer:
         return
 
     def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Step the scheduler once for each process of the job, or once if this batch only accumulates."""
         inner = scheduler.scheduler
         for _ in range(processes if accelerator.sync_gradients else 1):
-            if hasattr(inner, "total_steps") and inner._step_count > inner.total_steps:  # OneCycleLR would raise
+            # OneCycleLR would raise an error beyond its last step.
+            if hasattr(inner, "total_steps") and inner._step_count > inner.total_steps:
                 break
             method(*args, **kwargs)
 
+    # With `split_batches`, accelerate's own `step` advances the scheduler only once.
     patches.set(scheduler, "split_batches", True)
     patches.wrap(scheduler, "step", step)
 
 
 def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Callable[[Any], None]) -> None:
-    """Call `callback` with each result of a method such as `prepare_model`, which `prepare` calls too."""
+    """Call `callback` with each result of the accelerator's method `name`, such as `prepare_model`.
+
+    `prepare` calls those methods too.
+    """
 
     def prepare(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = method(*args, **kwargs)
@@ -277,9 +314,9 @@ def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Calla
 
 
 def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module], Collection[int]]) -> None:
-    """Have `prepare` send only the weights that differ, for as long as the accelerator lives. Later calls do nothing.
+    """Have `prepare` send only the weights that differ, for as long as the accelerator lives.
 
-    `own_tensors`: as `LifeCycle.own_tensors`.
+    `own_tensors(module)` returns the `id` of each tensor that keeps its rank's values. Later calls do nothing.
     """
     check(accelerator)
     if accelerator in _WITHOUT_BROADCAST:
@@ -287,6 +324,7 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
     _WITHOUT_BROADCAST.add(accelerator)
 
     def prepare_model(method: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        """Prepare a model with DDP's initial broadcast turned off, or with it if accelerate lacks a needed member."""
         if missing := _missing_for_handler(accelerator):
             fall_back_to_broadcast("accelerate", missing, own_tensors(model))
             return method(model, *args, **kwargs)
@@ -295,6 +333,7 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
         options = handler.to_kwargs()
 
         def after_wrapping(ddp: Any) -> None:
+            """Send the weights that differ, and then register the script's own communication hook."""
             synchronize(ddp, options, own_tensors(ddp.module))
             handler.register_comm_hook(ddp)
 
@@ -307,16 +346,18 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
 
 
 def has_initial_broadcast(accelerator: Any) -> bool:
-    """Whether `prepare` has DDP broadcast the whole model, which `replace_initial_broadcast` would avoid."""
+    """Return whether `prepare` has DDP broadcast the whole model, which `replace_initial_broadcast` would avoid."""
     if accelerator in _WITHOUT_BROADCAST or _missing_for_handler(accelerator):
         return False
     return "init_sync" not in _ddp_handler(accelerator).to_kwargs()
 
 
 def _ddp_handler(accelerator: Any) -> Any:
+    """Return the accelerator's `DistributedDataParallelKwargs`, or default ones if it has none."""
     return accelerator.ddp_handler or sys.modules["accelerate"].DistributedDataParallelKwargs()
 
 
 def _missing_for_handler(accelerator: Any) -> str | None:
+    """Return the name of a member of the DDP handler that this version of accelerate lacks, or None."""
     missing = first_missing(accelerator, "ddp_handler")
     return missing or first_missing(_ddp_handler(accelerator), "to_kwargs", "register_comm_hook")

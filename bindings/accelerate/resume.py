@@ -11,10 +11,14 @@ from kvstore.bindings.frameworks.incomplete import is_truncated
 
 
 def directory_to_load(accelerator: Any, input_dir: Any) -> Path | None:
-    """Return the directory of `load_state(input_dir)`, or None if this machine has none."""
+    """Return the directory that `load_state(input_dir)` would load, or None if this machine has none.
+
+    Without `input_dir`, that is the automatically named checkpoint with the highest number.
+    """
     if input_dir is not None:
         directory = Path(input_dir).expanduser()
         return directory if directory.is_dir() else None
+
     if not accelerator.project_configuration.automatic_checkpoint_naming:
         return None
     saved = Path(accelerator.project_dir, "checkpoints").glob("*")
@@ -28,14 +32,15 @@ def number_in(directory: Path) -> int | None:
 
 
 def find_flaw(accelerator: Any, directory: Path) -> str | None:
-    """Return a sentence about a file without which `load_state` fails, or None."""
+    """Return a message that names a missing or truncated file which `load_state` needs, or None if there is none."""
     prepared = internals.prepared(accelerator)
     needed = []
     if internals.uses_fsdp2(accelerator):
         # The optimizer is saved after the model, as one file or as shards whose index is written last.
         needed.append("optimizer_0/.metadata" if (directory / "optimizer_0").is_dir() else "optimizer.bin")
     else:
-        if not internals.has_load_hooks_of_script(accelerator):  # these may load the models from other files
+        # The script's hooks may load the models from other files.
+        if not internals.has_load_hooks_of_script(accelerator):
             for name in _numbered("model", ".safetensors", len(prepared.models)):
                 unsafe = "pytorch_" + name.replace(".safetensors", ".bin")
                 is_unsafe = (directory / unsafe).exists() and not (directory / name).exists()
@@ -54,5 +59,5 @@ def find_flaw(accelerator: Any, directory: Path) -> str | None:
 
 
 def _numbered(stem: str, suffix: str, count: int) -> list[str]:
-    """Return accelerate's names for the files of so many objects of one kind."""
+    """Return accelerate's file names for `count` objects of one kind, such as "optimizer.bin", "optimizer_1.bin"."""
     return [f"{stem}_{number}{suffix}" if number else stem + suffix for number in range(count)]

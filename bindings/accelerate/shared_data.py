@@ -21,11 +21,15 @@ from kvstore.errors import ConfigError
 log = logging.getLogger("kvstore")
 
 _RATE_CHANGES = 3
-"""A learning rate that changes in so many steps in a row follows a schedule of steps, and not one of epochs."""
+"""A learning rate that changes in this many consecutive steps is taken to be scheduled by steps, not epochs."""
 
 
 class JobLoader:
-    """A `SharedLoader` whose batches are on the accelerator's device, and whose last pass ends with `finish`."""
+    """The loader that an accelerate script trains on with shared data. It wraps a `SharedLoader`.
+
+    Its batches are on the accelerator's device, and its last pass ends with `finish`. Other attributes are those of the
+    `SharedLoader`.
+    """
 
     def __init__(
         self,
@@ -41,10 +45,13 @@ class JobLoader:
         self._passes = passes_of(shared)
         self._has_finished = self._has_taken_last_step = self._has_backward = False
         self._rates: list[float] = []
+        """The learning rates of the first steps, for `_check_schedule`."""
         self._of_script: int = accelerator.gradient_accumulation_steps
+        """The script's own `gradient_accumulation_steps`, which is restored after each pass."""
         self._step: int | None = None
 
     def __getattr__(self, name: str) -> Any:
+        """Delegate public attributes to the shared loader. For `sampler`, explain why there is none."""
         if name.startswith("_"):
             raise AttributeError(name)
         if name == "sampler":
@@ -58,11 +65,19 @@ class JobLoader:
         return len(self._shared)
 
     def __iter__(self) -> Generator[Any, None, str]:
+        """Yield the batches of one pass on the accelerator's device, and finish if the job's last step is done.
+
+        Before each batch, it begins the step and updates the accelerator's accumulation.
+        """
         accelerator = self._accelerator
         self._before_pass()
-        if not self._shared.steps_taken:  # `load_state` restores a count of batches that may not fit this accumulation
+
+        # `load_state` restores a count of batches that may not fit this accumulation.
+        if not self._shared.steps_taken:
             internals.set_accumulation(accelerator, accelerator.gradient_accumulation_steps, begins_step=True)
-        self._step, is_surplus = None, self._has_taken_last_step
+
+        self._step = None
+        is_surplus = self._has_taken_last_step
         try:
             for batch in self._shared:
                 self._cycle.begin_step()
@@ -75,34 +90,46 @@ class JobLoader:
         finally:
             if self._shared.divides_accumulation:
                 internals.set_accumulation(accelerator, self._of_script, begins_step=False)
-        if not is_surplus:  # a joiner makes more passes than the other machines
+
+        # A joiner makes more passes than the other machines, and must not finish again in the surplus ones.
+        if not is_surplus:
             self.finish_at_last_step()
         return END_OF_PASS
 
     def before_backward(self, loss: Any) -> None:
+        """Before the script's first backward pass, check whether its loop reads batches ahead."""
         if not self._has_backward:
             self._has_backward = True
             self._passes.before_first_backward()
 
     def after_step(self, optimizer: Any) -> None:
-        """Finish in the job's last step, since a script that leaves its pass there never gets to the pass's end."""
+        """Check the learning-rate schedule in the first steps, and merge the replicas after the job's last step.
+
+        It finishes here because a script that leaves its pass in that step never reaches the end of the pass.
+        """
         cycle = self._cycle
         shared = self._shared
         steps = self._cycle.local.steps
+
         if len(self._rates) <= _RATE_CHANGES:
             self._check_schedule(optimizer.param_groups[0])
         if steps < shared.total_steps or self._has_finished:
             return
+
         self._has_taken_last_step = True
         # The script may yet update buffers in this step, so the end of the pass finishes again. That needs all
         # machines to get there or none. It is certain if they have counted the same steps, or none is at a limit.
         cycle.finish(note=[shared.steps_taken == steps, steps < min(self._passes.limits)])
-        notes = [note or [False, False] for note in cycle.notes.values()]  # a machine that stopped early has none
+        notes = [note or [False, False] for note in cycle.notes.values()]  # A machine that stopped early has no note.
         self._has_finished = not (all(same for same, _ in notes) or all(below for _, below in notes))
 
     def _check_schedule(self, group: dict[str, Any]) -> None:
-        """Only a warning: a schedule that does not depend on the run's length is right as it is."""
-        self._rates.append(float(group["lr"]) if "initial_lr" in group else 0.0)  # schedulers add that entry
+        """Record the learning rate of `group`, and warn if it follows a schedule of steps that the job does not set.
+
+        It is only a warning, because a schedule that does not depend on the run's length is right as it is.
+        """
+        self._rates.append(float(group["lr"]) if "initial_lr" in group else 0.0)  # Schedulers add that entry.
+
         local = self._cycle.local
         passes = self._passes
         is_right = passes.drives_schedule or passes.has_announced_true_length or not self._shared.ends_by_data
@@ -114,20 +141,24 @@ class JobLoader:
             )
 
     def _set_accumulation(self) -> None:
+        """If the job divides the accumulation, give the accelerator the number of batches in the current step."""
         shared = self._shared
         if shared.divides_accumulation:
             internals.set_accumulation(self._accelerator, shared.accumulation_steps, self._step != shared.steps_taken)
             self._step = shared.steps_taken
 
     def finish_at_last_step(self) -> None:
-        """Finish once. A pass that another machine has stopped does not: the script's own `finish` follows there."""
+        """Merge the replicas, once, if the job has reached its last step.
+
+        A pass that another machine has stopped early does not finish. The script's own `finish` follows there.
+        """
         if self._cycle.local.steps >= self._shared.total_steps and not self._has_finished:
             self._has_finished = True
             self._cycle.finish()
 
 
 class SingleProcessLoader:
-    """Stands in for a `JobLoader` in a process that trains alone, so that the same script runs there."""
+    """A replacement for `JobLoader` in a process that trains alone, so that the same script runs there."""
 
     def __init__(self, accelerator: Any, loader: Any, settings: DataSettings, steps: Callable[[], int]) -> None:
         self._loader = accelerator.prepare_data_loader(loader)
@@ -137,7 +168,10 @@ class SingleProcessLoader:
         self.dataset = loader.dataset
 
     def skipping(self, batches: int) -> SingleProcessLoader:
-        """Return the result of `accelerator.skip_first_batches`. Without a job, only the script knows its position."""
+        """Return a copy of this loader that skips its first `batches`, for `accelerator.skip_first_batches`.
+
+        Without a job, only the script knows its position.
+        """
         rest = copy.copy(self)
         rest._to_skip = batches
         return rest
@@ -148,6 +182,7 @@ class SingleProcessLoader:
 
     @property
     def epoch(self) -> float:
+        """The epochs trained so far, in proportion to the steps. With `steps`, the whole run counts as one epoch."""
         return self._steps() * (self._settings.epochs or 1) / self.total_steps
 
     @property
@@ -158,6 +193,7 @@ class SingleProcessLoader:
         self._loader.set_epoch(epoch)
 
     def __len__(self) -> int:
+        """Return the batches of a pass, which is one epoch with `epochs`, and the whole run with `steps`."""
         if self._settings.epochs is None:
             return self.total_steps * self._settings.accumulation_steps
         return len(self._loader)
@@ -166,6 +202,11 @@ class SingleProcessLoader:
         return islice(self._batches(), self._to_skip, None)
 
     def _batches(self) -> Iterator[Any]:
+        """Yield the batches of one pass, and stop at the run's last step.
+
+        With `epochs`, a pass reads the loader once. With `steps`, it repeats the loader, unless the script neither
+        steps nor skips batches.
+        """
         count = 0
         while not self.is_done:
             steps_before = self._steps()
@@ -175,15 +216,21 @@ class SingleProcessLoader:
                 yield batch
                 if self.is_done:
                     return
-            is_skipping = count_before < count < len(self)  # a resumed script may skip whole epochs
+
+            # A resumed script may skip whole epochs.
+            is_skipping = count_before < count < len(self)
             if self._settings.epochs is not None or (self._steps() == steps_before and not is_skipping):
                 return
 
 
 def unprepared(accelerator: Any, loader: Any) -> Any:
-    """Return a loader over the whole dataset, as it was before `accelerator.prepare`. Raises ConfigError."""
+    """Return a loader over the whole dataset, like `loader` before `accelerator.prepare` sharded it.
+
+    A loader that was not prepared is returned as it is. Raises ConfigError for a stream that `prepare` has sharded.
+    """
     if not any(loader is prepared for prepared in internals.prepared(accelerator).loaders):
         return loader
+
     if isinstance(loader.dataset, IterableDataset):
         if accelerator.num_processes > 1 and not internals.dispatches_batches(loader):
             raise ConfigError(
@@ -191,10 +238,12 @@ def unprepared(accelerator: Any, loader: Any) -> Any:
                 "of prepare, and pass it to share_data as it is"
             )
         return loader_like(loader, batch_size=loader.batch_size)
+
     batch_sampler = internals.unsharded_batch_sampler(loader)
     if batch_sampler is None:
-        return loader  # `share_data` says what is wrong
+        return loader  # `share_data` reports the problem.
     internals.add_generator(batch_sampler)
+
     if type(batch_sampler) is not BatchSampler:
         return loader_like(loader, batch_sampler=batch_sampler)
     return loader_like(
@@ -203,7 +252,10 @@ def unprepared(accelerator: Any, loader: Any) -> Any:
 
 
 def check_shared_data(accelerator: Any) -> None:
-    """Raise ConfigError if a process's batch size depends on its machine, or NotSupportedError for an old version."""
+    """Raise ConfigError if the accelerator has `split_batches`, or NotSupportedError if accelerate is too old.
+
+    With `split_batches`, a process's batch size would depend on its machine.
+    """
     require_version("accelerate", "1.11", "shared data")
     if accelerator.split_batches:
         raise ConfigError(

@@ -10,7 +10,10 @@ from kvstore.bindings.frameworks.patches import Patches
 
 
 def include_state(accelerator: Any, cycle: LocalTraining, patches: Patches) -> None:
-    """Put these objects into periodic checkpoints. Each gets its saved state now, or when the script registers it."""
+    """Put the loss scale, stateful loaders and objects of `register_for_checkpointing` into periodic checkpoints.
+
+    In a resumed job, each object gets its saved state now, or later when the script registers or prepares it.
+    """
 
     def save() -> dict[str, Any]:
         return {name: stateful.state_dict() for name, stateful in _objects(accelerator, cycle).items()}
@@ -18,6 +21,7 @@ def include_state(accelerator: Any, cycle: LocalTraining, patches: Patches) -> N
     saved = cycle.include_framework_state(save)
 
     def load(_: object = None) -> None:
+        """Load the saved state into each present object that has not received it yet."""
         for name, stateful in _objects(accelerator, cycle).items():
             if state := saved.pop(name, None):
                 stateful.load_state_dict(state)
@@ -28,12 +32,17 @@ def include_state(accelerator: Any, cycle: LocalTraining, patches: Patches) -> N
 
 
 def _objects(accelerator: Any, cycle: LocalTraining) -> dict[str, Any]:
+    """Return the objects whose state `include_state` saves, by the name under which it saves them.
+
+    Custom objects are left out if they are prepared models or schedulers, or are registered with `LocalSteps`.
+    """
     prepared = internals.prepared(accelerator)
     objects = {}
     for number, stateful in enumerate(internals.custom_objects(accelerator)):
         is_prepared = any(stateful is other for other in (*prepared.models, *prepared.schedulers))
         if not (is_prepared or cycle.handle.is_registered(stateful)):
             objects[f"{type(stateful).__name__} {number}"] = stateful
+
     if accelerator.use_stateful_dataloader:
         objects |= {f"loader {number}": loader for number, loader in enumerate(prepared.loaders)}
     if accelerator.scaler is not None:

@@ -1,7 +1,8 @@
 """Builds libkvstore, the library behind `kvstore.h`: `python -m kvstore.bindings.c_api.build FOLDER`.
 
 cffi writes the C code of a library that starts Python in the calling process and hands its calls to `calls`. The
-library belongs to the environment it was built in: it finds its packages there, active or not.
+library is tied to the Python environment in which it was built, and finds its packages there even if that environment
+is not active.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ void kvstore_start_python(int signals) {
   if (PyStatus_Exception(status)) Py_ExitStatusException(status);
 }
 """
+"""The library's own C code, which starts the right Python and frees the stores at exit."""
 
 START = """
 import sys
@@ -71,16 +73,20 @@ def functions(header: str) -> list[str]:
 
 
 def build(folder: Path) -> Path:
-    """Compile the library, and put the header beside it. The compiler is $CC, or what Python was built with.
+    """Compile the library into `folder`, and put the header beside it.
 
-    Returns: the library's path.
+    The compiler is $CC, or else the one that Python was built with.
+
+    Returns:
+        The library's path.
 
     Raises:
-        cffi.VerificationError: the compiler is missing, or does not find Python's headers or library.
+        cffi.VerificationError: The compiler is missing, or does not find Python's headers or library.
     """
     folder.mkdir(parents=True, exist_ok=True)
     shutil.copy(HEADER, folder)
     header = HEADER.read_text()
+
     builder = FFI()
     builder.embedding_api(declarations(header))
     builder.cdef('int free_stores_at_exit(void); extern "Python" void free_stores(void);')
@@ -94,15 +100,17 @@ def build(folder: Path) -> Path:
         define_macros=[("Py_InitializeEx", "kvstore_start_python"), ("PROGRAM", json.dumps(sys.executable))],
     )
     builder.embedding_init_code(START.format(functions=functions(header)))
+
     return Path(builder.compile(tmpdir=str(folder), target="libkvstore.*"))
 
 
 def main() -> None:
-    """Build into the folder given, and say how to use the library."""
+    """Build the library into the folder on the command line, or `build/c_api`, and print how to use it."""
     try:
         library = build(Path(sys.argv[1] if len(sys.argv) > 1 else "build/c_api").resolve())
     except VerificationError as error:
         sys.exit(f"{error}\nlibkvstore needs a C compiler ($CC), and Python's headers and shared library")
+
     folder = library.parent
     sys.stdout.write(
         f"{library}\n\n"

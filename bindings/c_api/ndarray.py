@@ -16,16 +16,17 @@ from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import DTYPES, NDArray
 
 CPU = 1
+"""MXNet's `dev_type` of host memory."""
 _ORDER = (
     *("float32", "float64", "float16", "uint8", "int32", "int8", "int64", "bool"),
     *("int16", "uint16", "uint32", "uint64", "bfloat16"),
 )
 CODES = {name: code for code, name in enumerate(_ORDER)}
-"""Element type -> its number in C, an MXDType."""
+"""The number of each dtype in C, an `MXDType`, by name."""
 
 ffi = FFI()
 _arrays: dict[int, tuple[NDArray, Any]] = {}
-"""Handle -> the array, and its shape in C's memory."""
+"""For each handle, the array and a C copy of its shape."""
 
 
 def address(pointer: Any, name: str) -> Any:
@@ -36,7 +37,7 @@ def address(pointer: Any, name: str) -> Any:
 
 
 def number(handle: Any) -> int:
-    """Return the number that a handle, a `void *`, stands for."""
+    """Return the integer value of a handle, which C holds as a `void *`."""
     return int(ffi.cast("uintptr_t", handle))
 
 
@@ -53,11 +54,12 @@ def handle_of(array: NDArray) -> Any:
 
 
 def forget(handle: Any) -> None:
-    """Free a handle, if nobody has done so yet."""
+    """Free a handle, unless it has already been freed."""
     _arrays.pop(number(handle), None)
 
 
 def _entry(handle: Any) -> tuple[NDArray, Any]:
+    """Return the array of a handle and its C shape. Raise ParameterError if the handle is unknown or freed."""
     entry = _arrays.get(number(handle))
     if entry is None:
         raise wrong_parameter("NDArray", "handle", number(handle), "the handle of an array that has not been freed")
@@ -67,11 +69,17 @@ def _entry(handle: Any) -> tuple[NDArray, Any]:
 def MXNDArrayCreateEx(
     shape: Any, ndim: int, dev_type: int, dev_id: int, delay_alloc: int, dtype: int, out: Any
 ) -> None:
+    """Create an array of zeros in host memory, and write its handle to `out`.
+
+    `dev_id` and `delay_alloc` are ignored. Raises NotSupportedError for another `dev_type` than the CPU, and ArrayError
+    for an invalid dtype or shape.
+    """
     address(out, "out")
     if dev_type != CPU:
         raise NotSupportedError(f"dev_type is {dev_type}, but this API supports only host memory (dev_type {CPU})")
     if not 0 <= dtype < len(_ORDER):
         raise ArrayError(f"dtype is {dtype}, which is not a valid type code; expected 0 to {len(_ORDER) - 1}")
+
     lengths = list(ffi.unpack(address(shape, "shape"), ndim)) if ndim else []
     try:
         array = np.zeros(lengths, DTYPES[_ORDER[dtype]])
@@ -81,35 +89,39 @@ def MXNDArrayCreateEx(
 
 
 def MXNDArrayCreate(shape: Any, ndim: int, dev_type: int, dev_id: int, delay_alloc: int, out: Any) -> None:
+    """Create a float32 array of zeros in host memory, and write its handle to `out`."""
     MXNDArrayCreateEx(shape, ndim, dev_type, dev_id, delay_alloc, CODES["float32"], out)
 
 
 def MXNDArrayFree(handle: Any) -> None:
-    array_of(handle)  # raises if the handle is unknown
+    array_of(handle)  # This raises if the handle is unknown.
     del _arrays[number(handle)]
 
 
 def MXNDArraySyncCopyFromCPU(handle: Any, data: Any, size: int) -> None:
+    """Copy `size` elements from the C buffer `data` into the array. `size` must be the array's size."""
     array = _sized(handle, size)
     if size:
         ffi.memmove(_memory(array), address(data, "data"), array.nbytes)
 
 
 def MXNDArraySyncCopyToCPU(handle: Any, data: Any, size: int) -> None:
+    """Copy the array's elements into the C buffer `data`. `size` must be the array's size."""
     array = _sized(handle, size)
     if size:
         ffi.memmove(address(data, "data"), _memory(array), array.nbytes)
 
 
 def MXNDArrayWaitToRead(handle: Any) -> None:
-    array_of(handle)  # nothing is ever pending, so this only checks the handle
+    """Only check the handle, because no operation is ever pending."""
+    array_of(handle)
 
 
 MXNDArrayWaitToWrite = MXNDArrayWaitToRead
 
 
 def MXNDArrayWaitAll() -> None:
-    """Nothing is ever pending."""
+    """Do nothing, because no operation is ever pending."""
 
 
 def MXNDArrayGetData(handle: Any, out_pdata: Any) -> None:
@@ -128,6 +140,7 @@ def MXNDArrayGetDType(handle: Any, out_dtype: Any) -> None:
 
 
 def _sized(handle: Any, size: int) -> NDArray:
+    """Return the array of a handle. Raise ArrayError unless it has `size` elements."""
     array = array_of(handle)
     if size != array.size:
         raise ArrayError(f"size is {size}, but the array has {array.size} elements, shape {array.shape}")
@@ -135,4 +148,5 @@ def _sized(handle: Any, size: int) -> NDArray:
 
 
 def _memory(array: NDArray) -> Any:
+    """Return a `void *` to the array's first element."""
     return ffi.cast("void *", array.__array_interface__["data"][0])

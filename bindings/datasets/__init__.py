@@ -1,1 +1,4 @@
-"""Default seeds for Hugging Face `datasets`. It imports neither PyTorch nor transformers, which import `datasets`."""
+"""Default seeds for Hugging Face `datasets`.
+
+This package imports neither PyTorch nor transformers, because they import `datasets`.
+"""

@@ -17,12 +17,16 @@ from typing import Any
 
 
 def default_seed(owner: Any, name: str, next_seed: Callable[[], int | None]) -> None:
-    """Pass `next_seed()` to each call of this function that has neither a seed nor a generator."""
+    """Patch the function `owner.name`, so that a call with neither a seed nor a generator gets `next_seed()`.
+
+    If `next_seed` returns None, the call stays unseeded.
+    """
     original = getattr(owner, name)
     signature = inspect.signature(original)
 
     @functools.wraps(original)
     def seeded(*args: Any, **kwargs: Any) -> Any:
+        """Call the original function, with the next default seed if the caller gave no seed or generator."""
         call = signature.bind(*args, **kwargs)
         is_unseeded = call.arguments.get("seed") is None and call.arguments.get("generator") is None
         if is_unseeded and (seed := next_seed()) is not None:

@@ -1,6 +1,6 @@
-"""What the bindings for the Hugging Face Trainer, accelerate and Lightning share.
+"""The code that the bindings for the Hugging Face Trainer, accelerate and Lightning share.
 
-| file | job |
+| file | purpose |
 |---|---|
 | `life_cycle` | the interface that the three bindings call: start, step, finish, save, restore |
 | `compressor` | the life cycle of gradient compression |

@@ -42,13 +42,23 @@ from kvstore.launchers.process_group import rank_and_size
 log = logging.getLogger("kvstore")
 
 _FEW_BUFFER_BYTES = 2**20
+"""The size in bytes up to which DDP's broadcast of buffers gets no warning."""
 
 
 class Compressor(LifeCycle):
-    """Each new DDP wrapper or FSDP2 model gets a hook that starts from scratch, unless a checkpoint is restored."""
+    """The life cycle of gradient compression for one model: it attaches the hook, and saves and restores its state.
+
+    Each new DDP wrapper or FSDP2 model gets a hook that starts from scratch, unless a checkpoint is restored.
+    """
 
     def __init__(self, compression_params: Compression = AUTO, exempt: Patterns = (), number: int = 0) -> None:
-        """Arguments and errors: as `codec_hook`. `number` distinguishes the models that share a checkpoint."""
+        """Validate the codec. Nothing is attached until `start`.
+
+        Args:
+            compression_params: The codec, in the form that `codec_hook` takes.
+            exempt: Shell patterns of the parameters that are sent uncompressed.
+            number: Distinguishes the models that share a checkpoint.
+        """
         # This validates the codec; `attach` replaces it.
         self._hook: CodecHook | Reducer = CodecHook(compression_params, None, Names())
         self._compression_params = codec_fields(compression_params)
@@ -56,17 +66,24 @@ class Compressor(LifeCycle):
         self._number = number
         self._model: weakref.ref[nn.Module] | None = None
         self._shards = 1
+        """The number of processes over which FSDP2 shards a replica, or 1 without FSDP2."""
         self._spans_groups = False
         """Whether the gradients are averaged over the process groups of several machines, under `gradkv launch`."""
         self._has_ddp = True
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle only the settings, so that a copy has no hook attached."""
         return Compressor, (self._compression_params, self._exempt, self._number)
 
     def start(self, training: Training) -> bool:
+        """Attach the hook to the run's model, and return False if training runs in a single process.
+
+        Under `gradkv launch`, it also compares the model's configuration and the hyperparameters between the machines.
+        """
         self._device = training.device
         if not self.attach(training.model, training.remedy):
             return False
+
         everyone = self.job_channel()
         if everyone is not None:
             configuration = describe_configuration(training.model)
@@ -75,25 +92,36 @@ class Compressor(LifeCycle):
             compare_in(everyone, Subject.CONFIGURATION, configuration)
             if training.optimizers is not None:
                 hyperparameters.add([*training.optimizers(), *training.schedulers])
-            compare_in(everyone, Subject.OPTIMIZER, hyperparameters.describe(size="any"))  # all take the same steps
+
+            # All processes take the same steps.
+            compare_in(everyone, Subject.OPTIMIZER, hyperparameters.describe(size="any"))
+
         return True
 
     def attach(self, model: nn.Module, remedy: str) -> bool:
-        """Register a hook on a DDP wrapper or an HSDP model, unless it has this one. See `start` and `Training`.
+        """Register a compressing hook on a DDP wrapper or an HSDP model, unless the model already has this one.
+
+        A lone process of a `gradkv launch` job needs no wrapper; see `needs_after_backward`. `remedy` ends the
+        messages, and says how to run the framework in several processes.
+
+        Returns:
+            False, with a warning, if training runs in a single process. Otherwise True.
 
         Raises:
-            NotSupportedError: there are several processes, but neither DDP nor FSDP2.
-            ConfigError: the wrapper has another communication hook.
-            ParameterError: a pattern of `exempt` matches no parameter.
+            NotSupportedError: There are several processes, but neither DDP nor FSDP2.
+            ConfigError: The wrapper has another communication hook.
+            ParameterError: A pattern of `exempt` matches no parameter.
         """
         is_alone = not dist.is_initialized() or dist.get_world_size() == 1
         self._spans_groups = job_to_average_over() is not None
         if is_alone and not self._spans_groups:
             log.warning("training runs in a single process, so no gradients are exchanged or compressed: %s", remedy)
             return False
+
         model = uncompiled(model)
         if self._model is not None and self._model() is model:
             return True
+
         self._has_ddp = True
         if isinstance(model, nn.parallel.DistributedDataParallel):
             self._hook = self._hook_ddp(model)
@@ -113,47 +141,61 @@ class Compressor(LifeCycle):
                 f"gradient compression needs a model under DistributedDataParallel or FSDP2, but this one is {found}: "
                 f"{remedy}"
             )
+
         self._model = weakref.ref(model)
         if self._spans_groups:
-            rank_in_job()  # all processes join now, since one alone may be the first to save
+            rank_in_job()  # All processes join now, since a single one may be the first to save.
         return True
 
     @property
     def _place(self) -> RankInJob:
-        """This process among those whose gradients are averaged."""
+        """This process's rank among the processes whose gradients are averaged, and their number."""
         return rank_in_job() if self._spans_groups else RankInJob(dist.get_rank(), dist.get_world_size())
 
     @property
     def needs_after_backward(self) -> bool:
-        """Whether no DDP calls the hook: the process is a whole machine of a job, and its model is not wrapped."""
+        """Whether the binding must call `before_forward` and `after_backward`, because no DDP calls the hook.
+
+        The process is then a whole machine of a job, and its model is not wrapped.
+        """
         return not self._has_ddp
 
     def before_forward(self) -> None:
-        """If `needs_after_backward`, call it before each forward pass of training. The first equalizes the weights."""
+        """Join the job on the first call, which gives all machines the same weights.
+
+        If `needs_after_backward`, call it before each forward pass of training.
+        """
         assert isinstance(self._hook, CodecHook) and self._model is not None
         if self._hook._job_average is None:
             self._hook._start_without_ddp(self._model())
 
     def after_backward(self) -> None:
-        """If `needs_after_backward`, call it after each backward pass whose gradients DDP would have averaged."""
+        """Average the model's gradients over the job.
+
+        If `needs_after_backward`, call it after each backward pass whose gradients DDP would have averaged.
+        """
         assert isinstance(self._hook, CodecHook)
         self._hook._average_over_job()
 
     def job_channel(self) -> JobChannel | None:
-        """Return a channel among all processes, if the gradients are averaged over the machines of `gradkv launch`."""
+        """Return a new channel among all processes of the `gradkv launch` job that the hook spans, or None."""
         job = find_job() if self._spans_groups else None
         return None if job is None else JobChannel(job, job.rail())
 
     def expect_run(self, first_step: int, last_step: float, accumulation_steps: int, shares_data: bool) -> None:
         """Check that all machines of a `gradkv launch` job are about to take the same steps. Every process calls it.
 
+        It does nothing outside such a job. Without `shares_data`, it warns if machines of different sizes may train on
+        the same samples.
+
         Raises:
-            CheckpointError: they start at different steps.
-            MismatchError: they would end at different steps.
+            CheckpointError: The machines differ in `first_step`.
+            MismatchError: The machines differ in `last_step` or `accumulation_steps`.
         """
         job = find_job() if self._spans_groups else None
         if job is None:
             return
+
         everyone = JobChannel(job, job.rail())
         check_same_step(everyone, first_step)
         # Equal gradients reveal equal batches, but machines of different sizes read the same samples in other steps.
@@ -170,7 +212,7 @@ class Compressor(LifeCycle):
         return self._hook.stats()
 
     def has_error_feedback(self) -> bool:
-        """Whether this rank has state that no other rank's can replace."""
+        """Return whether this rank has state, such as residuals, that no other rank's state can replace."""
         return bool(self._hook.state_dict()["memory"])
 
     @property
@@ -178,16 +220,22 @@ class Compressor(LifeCycle):
         return str(self._place.rank)
 
     def save(self, directory: Path) -> None:
-        """It involves no other rank."""
+        """Write this rank's hook state to a file in `directory`. It involves no other rank."""
         HookFiles(directory, self._number).write(self._place.rank, self._hook.state_dict(), self._shards)
 
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
-        """The lowest rank's file serves a rank that has none, except for error feedback."""
+        """Load this rank's hook state from `directory`. `steps` and `strict` are not used.
+
+        A rank without a file of its own loads the lowest rank's. Error feedback is dropped, with a warning, if another
+        rank or a job of another size saved it. Without files, or with another number of shards, compression starts from
+        scratch.
+        """
         rank = self._place.rank
         savers = HookFiles(directory, self._number).by_rank()
         if not savers:
             log.warning("%s has no state of gradient compression, which starts from scratch", directory)
             return
+
         saved_by = rank if rank in savers else min(savers)
         path = savers[saved_by]
         state, shards = read_hook_file(path)
@@ -195,6 +243,7 @@ class Compressor(LifeCycle):
             text = "%s has the model in %d shards, not %d, so gradient compression starts from scratch"
             log.warning(text, directory, shards, self._shards)
             return
+
         saver = saved_by, state["world_size"] * shards
         if state["memory"] and saver != self._place:
             log.warning("rank %d resumes without its error feedback: %s was saved by rank %d of %d", rank, path, *saver)
@@ -202,17 +251,27 @@ class Compressor(LifeCycle):
         self._hook.load_state_dict(state)
 
     def save_dict(self, collective: bool) -> list[dict[str, Any]]:
-        """Return the state of each rank of the process group, or one that serves all."""
+        """Return a list with the hook state of each rank of the process group, or with one state that serves all.
+
+        One state suffices without error feedback. Unless `collective`, only this rank's state is returned.
+        """
         own = self._hook.state_dict()
         rank, size = rank_and_size() or (0, 1)
         if own["memory"] and not collective and rank == 0 and size > 1:
             log.warning("the ranks do not save this checkpoint at the same step, so it lacks their error feedback")
+
         states = gather_states(own, self._device) if collective else [own]
         return states if any(state["memory"] for state in states) else states[:1]
 
     def restore_dict(self, state: list[dict[str, Any]] | None) -> None:
+        """Load this rank's hook state from a result of `save_dict`. None changes nothing.
+
+        If the list does not fit this job's ranks, the first state is loaded without its error feedback. The state of
+        another codec is ignored. Both losses get a warning.
+        """
         if state is None:
             return
+
         first = state[0]
         codec = self._hook.state_dict()["codec"]
         own = [saved for saved in state if (saved["rank"], saved["world_size"]) == self._place]
@@ -228,28 +287,39 @@ class Compressor(LifeCycle):
             problem = f"holds the state of {len(state)} rank(s), not {self._place.world_size}"
             if self._spans_groups:
                 problem = f"lacks the state of rank {self._place.rank} of {self._place.world_size}"
+
         if self._spans_groups or self._place.rank == 0:
             log.warning("the checkpoint %s, so training resumes without its error feedback", problem)
 
     def _hook_ddp(self, ddp: nn.parallel.DistributedDataParallel) -> CodecHook:
+        """Create a `codec_hook`, register it on `ddp`, and return it. Raise ConfigError if DDP has another hook."""
         if other := comm_hook_name(ddp):
             raise ConfigError(
                 f"DDP takes one communication hook, and this model already has {other!r}: remove that hook, or do not "
                 f"add gradient compression"
             )
-        module = uncompiled(ddp.module)  # `torch.compile` would change the parameters' names
+
+        # `torch.compile` would change the parameters' names.
+        module = uncompiled(ddp.module)
         named = ddp if module is ddp.module else module
         hook = codec_hook(self._compression_params, ddp.process_group, model=named, exempt=self._exempt)
         ddp.register_comm_hook(None, hook)
-        if not self._spans_groups and dist.get_rank() == 0:  # otherwise DDP's broadcasts stay within a machine
+
+        # Under `gradkv launch`, DDP's broadcasts stay within a machine, and need no warning.
+        if not self._spans_groups and dist.get_rank() == 0:
             _warn_of_large_buffers(ddp)
         return hook
 
 
 def _warn_of_large_buffers(ddp: nn.parallel.DistributedDataParallel) -> None:
-    """Only the user knows whether the buffers are constant, so DDP's broadcast of them is not turned off."""
+    """Warn if DDP broadcasts more bytes of buffers in each step than the compressed gradients take.
+
+    The broadcast is not turned off, because only the user knows whether the buffers are constant.
+    """
     buffer_bytes = sum(buffer.nbytes for buffer in ddp.modules_buffers if has_elements(buffer))
-    gradient_bytes = sum(p.numel() for p in ddp.parameters() if p.requires_grad) // 4  # at two bits per element
+
+    # This assumes two bits per element.
+    gradient_bytes = sum(p.numel() for p in ddp.parameters() if p.requires_grad) // 4
     if ddp.broadcast_buffers and buffer_bytes > max(gradient_bytes, _FEW_BUFFER_BYTES):
         log.warning(
             "DDP broadcasts %.1f MB of buffers uncompressed in every step, against about %.1f MB of compressed "

@@ -1,7 +1,7 @@
 """The files `codec_hook.MODEL.RANK.safetensors` that `Compressor` adds to a framework's checkpoint.
 
-No rank waits for another to save. So a file that is replaced stays (`kvstore/checkpoint/versions.py`) until the
-directory has a later step's file of every rank that is in it.
+No rank waits for another to save. So a file that is replaced is kept as a previous version
+(`kvstore/checkpoint/versions.py`), until every rank in the directory has a file of a later step.
 """
 
 from __future__ import annotations
@@ -23,23 +23,30 @@ FILE_VERSION = 1
 
 
 class _Label(NamedTuple):
-    """Equal in the files of one checkpoint. `step` is None in those of earlier releases."""
+    """The step and the number of ranks that a hook file records. They are equal in the files of one checkpoint.
+
+    `step` is None in the files of earlier releases.
+    """
 
     step: int | None
     ranks: int
 
 
 class HookFiles:
-    """The files of one model, whose `number` distinguishes it from others in the directory."""
+    """The hook files of one model in a directory. `number` distinguishes the model from others there."""
 
     def __init__(self, directory: Path, number: int) -> None:
         self._directory = directory
         self._prefix = f"codec_hook.{number}"
 
     def write(self, rank: int, state: Mapping[str, Any], shards: int) -> None:
-        """`state` is the hook's. Raises CheckpointError."""
+        """Save the hook's `state` as this rank's file, and delete previous versions that are no longer needed.
+
+        `shards` is the number of processes over which FSDP2 shards a replica. Raises CheckpointError.
+        """
         file = self._file(rank)
         step = max((parameter["round"] for parameter in state["parameters"].values()), default=0)
+
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
             save_states({"version": FILE_VERSION, "hook": state, "shards": shards, "step": step}, staged(file))
@@ -48,19 +55,25 @@ class HookFiles:
             raise CheckpointError(f"{file} cannot be written: {error}", path=str(file)) from error
         finally:
             discard([staged(file)])
-        previous = previous_in(self._directory, f"{self._prefix}.*")  # first, since other ranks may be saving
+
+        # List the previous versions before reading the labels, since other ranks may be saving.
+        previous = previous_in(self._directory, f"{self._prefix}.*")
         if (whole := _latest_whole(self._labelled())) is None:
             discard(previous_versions(file)[1:])
             return
+
+        # Keep a previous version only if the latest complete checkpoint needs it.
         for version in previous:
-            is_repeated = _label_of(current_name(version)) == whole  # a resumed job may save the same step again
+            is_repeated = _label_of(current_name(version)) == whole  # A resumed job may save the same step again.
             if is_repeated or _label_of(version) != whole:
                 discard([version])
 
     def by_rank(self) -> dict[int, Path]:
-        """Return the files of the latest step that all ranks have saved, or else each rank's latest."""
-        files = self._numbered("pt")  # the current format takes precedence
+        """Return each rank's file of the latest step that all ranks have saved, or else its latest file."""
+        # The current format takes precedence over the `.pt` files of earlier releases.
+        files = self._numbered("pt")
         files |= {rank: versions(file)[0] for rank, file in self._numbered("safetensors").items() if versions(file)}
+
         labelled = self._labelled()
         if (whole := _latest_whole(labelled)) is not None:
             files |= {rank: by_label[whole] for rank, by_label in labelled.items() if whole in by_label}
@@ -70,11 +83,12 @@ class HookFiles:
         return self._directory / f"{self._prefix}.{rank}.safetensors"
 
     def _numbered(self, suffix: str) -> dict[int, Path]:
+        """Return the current path of each rank's file with this suffix, even if only a previous version exists."""
         files = {file.name.split(".")[2]: file for file in self._directory.glob(f"{self._prefix}.*.{suffix}")}
         return {int(rank): current_name(file) for rank, file in files.items() if rank.isdecimal()}
 
     def _labelled(self) -> dict[int, dict[_Label | None, Path]]:
-        """Return the versions of each rank's file, the latest first."""
+        """Return the versions of each rank's file by their labels, the latest first."""
         labelled: defaultdict[int, dict[_Label | None, Path]] = defaultdict(dict)
         for rank, file in self._numbered("safetensors").items():
             for version in versions(file):
@@ -97,12 +111,14 @@ def read_hook_file(path: Path) -> tuple[dict[str, Any], int]:
             raise CheckpointError(text, path=str(path))
         state = saved.get("hook")
         shards = saved.get("shards", 1)
+
     if not (isinstance(state, dict) and state.keys() >= {"memory", "rank", "world_size"}):
         raise CheckpointError(f"{path} cannot be read: it does not contain the state of a hook", path=str(path))
     return state, shards
 
 
 def _latest_whole(labelled: Mapping[int, Mapping[_Label | None, Path]]) -> _Label | None:
+    """Return the label of the latest checkpoint for which every rank in `labelled` has a file, or None."""
     for label in labelled[min(labelled)] if labelled else ():
         # Files of higher ranks are left from a larger job.
         if label is not None and all(label in labelled[rank] for rank in labelled if rank < label.ranks):
@@ -111,7 +127,10 @@ def _latest_whole(labelled: Mapping[int, Mapping[_Label | None, Path]]) -> _Labe
 
 
 def _label_of(path: Path) -> _Label | None:
-    """Read only the header, since error feedback has the model's size. Return None if that fails."""
+    """Return the step and the number of ranks that a hook file records, or None if it is unreadable.
+
+    Only the header is read, since error feedback has the model's size.
+    """
     try:
         with path.open("rb") as file:
             header = file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER))

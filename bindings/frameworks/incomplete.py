@@ -18,7 +18,10 @@ _ZIP_START = b"PK"
 
 
 class _IncompleteError(CheckpointError, FileNotFoundError):
-    """Also an error of the kind that the framework raises, since a script may catch that and try another checkpoint."""
+    """The error for an incomplete checkpoint of a framework.
+
+    It is also a FileNotFoundError, like the framework's own, since a script may catch that and try another checkpoint.
+    """
 
 
 def is_truncated(file: Path) -> bool:
@@ -27,7 +30,8 @@ def is_truncated(file: Path) -> bool:
         return False
 
     if file.suffix == ".safetensors":
-        from safetensors import SafetensorError, safe_open  # whoever has written the file depends on it
+        # The library that wrote such a file depends on safetensors, so it is installed.
+        from safetensors import SafetensorError, safe_open
 
         try:
             with safe_open(file, framework="pt"):
@@ -40,16 +44,17 @@ def is_truncated(file: Path) -> bool:
 
 
 def first_checkpoint_loads(cycle: LocalTraining, flaw: str | None, script_counts: bool = False) -> bool:
-    """Return whether the first worker's checkpoint is whole. If not, the job continues from its periodic checkpoint.
+    """Return whether the first worker's checkpoint is complete. If not, the job uses its periodic checkpoint.
 
     Every process calls it once `resumes_from_framework` has returned True.
 
     Args:
-        flaw: a sentence that names this machine's checkpoint and what it lacks, or None.
-        script_counts: the script may take its step from that checkpoint's name.
+        cycle: The started life cycle.
+        flaw: A sentence that names this machine's checkpoint and the file that it lacks, or None.
+        script_counts: Whether the script may take its step from that checkpoint's name.
 
     Raises:
-        CheckpointError: in all processes, if the job cannot do without that checkpoint.
+        CheckpointError: In all processes, if the job cannot do without that checkpoint.
     """
     local = cycle.local
     first_flaw, script_counts = cycle.handle.first_replica_value([flaw, script_counts], "the flaw") or (None, False)

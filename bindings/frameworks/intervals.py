@@ -7,9 +7,11 @@ from typing import Any
 
 
 class Interval(int):
-    """A number for which `count % interval` is `remainder(count)`. To all other code, and in files, it is an `int`.
+    """An `int` for which `count % interval` returns `remainder(count)`.
 
-    Frameworks end an accumulation, log and save when a counter of theirs is a multiple of a setting. That fails once
+    To all other code, and in files, it is a plain `int`.
+
+    Frameworks end an accumulation, log and save when one of their counters is a multiple of a setting. That fails once
     the length of a step changes in mid-run, and they have no hook for it.
     """
 
@@ -24,9 +26,10 @@ class Interval(int):
         return self._remainder(count)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle and copy it as a plain `int`."""
         return int, (int(self),)
 
 
 def counted_from(first: int, length: int) -> int:
-    """Return an interval of this length, whose multiples count from `first`."""
+    """Return an integer equal to `length`, for which `count % result` is `(count - first) % length`."""
     return length if first % length == 0 else Interval(length, lambda count: (count - first) % length)

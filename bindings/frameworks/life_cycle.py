@@ -26,29 +26,30 @@ from torch import nn
 
 @dataclass(frozen=True)
 class Training:
-    """One training run, as a binding describes it."""
+    """The description of one training run, which a binding passes to `LifeCycle.start`."""
 
     model: nn.Module
     """The module that the framework calls in a training step, with its wrappers."""
     device: torch.device
     remedy: str
-    """How to run this framework in several processes under DDP. It ends errors and warnings."""
+    """Advice on how to run this framework in several processes under DDP. Errors and warnings end with it."""
     replica_state: Callable[[], Sequence[Any]] = tuple
     """Returns the objects with `state_dict` that differ between replicas. Frameworks save only those of rank 0."""
     cleanup: ExitStack = field(default_factory=ExitStack)
-    """The binding closes it when the run ends, which undoes the life cycle's changes to the model."""
+    """The stack that undoes the life cycle's changes to the model. The binding closes it when the run ends."""
     optimizers: Callable[[], Sequence[Any]] | None = None
-    """Returns the framework's current optimizers, with their wrappers. None: the binding does not know them."""
+    """Returns the framework's current optimizers, with their wrappers. None if the binding does not know them."""
     ddp: Sequence[nn.Module] | None = None
-    """The DDP wrapper around the model, if there is one. None: the binding does not know."""
+    """The DDP wrapper around the model, or an empty sequence if there is none. None if the binding does not know."""
     schedulers: Sequence[Any] = ()
-    """Gradient compression compares them between machines. Local steps get theirs by `register`."""
+    """The schedulers that gradient compression compares between machines. Local steps get theirs by `register`."""
 
 
 class LifeCycle(ABC):
-    """Serves one training run after the other. Every rank makes the same calls, unless a method says otherwise.
+    """The interface through which a framework binding drives gradient compression or local steps.
 
-    It can be created before the process group exists. A copy has the settings, but takes no part in a run.
+    One instance serves one training run after the other. Every rank makes the same calls, unless a method says
+    otherwise. It can be created before the process group exists. A copy has the settings, but takes no part in a run.
     """
 
     def own_tensors(self, module: nn.Module) -> set[int]:
@@ -68,7 +69,7 @@ class LifeCycle(ABC):
     @property
     @abstractmethod
     def process_name(self) -> str:
-        """Differs between all processes of the job, and can be part of a file's name."""
+        """A name for this process that is unique in the job, and can be part of a file name."""
 
     @abstractmethod
     def save(self, directory: Path) -> None:
@@ -76,11 +77,13 @@ class LifeCycle(ABC):
 
     @abstractmethod
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
-        """Load the files of `save`, after the framework has loaded its own. Warns of any that are missing.
+        """Load the files of `save`, after the framework has loaded its own. Warn of any that are missing.
 
         Args:
-            steps: the step count to continue from if the directory has none.
-            strict: all ranks are known to have saved, so one without the model's weights raises CheckpointError.
+            directory: The directory of the framework's checkpoint.
+            steps: The step count to continue from if the directory has none.
+            strict: Whether all ranks are known to have saved. A rank without the model's weights then raises
+                CheckpointError.
         """
 
     @abstractmethod
@@ -92,7 +95,7 @@ class LifeCycle(ABC):
 
     @abstractmethod
     def restore_dict(self, state: Any) -> None:
-        """Load a result of `save_dict`. None: the checkpoint has none."""
+        """Load a result of `save_dict`. `state` is None if the checkpoint has none."""
 
     @abstractmethod
     def stats(self) -> dict[str, Any]:

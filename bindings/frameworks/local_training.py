@@ -1,17 +1,16 @@
 """The life cycle of local steps: one `LocalSteps` for each training run of a framework.
 
-A framework takes its process group for the whole job. Under `gradkv launch` it is only one replica, and replicas come
-and go. `LocalTraining` makes up the difference for all frameworks. A binding calls, in this order:
+A framework assumes that its process group is the whole job. Under `gradkv launch` that group is only one replica, and
+replicas come and go. `LocalTraining` bridges this gap for all frameworks. A binding calls, in this order:
 
 1. `start`, which joins the job.
 2. `register`, so that periodic checkpoints have the optimizers, and the schedulers follow the job's step.
 3. `share_data`, if the user has asked for it.
 4. `include_framework_state`.
-5. `resumes_from_framework`, and `restore` if that says so.
+5. `resumes_from_framework`, and `restore` if that returns True.
 
-From then on it copies `local.steps` into the framework's counter, since the job's step may jump. It calls
-`begin_step` before each step, passes the losses to `record_loss`, and ends the framework's loop if
-`local.should_stop`.
+From then on the binding copies `local.steps` into the framework's counter, since the job's step may jump. It calls
+`begin_step` before each step, passes the losses to `record_loss`, and ends the framework's loop if `local.should_stop`.
 """
 
 from __future__ import annotations
@@ -53,8 +52,11 @@ from kvstore.wording import is_unchanged_command, setting
 log = logging.getLogger("kvstore")
 
 _using_job: list[Closing] = []
-"""The job's servers serve one `LocalSteps`. The next run closes it, since a program may save after training. Until
-then only the script's own objects keep it and its model alive."""
+"""The closer of the `LocalSteps` that uses the job's servers, if any. The servers serve only one at a time.
+
+It is closed only by the next run, since a program may save after training. Until then only the script's own objects
+keep that `LocalSteps` and its model alive.
+"""
 _FROM_FRAMEWORK = ("optimizer", "ddp")
 """The arguments of `LocalSteps` that are not settings, because each run has its own."""
 
@@ -64,7 +66,7 @@ class _Found(NamedTuple):
 
     name: str
     has_state: bool
-    """Whether it has the files of `LocalSteps`."""
+    """Whether the checkpoint has the files of `LocalSteps`."""
     steps: int
     epoch: float | None
     scheduler_positions: list[int]
@@ -72,37 +74,41 @@ class _Found(NamedTuple):
 
 @dataclass
 class Divergence:
-    """Whether the replicas have trained since they last had one model."""
+    """A mutable flag for whether the replicas have trained since they last had one model."""
 
     is_unfinished: bool = False
 
 
 class LocalTraining(LifeCycle):
-    """Starts, steps, saves and finishes local steps for a framework.
+    """The life cycle of local steps: it creates, steps, saves and finishes a `LocalSteps` for a framework.
 
     Attributes:
-        settings: validated, and complete with their defaults. `given` names those that the user has passed.
-        local: the `LocalSteps` of the current or last run.
-        loader: that run's result of `share_data`, if any.
-        notes: those of the last `finish`, by replica.
-        divergence: holds `unfinished` for code that must not keep the model alive.
-        has_caught_up: whether this replica joined the rounds in the last step, or was late for one.
+        settings: The validated settings, with their defaults.
+        given: The names of the settings that the user has passed.
+        local: The `LocalSteps` of the current or last run.
+        loader: That run's result of `share_data`, if any.
+        notes: The `note` that each replica passed to the last `finish`.
+        divergence: Holds `unfinished` for code that must not keep the model alive.
+        has_caught_up: Whether this replica joined the rounds in the last step, or was late for one.
     """
 
     local: LocalSteps
 
     def __init__(self, arguments: Mapping[str, Any], interface: Interface = Interface.TORCH) -> None:
-        """`arguments`: the settings that the user has given to this `interface`. Raises ParameterError."""
+        """Validate `arguments`, the settings that the user has given to this `interface`. Raises ParameterError."""
         for name in _FROM_FRAMEWORK:
             if name in arguments:
                 text = f"{name} is not a setting here, because the binding takes it from the framework: remove it"
                 raise ParameterError(text, parameter=name)
+
+        # Copy mappings, and materialize an iterator such as `head.parameters()`, which is read more than once.
         arguments = {
             name: (DefaultCodec(one) if is_default_codec(one) else dict(one)) if isinstance(one, Mapping) else one
             for name, one in arguments.items()
         }
-        if isinstance(arguments.get("exclude"), Iterator):  # such as `head.parameters()`; it is read more than once
+        if isinstance(arguments.get("exclude"), Iterator):
             arguments["exclude"] = list(arguments["exclude"])
+
         self.settings = Settings.parse(arguments, interface)
         self.given = {STANDARD_NAMES[name] for name in arguments}
         self._interface = interface
@@ -114,19 +120,20 @@ class LocalTraining(LifeCycle):
         self._follows_round = False
         self._finished_at: int | None = None
         self._open: list[Closing] = []
-        """Has the entry of `local` until another run closes it."""
+        """The closer of `local`, as the list's only entry, until another run closes it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle only the settings that the user has given, so that a copy takes no part in a run."""
         return LocalTraining, (self.settings.values_of(self.given), self._interface)
 
     @property
     def handle(self) -> FrameworkHandle:
-        """That of `local`."""
+        """The internal `FrameworkHandle` of `local`."""
         return handle_of(self.local)
 
     @property
     def unfinished(self) -> bool:
-        """Whether the replicas' models may differ."""
+        """Whether the replicas have trained since the last `finish`, so that their models may differ."""
         return self.divergence.is_unfinished
 
     @unfinished.setter
@@ -141,26 +148,34 @@ class LocalTraining(LifeCycle):
 
     @property
     def _job_store_name(self) -> str | None:
-        """None if the user has passed a store, or has named a local one."""
+        """The name of the distributed store to open, or None if the user has passed a store or named a local one."""
         store = self.settings.kvstore
         if isinstance(store, str) and store_name(store).startswith("dist_"):
             return store
         return None
 
     def own_tensors(self, module: torch.nn.Module) -> set[int]:
+        """Return the `id` of each tensor of `module` that the setting `exclude` selects."""
         return Exclusion(self.settings.exclude).select(module)
 
     def start(self, training: Training, **defaults: Any) -> bool:
-        """`defaults`: settings that depend on the run. Raises as `LocalSteps`."""
+        """Close the previous run's `LocalSteps`, and create one for `training`, which joins the job.
+
+        `defaults` are settings that depend on the run, and apply unless the user has given them. Returns False, with a
+        warning, in a single process. Raises the errors of `LocalSteps`.
+        """
         self.loader = self._finished_at = self._randomness = None
         self._follows_round = False
         if not self.has_store:
             warn_of_single_process(training.remedy)
             return False
+
+        # The job's servers serve one `LocalSteps`, so also close one that another life cycle has left open.
         if self._job_store_name is not None:
             self._open = _using_job
         while self._open:
             self._open.pop().close()
+
         defaults = {name: value for name, value in defaults.items() if name not in self.given}
         with ExitStack() as stack:
             stack.enter_context(independent_replicas(training.model))
@@ -172,6 +187,7 @@ class LocalTraining(LifeCycle):
                 **self.settings.values_of(names_of(Interface.TORCH)) | defaults,
             )
             training.cleanup.push(stack.pop_all())
+
         self._open.append(self.handle.closing)
         self._training = training
         self.unfinished = False
@@ -183,12 +199,18 @@ class LocalTraining(LifeCycle):
             self.local.register_state(stateful)
 
     def include_framework_state(self, parts: Callable[[], Mapping[str, Any]]) -> dict[str, Any]:
-        """Put the result of `parts` into periodic checkpoints. Return that of the one which this replica continues."""
+        """Put the result of `parts()` into periodic checkpoints, and return the saved parts if this replica resumes.
+
+        The result is empty if it does not.
+        """
         self._framework_state = FrameworkState(self.handle, parts)
         return self._framework_state.register()
 
     def share_data(self, loader: Any, **arguments: Any) -> SharedLoader:
-        """Arguments and errors: as `LocalSteps.share_data`."""
+        """Call `LocalSteps.share_data`, and keep and return its loader.
+
+        With several replicas, each also gets its own random numbers from now on.
+        """
         try:
             self.loader = self.local.share_data(loader, **arguments)
         except ParameterError as error:
@@ -197,6 +219,7 @@ class LocalTraining(LifeCycle):
             # A tool's user may be unable to change its loader.
             advice = f"With {setting('share_data', False)}, each machine reads its own data, with its own data_seed"
             raise ParameterError(f"{error}. {advice}", **error.facts) from None
+
         if self.local.num_replicas > 1:
             gather = self.handle.replica_group.all_gather_bytes
             self._randomness = randomness = OwnRandomness(self.local.replica, self._training.device, gather)
@@ -214,39 +237,55 @@ class LocalTraining(LifeCycle):
         return bool(store.replaces or (store.joined_at and self.loader is not None))
 
     def resumes_from_framework(self, checkpoint: str | None, script_counts: bool = False) -> bool:
-        """Return whether all processes have to `restore`, given the name of the checkpoint that this one has found.
+        """Return whether the job resumes from the framework's checkpoint, so that all processes have to `restore`.
 
-        Machines have their own disks, so each may have found another checkpoint, or none. The first replica decides.
-        `script_counts`: the script takes its step and epoch from that checkpoint's name. It would end too early if the
-        job continued from an older periodic checkpoint.
+        Machines have their own disks, so each may have found another checkpoint, or none. The first replica decides. A
+        checkpoint that is not used gets a warning. Every process calls it.
+
+        Args:
+            checkpoint: The name of the checkpoint that this process has found, or None.
+            script_counts: Whether the script takes its step and epoch from that name. It would then end too early if
+                the job continued from an older periodic checkpoint.
         """
         if self.continues_job and not (script_counts and self._is_ahead_of_job(checkpoint)):
             if checkpoint is not None:
                 log.warning("the job continues at its step %d, so %s is not used", self.local.steps, checkpoint)
             return False
+
         if self.local.group_spans_replicas:
             return checkpoint is not None
         if self.handle.first_replica_value(checkpoint, "the checkpoint to resume from") is not None:
             return True
+
         if checkpoint is not None:
             text = "the job's first worker resumes from no checkpoint, so %s is not used: the job is at step %d"
             log.warning(text, checkpoint, self.local.steps)
         return False
 
     def _is_ahead_of_job(self, checkpoint: str | None) -> bool:
+        """Return whether the first replica's `checkpoint` is at a later step than the job. Every process calls it.
+
+        On a replacement worker, it is always False.
+        """
         if self.local.kvstore.replaces:
             return False
+
         is_first = self.local.replica == 0 and self.handle.replica_group.position == 0
         own = saved_steps(Path(checkpoint)) if checkpoint is not None and is_first else 0
         return (self.handle.first_replica_value(own, "the checkpoint's step") or 0) > self.local.steps
 
     def check_last_step(self, last_step: int) -> None:
-        """Refuse a periodic checkpoint from beyond the framework's last step. `share_data` makes its own check."""
+        """Raise ConfigError if the job has resumed at least one round beyond the framework's `last_step`.
+
+        With shared data it does nothing, because `share_data` makes its own check.
+        """
         store = self.local.kvstore
         steps = self.local.steps
         if self.loader is not None or store.replaces or not store.joined_at:
             return
-        if steps >= last_step + self.local.sync_every:  # with `balance`, a run ends at the next round
+
+        # With `balance`, a run ends only at the next round.
+        if steps >= last_step + self.local.sync_every:
             raise ConfigError(
                 f"the checkpoint is at step {steps}, but this run ends at step {last_step}: train for more steps, or "
                 "choose an empty --checkpoint-dir for a new training"
@@ -259,7 +298,7 @@ class LocalTraining(LifeCycle):
 
     @property
     def uneven_settings(self) -> list[str]:
-        """The settings in use with which replicas take different numbers of steps."""
+        """The names of the enabled settings with which replicas take different numbers of steps."""
         return [name for name in ("balance", "round_deadline") if getattr(self.settings, name)]
 
     def check_settings(self, settings: Mapping[str, object]) -> None:
@@ -267,36 +306,48 @@ class LocalTraining(LifeCycle):
         self.handle.in_leader(lambda store: store.group.check_settings("Trainer", settings))
 
     def holds_on_any_replica(self, condition: bool, topic: str) -> bool:
-        """A collective of all processes, in a job that no worker joins."""
+        """Return whether `condition` is true in any replica's first process.
+
+        It is a collective of all processes, named `topic`, for a job that no worker joins.
+        """
         return self.handle.in_leader(lambda store: any(store.group.all_gather(condition, topic, bool).values()))
 
     def update_optimizers(self) -> None:
-        """Pass on the optimizers that the framework has gained during the run. Call it before their first step."""
+        """Add any optimizers that the framework has gained during the run to `local`, before their first step."""
         optimizers = _inner_optimizers(self._training)
         if optimizers is not None and self.handle.closing in self._open:
             self.local.add_optimizer(*optimizers)
 
     def add_ddp(self, model: torch.nn.Module) -> None:
-        """Pass on the DDP wrapper of a model that the framework has wrapped during the run, if it is this run's."""
+        """Add the DDP wrapper of `model` to `local`, if the framework has wrapped this run's model during the run."""
         if unwrapped(model) is unwrapped(self._training.model) and self.handle.closing in self._open:
             for ddp in ddp_around(model):
                 self.local.add_ddp(ddp)
 
     def begin_step(self) -> None:
-        """The framework is done with the last step. Further calls within one step do nothing."""
+        """Prepare the next step, once the framework is done with the last one.
+
+        It updates the framework's state for a periodic checkpoint, agrees on the optimizer's settings after a resume,
+        and seeds this replica's generators. Further calls within one step do nothing.
+        """
         follows_round = self._follows_round
         self._follows_round = False
+
         self._framework_state.begin_step(follows_round)
         self.handle.agree_on_optimizer_settings()
         if self._randomness is not None:
             self._randomness.before("training", self.local.steps)
 
     def record_loss(self, loss: Any) -> None:
-        """Take what the framework has of a batch's loss. In manual optimization that may be anything."""
+        """Record a batch's loss if it is a tensor of one element and the run is open, and otherwise ignore it.
+
+        In manual optimization, the framework may pass anything.
+        """
         if isinstance(loss, torch.Tensor) and loss.numel() == 1 and self.handle.closing in self._open:
             self.local.record_loss(loss)
 
     def step(self) -> None:
+        """Count an optimizer step, which may run a round, and update `unfinished` and `has_caught_up`."""
         self.unfinished = True
         jumps = self.handle.step_jumps
         self.local.step()
@@ -304,10 +355,16 @@ class LocalTraining(LifeCycle):
         self._follows_round = self.is_at_round
 
     def finish(self, is_asked: bool = True, note: Any = None) -> None:
-        """`is_asked`: a callback or the script has asked for this. Otherwise the framework's loop has merely ended.
-        `note` must fit JSON, and all replicas find it in `notes`.
+        """Give all processes one model by a last round, and exchange the replicas' notes.
 
-        Raises ConfigError if it has ended before the shared data. This replica then leaves, and the others go on.
+        Args:
+            is_asked: Whether a callback or the script has asked to stop. Otherwise the framework's loop has merely
+                ended, which without shared data does not stop the other replicas.
+            note: A value that fits JSON. All replicas find it in `notes` afterwards.
+
+        Raises:
+            ConfigError: The loop has ended before the shared data, although nothing asked it to. This replica then
+                leaves, and the others continue.
         """
         loader = self.loader
         local = self.local
@@ -317,6 +374,7 @@ class LocalTraining(LifeCycle):
                 "asked it to stop. This machine's framework does not follow the job's data: check that its libraries "
                 "have the versions that gradkv needs, and that its trainer has no loop of its own"
             )
+
         self.handle.set_final_note([note, self._randomness and self._randomness.final_note()])
         local.finish(stop_others=is_asked or loader is not None)
         # A worker with a loop of its own sends no note.
@@ -324,6 +382,7 @@ class LocalTraining(LifeCycle):
         self.notes = {replica: pair[0] for replica, pair in received.items()}
         if self._randomness is not None:
             self._randomness.after_training(received[0][1] if 0 in received else None)
+
         self.unfinished = False
         self._finished_at = local.steps
 
@@ -332,63 +391,92 @@ class LocalTraining(LifeCycle):
 
     @property
     def process_name(self) -> str:
+        """The replica's index and this process's position in it, such as "1.0"."""
         return f"{self.local.replica}.{self.handle.replica_group.position}"
 
     def save(self, directory: Path) -> None:
-        """All processes of a replica call it together, but no replica waits for another.
+        """Write this process's checkpoint files, including the replica's optimizers, into `directory`.
 
-        A replica that is a process group of its own has a framework of its own, which decides when it saves.
+        All processes of a replica call it together, but no replica waits for another. A replica with a process group of
+        its own also has a framework of its own, which decides when it saves.
         """
         strict = self.local.group_spans_replicas
         self.local.save_checkpoint(directory, *self._training.replica_state(), strict=strict)
 
     def restore(self, directory: Path | None, steps: int, strict: bool, epoch: float | None = None) -> None:
-        """A replica that is a process group of its own may lack its files. All then continue from the first one's.
+        """Load the state of local steps from a framework's checkpoint, or restart from its model if it has none.
 
-        `epoch`: as `steps`, if the framework knows it.
+        Every process calls it. A replica with a process group of its own may lack its files, and all then continue from
+        the first replica's.
+
+        Args:
+            directory: This machine's checkpoint, or None if it has none.
+            steps: The step count to restart at if the checkpoint has no state of local steps.
+            strict: Whether every replica must have its files. It applies only in a process group that spans the
+                replicas.
+            epoch: The epoch to restart at in that case, if the framework knows it.
         """
         self._framework_state.forget()
+
+        # Find out whether any process of this group has files. A machine that lacks them has to take part too.
         has_files = directory is not None and LocalSteps.has_checkpoint(directory)
         found = torch.tensor([int(has_files)], device=self._training.device)
-        if dist.is_initialized():  # also a machine that lacks its files has to take part
+        if dist.is_initialized():
             dist.all_reduce(found)
+
+        # The first replica's checkpoint decides for all.
         name = "" if directory is None else directory.name
         own = first = _Found(name, bool(found), steps, epoch, self.handle.schedules.positions())
         if not self.local.group_spans_replicas:
             first = _Found(*self.handle.first_replica_value(own, "the checkpoint") or own)
             strict = False
+
         if first.has_state:
             directory = directory or Path(first.name)  # for the message about this replica's missing file
             self.local.load_checkpoint(directory, *self._training.replica_state(), strict=strict)
         else:
             self._restart(str(directory or f"worker 0's {first.name}"), first.steps, first.epoch)
-        if own.name != first.name:  # the framework has not loaded the schedulers of that step
+
+        # This replica's framework has not loaded the schedulers of that step.
+        if own.name != first.name:
             self.handle.adopt_schedules(first.scheduler_positions)
 
     def save_dict(self, collective: bool) -> dict[str, Any] | None:
-        """A replica that is a process group of its own saves only its own part, and waits for no other."""
+        """Return the state of local steps for a checkpoint that is one file. It is complete only on rank 0.
+
+        A replica with a process group of its own saves only its own part, and waits for no other. Returns None, with a
+        warning, if the call is not `collective` or another run has begun.
+        """
         if collective and self.handle.closing in self._open:
             if self.local.group_spans_replicas:
                 return self.local.checkpoint_dict(*self._training.replica_state())
+
             with tempfile.TemporaryDirectory(prefix="framework_checkpoint.") as folder:
                 self.save(Path(folder))
                 own = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)}
             parts = gather_states(own, self._training.device)
             return {"version": VERSION, "files": {name: data for part in parts for name, data in part.items()}}
+
         if not dist.is_initialized() or dist.get_rank() == 0:
             reason = "another training run has begun" if collective else "the ranks do not save it at the same step"
             log.warning("this checkpoint lacks the outer optimizer and the other replicas, because %s", reason)
         return None
 
     def restore_dict(self, state: Mapping[str, Any] | None, steps: int = 0) -> None:
-        """As `restore`: a replica that is a process group of its own may have no state, or that of another step."""
+        """Load a result of `save_dict`, or restart at `steps` from the model if the checkpoint has no state.
+
+        A replica with a process group of its own may have no state, or that of another step. The first replica's
+        checkpoint then decides for all.
+        """
         self._framework_state.forget()
+
         has_state = state is not None
         strict = self.local.group_spans_replicas
         if not self.local.group_spans_replicas:
             state = state or {"version": VERSION, "files": {}}
             has_state = bool(state.get("files"))
             has_state, steps = self.handle.first_replica_value([has_state, steps], "the checkpoint") or (False, steps)
+
         if state is not None and has_state:
             self.local.load_checkpoint_dict(state, *self._training.replica_state(), strict=strict)
             self.unfinished = True
@@ -396,19 +484,24 @@ class LocalTraining(LifeCycle):
             self._restart("the checkpoint", steps)
 
     def _restart(self, source: str, steps: int, epoch: float | None = None) -> None:
+        """Restart local steps at `steps` from worker 0's model, and tell the user that it comes from `source`.
+
+        `epoch` is the position in the shared data, if there is any.
+        """
         self.local.restart(steps, epoch=epoch if steps and self.loader is not None else None)
         place = "" if self.loader is None else f", epoch {self.loader.epoch:.3g}"
         inform("local steps begin with worker 0's model from %s, at step %d%s", source, steps, place)
 
 
 def _inner_optimizers(training: Training) -> list[torch.optim.Optimizer] | None:
-    """Return the argument `optimizer` of `LocalSteps`."""
+    """Return the framework's optimizers without their wrappers, or None if `LocalSteps` has to search for them."""
     if training.optimizers is None:
         return None
     try:
         return [unwrap(optimizer) for optimizer in training.optimizers()]
     except ParameterError:
-        # Frameworks also take a script's own class that combines several optimizers. Only a search finds those.
+        # Frameworks also accept a script's own class that combines several optimizers. Only a search finds the
+        # optimizers within it.
         return None
 
 

@@ -9,13 +9,13 @@ _COUNTERS = ("raw_bytes", "sent_bytes", "wait_seconds", "straggler_seconds")
 
 
 class Counting(Protocol):
-    """A codec hook, a `Compressor`, a `LocalSteps` or a store."""
+    """An object with cumulative communication counters: a codec hook, a `Compressor`, a `LocalSteps` or a store."""
 
     def stats(self) -> Mapping[str, Any]:
-        """Return cumulative counters: 'raw_bytes', 'sent_bytes' and 'wait_seconds', under 'total'.
+        """Return the cumulative counters 'raw_bytes', 'sent_bytes' and 'wait_seconds', under 'total'.
 
-        Local steps add 'straggler_seconds', a part of 'wait_seconds'. Their 'seconds', beside 'total', replace `now`,
-        since a modelled wait is no share of the real time.
+        Local steps add 'straggler_seconds', a part of 'wait_seconds'. They also return 'seconds' beside 'total', which
+        `IntervalMetrics` uses as its clock, since a simulated wait is no share of the real time.
         """
 
 
@@ -23,7 +23,7 @@ class IntervalMetrics:
     """Turns one rank's cumulative counters into metrics for the interval since the last `read`."""
 
     def __init__(self, source: Counting, now: float) -> None:
-        """`now`: a monotonic time in seconds, at which the first interval begins."""
+        """Begin the first interval at `now`, a monotonic time in seconds."""
         self._source = source
         self._counts, self._time = self._count(now)
         self._total_sent = 0.0
@@ -46,6 +46,7 @@ class IntervalMetrics:
         self._counts = counts
         self._time = now
         self._total_sent += sent
+
         metrics = {
             "gradkv/total_sent_bytes": self._total_sent,
             "gradkv/sent_bytes": sent,
@@ -57,9 +58,11 @@ class IntervalMetrics:
         return metrics | ({"gradkv/compression_ratio": raw / sent} if sent else {})
 
     def _count(self, now: float) -> tuple[list[float], float]:
+        """Return the source's `_COUNTERS` in order, and the time: the source's own 'seconds', or else `now`."""
         stats = self._source.stats()
         return [float(stats["total"].get(name, 0)) for name in _COUNTERS], stats.get("seconds", now)
 
 
 def _fraction(seconds: float, elapsed: float) -> float:
+    """Return `seconds / elapsed`, clamped to between 0 and 1. It is 0 if no time has elapsed."""
     return min(max(seconds / elapsed, 0.0), 1.0) if elapsed > 0 else 0.0

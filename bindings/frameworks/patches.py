@@ -15,12 +15,13 @@ from kvstore.torch_internals import warn_of_missing
 
 
 def require(package: str, owner: Any, *members: str) -> None:
-    """Raise NotSupportedError unless an object of this package has these members, which may be dotted paths."""
+    """Raise NotSupportedError unless `owner`, an object of `package`, has all these attributes or dotted paths."""
     if missing := first_missing(owner, *members):
         raise changed(package, missing)
 
 
 def first_missing(owner: Any, *members: str) -> str | None:
+    """Return "Class.member" for the first of these attributes or dotted paths that `owner` lacks, or None."""
     for member in members:
         try:
             operator.attrgetter(member)(owner)
@@ -30,14 +31,17 @@ def first_missing(owner: Any, *members: str) -> str | None:
 
 
 def fall_back_to_broadcast(package: str, missing: str, own_tensors: Collection[int]) -> None:
-    """Warn once that the framework's broadcast stays. Raises NotSupportedError if it would overwrite `own_tensors`."""
+    """Warn once that the framework's own broadcast stays, because `package` lacks the member `missing`.
+
+    Raises NotSupportedError instead if there are `own_tensors`, which that broadcast would overwrite.
+    """
     if own_tensors:
         raise changed(package, missing)
     warn_of_missing(package, missing, "the whole model is broadcast, also to ranks that have it")
 
 
 def require_version(package: str, oldest: str, use: str) -> None:
-    """Raise NotSupportedError if an imported package is older than the version that this use needs."""
+    """Raise NotSupportedError if the imported `package` is older than `oldest`, which the feature `use` needs."""
     if (found := TorchVersion(sys.modules[package].__version__)) < oldest:
         raise NotSupportedError(
             f"gradkv needs {package} {oldest} or later for {use}, but {found} is installed: upgrade {package} to a "

@@ -13,11 +13,14 @@ from kvstore.bindings.torch.model.parameters import is_sharded
 from kvstore.compat.torch_files import load_pickled
 
 VERSION = 2
-"""Of `state_dict`: {'version': 2, 'parts': their states by name}. Version 1 was {'bytes': a file of `torch.save`}."""
+"""The format version of `state_dict`, which is {'version': 2, 'parts': their states by name}.
+
+Version 1 was {'bytes': a file of `torch.save`}.
+"""
 
 
 class ReplicaState(NamedTensors):
-    """The optimizers, schedulers and gradient scaler of one replica, as one object for `LocalSteps.save_checkpoint`.
+    """The optimizers, schedulers and gradient scaler of one replica, as one object for `save_checkpoint`.
 
     As `NamedTensors`, it is saved once for the replica, not by each of its processes, unless they hold different
     shards. Files record the class's name.
@@ -25,12 +28,14 @@ class ReplicaState(NamedTensors):
 
     def __init__(self, optimizers: Iterable[Any], schedulers: Iterable[Any], scaler: Any) -> None:
         self._parts = {f"optimizer {number}": part for number, part in enumerate(optimizers)}
-        if scaler is not None:  # replicas skip different steps, and their schedules with them
+
+        # With a scaler, replicas skip different steps, and so their schedulers differ too.
+        if scaler is not None:
             self._parts |= {f"scheduler {number}": part for number, part in enumerate(schedulers)} | {"scaler": scaler}
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The optimizers' sharded parameters, by which saved shards become DTensors again."""
+        """The optimizers' groups with only their sharded parameters, by which saved shards become DTensors again."""
         groups = [group for part in self._parts.values() for group in getattr(part, "param_groups", ())]
         return [{"params": list(filter(is_sharded, group["params"]))} for group in groups]
 
@@ -38,11 +43,13 @@ class ReplicaState(NamedTensors):
         return {"version": VERSION, "parts": {name: part.state_dict() for name, part in self._parts.items()}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load each part that `state` has, from the current format or from version 1's pickle."""
         if "bytes" in state:
             saved = load_pickled(io.BytesIO(state["bytes"].numpy()), "the optimizer state in local_steps.*.safetensors")
         else:
             check_version(state, VERSION, "the replica's optimizer state")
             saved = state["parts"]
+
         for name, part in self._parts.items():
-            if name in saved:  # the scaler comes and goes with float16
+            if name in saved:  # The scaler exists only in runs with float16.
                 load_state_dict(part, saved[name])

@@ -1,4 +1,4 @@
-"""Tells the user of a framework that more machines do not shorten a job with `max_steps`, and what does."""
+"""Tells the user of a framework that more machines do not shorten a job with `max_steps`, and how to shorten it."""
 
 from __future__ import annotations
 
@@ -12,14 +12,21 @@ from kvstore.wording import setting
 
 
 def explain_step_limit(cycle: LocalTraining, max_steps: int, may_divide: bool = True) -> None:
-    """Call it after `share_data`. `may_divide`: the framework would accept `divide_accumulation=True`."""
+    """Print that more machines do not shorten a job that ends at `max_steps`, and suggest a remedy.
+
+    Only the first process of a job with several replicas and shared data prints it. Call it after `share_data`.
+    `may_divide` says whether the framework would accept `divide_accumulation=True`.
+    """
     local = cycle.local
     loader = cycle.loader
-    if loader is None or loader.ends_by_data or cycle.settings.divide_accumulation is False:  # the user has chosen
+
+    # A user who has passed `divide_accumulation=False` has already chosen.
+    if loader is None or loader.ends_by_data or cycle.settings.divide_accumulation is False:
         return
     speaks_for_job = local.replica == 0 and cycle.handle.replica_group.position == 0 and not local.kvstore.replaces
     if local.num_replicas == 1 or not speaks_for_job:
         return
+
     remedy = "lower max_steps"
     if (
         may_divide
@@ -27,5 +34,6 @@ def explain_step_limit(cycle: LocalTraining, max_steps: int, may_divide: bool = 
         and not (cycle.handle.job_per_shard or isinstance(loader.dataset, IterableDataset))
     ):
         remedy = f"pass {setting('divide_accumulation', True)}"
+
     text = "with max_steps=%d, more machines train on more data and end no sooner. To end sooner, %s"
     inform(text, max_steps, remedy)

@@ -13,9 +13,13 @@ from kvstore.wording import setting
 
 
 class JobAccumulation:
-    """`gradient_accumulation_steps` is the job's number within a step, and the script's from `on_step_end` on.
+    """Patches a Trainer to accumulate the job's number of batches in each step, which `batches()` returns.
 
-    `batches` returns the number for the next step. `steps` and `total_batches` count this process's own.
+    `gradient_accumulation_steps` is the job's number within a step, and the script's from `on_step_end` on.
+
+    Attributes:
+        steps: The number of steps that this process has taken.
+        total_batches: The number of batches in those steps.
     """
 
     def __init__(self, patches: Patches, trainer: Any, batches: Callable[[], int]) -> None:
@@ -24,11 +28,16 @@ class JobAccumulation:
         self._batches = batches
         self._within_step = patches.enter_context(Patches())
         self._batches_in_epoch = 0
+
         around_batches_of_step(patches, trainer, self._begin_step)
         around_event(patches, trainer, "on_step_end", self._end_step)
         around_event(patches, trainer, "on_epoch_end", self._end_epoch)
 
     def _begin_step(self, method: Callable[..., Any], epoch_iterator: Any, _: int, *args: Any, **kwargs: Any) -> Any:
+        """Fetch the job's number of batches for a step, in place of the number that the Trainer asks for.
+
+        It also sets `gradient_accumulation_steps` to that number until the step ends.
+        """
         batches = self._batches()
         interval = counted_from(self._batches_in_epoch, batches)
         override_arguments(self._within_step, self._trainer, gradient_accumulation_steps=interval)
@@ -36,21 +45,24 @@ class JobAccumulation:
         return method(epoch_iterator, batches, *args, **kwargs)
 
     def _end_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Count the step and its batches, restore the script's accumulation, and run the `on_step_end` event."""
         self.steps += 1
         self.total_batches += self._trainer.args.gradient_accumulation_steps
         self._within_step.close()
         return event(*args, **kwargs)
 
     def _end_epoch(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Restore the script's accumulation, reset the epoch's batch count, and run the `on_epoch_end` event."""
         self._within_step.close()
         self._batches_in_epoch = 0
         return event(*args, **kwargs)
 
 
 def may_divide(trainer: Any, loader: Any, asked: bool | None) -> bool | None:
-    """Return the argument `divide_accumulation` for this Trainer's loader. Raises ConfigError.
+    """Return the user's `divide_accumulation`, `asked`, or False if this Trainer's loader rules it out.
 
-    Trainers that generate, as for distillation, load a whole step as one batch, and cut it up themselves.
+    Trainers that generate, as for distillation, load a whole step as one batch, and cut it up themselves. Raises
+    ConfigError if the user has passed True for such a Trainer.
     """
     size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
     if not isinstance(size, int) or size <= trainer.args.train_batch_size:

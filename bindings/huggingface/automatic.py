@@ -21,12 +21,16 @@ from kvstore.runtime.command_file import note_failure_at_exit
 from kvstore.terminal import always_show_messages, write_line
 from kvstore.wording import OPTION, SCRIPT_HAS_CALLBACK
 
-_LOCK_FILE = "_gradkv.lock"  # `push_to_hub` skips names that begin with an underscore
+_LOCK_FILE = "_gradkv.lock"
+"""The file by which a worker locks its output directory. `push_to_hub` skips names that begin with "_"."""
 _seen: WeakSet[Any] = WeakSet()
+"""The Trainers that `attach` has already handled."""
 
 
 def install() -> None:
-    entry_points.install()  # the later wrappers run first, so its own find the callback attached
+    """Patch transformers, so that every Trainer gets a `LocalStepsCallback` before it trains or searches."""
+    # Later wrappers run first, so the wrappers of `entry_points` find the callback already attached.
+    entry_points.install()
     internals.before_any_training(_before_training)
     internals.around_any_search(_before_search)
     note_failure_at_exit()
@@ -34,25 +38,34 @@ def install() -> None:
 
 
 def job_settings() -> dict[str, Any]:
+    """Return the settings of local steps that the launcher has put into the environment."""
     return decode_options(os.environ[ENVIRONMENT["local_steps"]])
 
 
 def _before_training(trainer: Any, checkpoint: Any) -> Any:
+    """Attach the callback before `train`, and return the requested `checkpoint` unchanged."""
     attach(trainer)
     return checkpoint
 
 
 def _before_search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[str, Any]) -> Any:
-    if backend != "ray":  # Ray Tune trains copies of the Trainer, in other processes
+    """Attach the callback, except under Ray Tune, and then run the hyperparameter search."""
+    # Ray Tune trains copies of the Trainer, in other processes.
+    if backend != "ray":
         attach(trainer)
     return run(**options)
 
 
 def attach(trainer: Any) -> None:
+    """Give `trainer` a `LocalStepsCallback` with the launcher's settings, and report that, once for each Trainer.
+
+    A Trainer that has such a callback keeps its own. Raises ConfigError if it has a `CompressionCallback`.
+    """
     TRAINER_FOUND.set()
     always_show_messages(checked_level(os.environ.get(ENVIRONMENT["log"]) or "warning"))
     if trainer in _seen:
         return
+
     name = type(trainer).__name__
     if callbacks_of(trainer, LocalStepsCallback):
         SCRIPT_HAS_CALLBACK.set()
@@ -65,31 +78,43 @@ def attach(trainer: Any) -> None:
         arguments = ", ".join(f"{setting}={value!r}" for setting, value in settings.items())
         report = f"attached LocalStepsCallback({arguments}) to {name}"
         _choose_output_dir(trainer, may_lock=not publishing.own_worker())
+
     _seen.add(trainer)
     if trainer.is_world_process_zero():
         write_line(f"gradkv: {report}")
 
 
 class _LaunchedCallback(LocalStepsCallback):
-    """Locks the output directory only once it is in the job. By then worker 0 has locked its own."""
+    """The callback that `launch --local-steps` attaches, which keeps workers from sharing an output directory.
+
+    It locks the directory only once it is in the job. By then worker 0 has locked its own.
+    """
 
     def _resume(self, run: TrainerRun | None, state: Any, optimizer: Any, scheduler: Any) -> None:
+        """Lock the output directory, or move to a subdirectory if another worker has it, and then resume as usual."""
         if run is not None:
             shared = Path(run.trainer.args.output_dir)
             if own := _choose_output_dir(run.trainer, may_lock=True):
                 run.output_dir = own / os.path.relpath(run.output_dir, shared)
-                found = run.resumed_from  # the other worker's checkpoint lacks this replica's state
+
+                # Prefer this worker's own checkpoint, because the other worker's lacks this replica's state.
+                found = run.resumed_from
                 if found is not None and found.parent == shared and (own / found.name).is_dir():
                     run.resumed_from = own / found.name
         super()._resume(run, state, optimizer, scheduler)
 
 
 def _choose_output_dir(trainer: Any, may_lock: bool) -> Path | None:
-    """Move to a subdirectory, and return it, if another worker would overwrite and delete this one's checkpoints."""
+    """Move the Trainer's `output_dir` to this worker's subdirectory if another worker has locked it.
+
+    The other worker would overwrite and delete this one's checkpoints. Returns the subdirectory, or None if the
+    directory is free; with `may_lock`, it is then locked. All of the Trainer's processes call it.
+    """
     shared = Path(trainer.args.output_dir)
     is_taken = trainer.is_world_process_zero() and not _is_free(shared, may_lock)
     if not internals.holds_in_any_process(trainer, is_taken):
         return None
+
     own = shared / publishing.own_subdirectory()
     own.mkdir(exist_ok=True)
     trainer.args.output_dir = str(own)
@@ -104,14 +129,17 @@ def _is_free(directory: Path, may_lock: bool) -> bool:
     path = directory.resolve() / _LOCK_FILE
     if not (may_lock or path.exists()):
         return True
-    descriptor = os.open(path, os.O_CREAT | os.O_WRONLY, 0o666)  # closing it would release an earlier Trainer's lock
+
+    # Keep the descriptor open, because closing it would release an earlier Trainer's lock.
+    descriptor = os.open(path, os.O_CREAT | os.O_WRONLY, 0o666)
     try:
         os.lockf(descriptor, os.F_TLOCK if may_lock else os.F_TEST, 0)
     except (BlockingIOError, PermissionError):
         os.close(descriptor)
         return False
-    except OSError:  # this file system has no locks
+    except OSError:  # This file system has no locks.
         os.close(descriptor)
+
     if may_lock:
         atexit.register(path.unlink, missing_ok=True)
     return True

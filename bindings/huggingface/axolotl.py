@@ -9,12 +9,18 @@ from axolotl.integrations.base import BasePlugin, PluginManager
 from kvstore.bindings.frameworks.patches import require_version
 from kvstore.bindings.huggingface.automatic import job_settings
 
-_DEFAULT_SEED = 42  # that of the Trainer
+_DEFAULT_SEED = 42
+"""The Trainer's default seed."""
 
 
 class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read by mypy
+    """An Axolotl plugin that prepares its configuration for shared data: one seed, and an end by epochs."""
+
     def load_datasets(self, cfg: Any, preprocess: bool = False) -> None:
-        """Without a seed, Axolotl would shuffle and split the data differently on each machine. It still loads it."""
+        """Set a default seed, without which Axolotl would shuffle and split the data differently on each machine.
+
+        It returns None, so Axolotl still loads the data itself.
+        """
         if cfg.seed is None:
             cfg.seed = _DEFAULT_SEED
 
@@ -26,13 +32,17 @@ class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read
         args = trainer.args
         if cfg.max_steps or args.max_steps <= 0:
             return
-        if cfg.warmup_steps is None:  # the Trainer takes a value below 1 as a share
+
+        # The Trainer takes a `warmup_steps` below 1 as a share of the run.
+        if cfg.warmup_steps is None:
             args.warmup_steps = min(cfg.warmup_ratio or args.warmup_steps / args.max_steps, 0.999)
         args.max_steps = -1
         args.num_train_epochs = cfg.num_epochs
 
 
 def install() -> None:
+    """Register `SharedDataPlugin` with Axolotl, if the job shares its data."""
     if job_settings()["share_data"]:
-        require_version("transformers", "5.3", "Axolotl")  # 4.x would take the warm-up's share for a number of steps
+        # Transformers 4.x would take the warm-up's share for a number of steps.
+        require_version("transformers", "5.3", "Axolotl")
         PluginManager.get_instance().register(f"{__name__}.{SharedDataPlugin.__name__}", required=True)

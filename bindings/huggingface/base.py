@@ -1,4 +1,7 @@
-"""What both callbacks do: find their Trainer, and add their state to its checkpoints and their metrics to its logs."""
+"""The base class of both Trainer callbacks.
+
+It finds the Trainer, and adds the callback's state to its checkpoints and the callback's metrics to its logs.
+"""
 
 from __future__ import annotations
 
@@ -36,36 +39,43 @@ Cycle = TypeVar("Cycle", bound=LifeCycle)
 
 
 class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # transformers is not read by mypy
-    """Adds the state of a life cycle to the Trainer's checkpoints, and its metrics to the logs."""
+    """A Trainer callback that adds the state of a `LifeCycle` to the checkpoints, and its metrics to the logs."""
 
     def __init__(self, cycle: Cycle) -> None:
         self._cycle = cycle
         self._attached: AttachedTrainer | None = None
         self._run: TrainerRun | None = None
         self._saved: Path | None = None
+        """The checkpoint directory that last received this callback's state."""
 
     def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, which has the settings but is attached to no Trainer."""
         return vars(self) | {"_cycle": copy.copy(self._cycle), "_attached": None, "_run": None}
 
     def attach(self, trainer: Any) -> None:
         """Add this callback to a Trainer, unless it is there already. Call it on every process, before `train`.
 
-        Under FSDP2 it has the model sharded within each machine, unless the Trainer has a `parallelism_config`.
-        A callback serves one Trainer at a time, and a copy of it is not attached.
+        Under FSDP2 it has the model sharded within each machine, unless the Trainer has a `parallelism_config`. A
+        callback serves one Trainer at a time, and a copy of it is not attached.
+
+        Args:
+            trainer: A `transformers.Trainer`, or an instance of a subclass such as TRL's `SFTTrainer`.
 
         Raises:
             ParameterError: `trainer` is not a Trainer of transformers.
-            ConfigError: the Trainer has another callback of this class.
-            NotSupportedError: this version of transformers lacks something that the callback needs.
+            ConfigError: The Trainer has another callback of this class.
+            NotSupportedError: This version of transformers lacks something that the callback needs.
         """
         if not hasattr(type(trainer), "add_callback"):
             raise refused("trainer", type(trainer).__name__, "an instance of transformers.Trainer")
         present = callbacks_of(trainer, type(self))
         if any(callback is not self for callback in present):
             raise ConfigError(f"this Trainer already has another {type(self).__name__}: keep only one")
+
         self._close()
         if self._attached is not None:
             self._attached.close()
+
         self._attached = AttachedTrainer(trainer)
         self._prepare(trainer)
         if not present:
@@ -78,9 +88,10 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             self._prepare(trainer)
 
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Make sure that the checkpoint has the callback's state, also if a Trainer saves in a way of its own."""
+        """Add the callback's state to the checkpoint if it is not there yet, as when a Trainer saves in its own way."""
         if self._run is None or args.save_only_model:
             return
+
         directory = self._run.checkpoint_dir
         if args.should_save and not (directory / "trainer_state.json").exists():
             log.warning("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
@@ -88,15 +99,16 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             self._before_save()
 
     def _prepare(self, trainer: Any) -> None:
-        """Change how the Trainer will wrap its model, and what it publishes. A second call changes nothing more."""
+        """Replace DDP's initial broadcast, and patch how the Trainer publishes. A second call changes nothing more."""
         publishing.prepare(trainer)
         replace_initial_broadcast(trainer.accelerator, partial(_own_tensors, trainer))
 
     def _own_tensors(self, module: nn.Module) -> set[int]:
+        """Return the `id` of each tensor of `module` that the initial broadcast must leave alone."""
         return self._cycle.own_tensors(module)
 
     def _new_run(self, state: Any) -> TrainerRun | None:
-        """Return the run that calls `on_train_begin` now, or None if something other than a Trainer calls it."""
+        """Return a `TrainerRun` for the Trainer whose `state` this is, or None if no Trainer is calling the callback."""
         if self._attached is not None and self._attached.trainer.state is state:
             return TrainerRun(self._attached.trainer, self._attached.train_arguments)
         trainer = trainer_search.find_trainer(state)
@@ -105,8 +117,13 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         return TrainerRun(trainer, trainer_search.find_train_arguments(state))
 
     def _extend(self, run: TrainerRun) -> None:
+        """Make `run` the current run, and hook its saving and logging until it closes.
+
+        The metrics are hidden from the console unless gradkv logs at the level INFO.
+        """
         self._run = run
         self._saved = None
+
         run.before_save(self._before_save)
         run.callback(shutil.rmtree, self._staging_dir(run), ignore_errors=True)
         run.before_log(partial(self._add_metrics, IntervalMetrics(self._cycle, time.monotonic())))
@@ -114,10 +131,10 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
             run.hide_from_console("gradkv/")
 
     def _before_save(self) -> None:
-        """All processes call it.
+        """Write the callback's state into the checkpoint that the Trainer is about to save. All processes call it.
 
-        The Trainer resumes from the directory of the highest step, whatever is in it. So that directory is created only
-        when all processes have written their files, which may take minutes.
+        The Trainer resumes from the directory of the highest step, whatever is in it. So the files are staged first,
+        and that directory is created only when all processes have written theirs, which may take minutes.
         """
         run = self._run
         assert run is not None
@@ -128,38 +145,52 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         self._saved = run.checkpoint_dir
 
     def _staging_dir(self, run: TrainerRun) -> Path:
-        """Its name is fixed, so that the next run removes one that a killed process left."""
+        """Return the directory in which this process writes its files before they move into a checkpoint.
+
+        Its name is fixed, so that the next run removes one that a killed process left.
+        """
         return run.output_dir / f"_gradkv-{self._cycle.process_name}"
 
     def _stage_checkpoint(self, run: TrainerRun) -> None:
+        """Stage this process's files for the checkpoint that is being saved. Subclasses may skip or extend that."""
         self._stage(run)
 
     def _stage(self, run: TrainerRun) -> None:
+        """Empty this process's staging directory, and save the life cycle's state into it."""
         shutil.rmtree(self._staging_dir(run), ignore_errors=True)
         self._cycle.save(self._staging_dir(run))
 
     def _move_staged(self, run: TrainerRun) -> None:
-        """The directory may have files of an earlier run. They stay until all processes have moved theirs."""
+        """Move this process's staged files into the checkpoint directory. All processes call it.
+
+        The directory may have files of an earlier run. They are kept as previous versions until all processes have
+        moved theirs.
+        """
         moves = {file: run.checkpoint_dir / file.name for file in sorted(self._staging_dir(run).glob("*.safetensors"))}
         run.checkpoint_dir.mkdir(parents=True, exist_ok=True)
         for file, target in moves.items():
             supersede(file, target)
+
         run.trainer.accelerator.wait_for_everyone()
         for target in moves.values():
             discard(previous_versions(target))
 
     def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
-        """Add to each log of the training loss, and to the final summary if something was sent since the last log."""
+        """Add the interval's communication metrics to `logs`, if that is a log of the training loss.
+
+        The final summary gets them only if something was sent since the last log.
+        """
         if "loss" in logs or "train_loss" in logs:
             metrics = interval.read(time.monotonic())
             logs.update(metrics if "loss" in logs or metrics["gradkv/sent_bytes"] else {})
 
     def _close(self) -> None:
+        """Close the current run, if any, which undoes its patches of the Trainer."""
         if self._run is not None:
             self._run.close()
         self._run = None
 
 
 def _own_tensors(trainer: Any, module: nn.Module) -> set[int]:
-    """Ask the callbacks that the Trainer has when it wraps the model."""
+    """Return the `id` of each tensor of `module` that the Trainer's current callbacks keep out of the broadcast."""
     return {tensor for each in callbacks_of(trainer, CommunicationCallback) for tensor in each._own_tensors(module)}

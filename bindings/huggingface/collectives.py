@@ -31,7 +31,7 @@ class StepCollectives:
     | any other code | all processes, with one warning |
 
     Attributes:
-        narrowed: whether a collective has covered only the replica since this was last reset.
+        narrowed: Whether a collective has covered only the replica since this was last reset.
     """
 
     def __init__(self, run: TrainerRun, replica: Replica, gather_within_replica: bool) -> None:
@@ -41,17 +41,23 @@ class StepCollectives:
         self._gather_within_replica = gather_within_replica
         self._in_step = False
         self._warned = False
+
         self._narrowed_trainer: Any = None
         if is_known(type(trainer)) and "training_step" not in vars(trainer):
             # The model, its hooks and `compute_loss_func` run within the step too, and are the user's code. They can
             # reach only the real accelerator, so just the trainer's own methods get the narrowed one.
             collectives = {name: partial(self._narrowed_collective, name) for name in COLLECTIVES}
             self._narrowed_trainer = with_collectives(trainer, collectives)
+
         run.around_training_step(self._training_step)
         for name in COLLECTIVES:
             run.around_collective(name, partial(self._collective, name))
 
     def _training_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run the Trainer's `training_step`, and mark it as running.
+
+        A known trainer's gets the narrowed collectives.
+        """
         self._in_step = True
         try:
             if self._narrowed_trainer is None:
@@ -61,17 +67,25 @@ class StepCollectives:
             self._in_step = False
 
     def _collective(self, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._in_step and self._trainer.model.training:  # a step may run an evaluation
+        """Run the accelerator's collective `name`, whose own implementation is `method`.
+
+        Within a training step, `gather_within_replica` narrows it to the replica. Without that setting, it gets one
+        warning.
+        """
+        # A step may run an evaluation, whose collectives must cover all processes.
+        if self._in_step and self._trainer.model.training:
             if self._gather_within_replica:
                 return self._narrowed_collective(name, *args, **kwargs)
             self._warn_once(name)
         return method(*args, **kwargs)
 
     def _narrowed_collective(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Run the collective `name` over this replica's processes only, and set `narrowed`."""
         self.narrowed = True
         return getattr(self._within_replica, name)(*args, **kwargs)
 
     def _warn_once(self, name: str) -> None:
+        """Warn once, in the first process, that a training step calls the collective `name` over all machines."""
         if self._warned or self._trainer.args.process_index != 0:
             return
         self._warned = True
@@ -85,7 +99,11 @@ class StepCollectives:
 
 
 class DeferredCollectives:
-    """Changes the Trainer of several processes until the run closes. `flush` makes the collectives that it deferred."""
+    """Patches a Trainer that spans several replicas to avoid collectives in every step, until the run closes.
+
+    It turns off `average_tokens_across_devices`, narrows the collectives of a step, and defers the token counts and
+    TRL's metrics until `flush`. It warns of the collectives that it cannot avoid.
+    """
 
     def __init__(
         self, run: TrainerRun, loader: Any, sync_every: Interval, replica: Replica, gather_within_replica: bool
@@ -93,16 +111,18 @@ class DeferredCollectives:
         self._trainer = run.trainer
         args = run.trainer.args
         self._tokens = 0
-        """Counted by this process, and not yet added to `state.num_input_tokens_seen`."""
+        """The input tokens that this process has counted, and not yet added to `state.num_input_tokens_seen`."""
         self._counts_tokens = False
         self._replica = replica
         self._trl = TrlMetrics(run.trainer)
         self._step_collectives = StepCollectives(run, replica, gather_within_replica)
+
         override_arguments(run, run.trainer, average_tokens_across_devices=False)
         if args.include_num_input_tokens_seen not in ("no", False):
             self._counts_tokens = run.divert_token_count(self._add_tokens)
             if not self._counts_tokens:
                 log.warning("include_num_input_tokens_seen makes all machines wait for each other in every step")
+
         warn_of_dispatching([loader], 'TrainingArguments(accelerator_config={"dispatch_batches": False})')
         if sync_every != "auto" and args.logging_strategy == "steps" and run.trainer.state.logging_steps < sync_every:
             log.warning(
@@ -112,7 +132,10 @@ class DeferredCollectives:
             )
 
     def flush(self) -> None:
-        """Call it on all ranks where they wait for each other anyway: at a round, a log or a checkpoint."""
+        """Run the deferred collectives: sum the token counts, and merge TRL's metrics.
+
+        Call it on all ranks where they wait for each other anyway: at a round, a log or a checkpoint.
+        """
         if self._counts_tokens:
             own = torch.tensor([self._tokens], device=self._trainer.args.device)
             self._tokens = 0
@@ -128,9 +151,11 @@ class DeferredCollectives:
         else:
             is_first = self._trainer.args.process_index == 0
         self._step_collectives.narrowed = False
+
         tokens = 0
         if is_first:
             tokens = self._trl.new_tokens
+
         counts, pending = zip(*self._gather_json([tokens, self._trl.pending]), strict=True)
         merged = {}
         for name in sorted(set().union(*pending)):
@@ -139,6 +164,7 @@ class DeferredCollectives:
         self._trl.replace(sum(counts), merged)
 
     def _gather_json(self, value: Any) -> list[Any]:
+        """Return every process's `value`, which must fit JSON, in rank order."""
         accelerator = self._trainer.accelerator
         text = torch.tensor([list(json.dumps(value, default=float).encode())], dtype=torch.uint8)
         padded = accelerator.pad_across_processes(text.to(accelerator.device), dim=1, pad_index=ord(" "))

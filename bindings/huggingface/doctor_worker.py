@@ -25,7 +25,10 @@ VOCABULARY = 64
 
 
 class RoundTimer(transformers.TrainerCallback):  # type: ignore[misc,unused-ignore]
-    """Profiles rounds in the middle of the run, since the first ones also compile kernels and upload weights."""
+    """A callback that profiles `TIMED_ROUNDS` rounds, and keeps each stage's mean time in `milliseconds`.
+
+    It takes rounds in the middle of the run, since the first ones also compile kernels and upload weights.
+    """
 
     def __init__(self, sync_every: int) -> None:
         self._first_step = 3 * sync_every - 1
@@ -34,6 +37,7 @@ class RoundTimer(transformers.TrainerCallback):  # type: ignore[misc,unused-igno
         self.milliseconds: dict[str, float] = {}
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Start the profiler before the timed rounds. After them, stop it and read the `gradkv::` stages."""
         if state.global_step == self._first_step:
             self._profiler.start()
         elif state.global_step == self._last_step:
@@ -44,6 +48,7 @@ class RoundTimer(transformers.TrainerCallback):  # type: ignore[misc,unused-igno
 
 
 def describe_device() -> str:
+    """Return one line about the training device: the first GPU, MPS or the CPU, and PyTorch's build."""
     build = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
     if torch.cuda.is_available():
         gpu = torch.cuda.get_device_properties(0)
@@ -54,7 +59,10 @@ def describe_device() -> str:
 
 
 def new_model() -> Any:
-    """The adapter's matrices are large enough to be compressed. Eager attention is deterministic on a GPU."""
+    """Return a seeded one-layer Llama with a LoRA adapter.
+
+    The adapter's matrices are large enough to be compressed. Eager attention is deterministic on a GPU.
+    """
     transformers.set_seed(0)
     sizes = {"vocab_size": VOCABULARY, "hidden_size": 256, "intermediate_size": 256}
     config = transformers.AutoConfig.for_model("llama", num_hidden_layers=1, num_attention_heads=4, **sizes)
@@ -64,10 +72,17 @@ def new_model() -> Any:
 
 
 def train(rank: int) -> dict[str, Any]:
+    """Train the tiny model for one epoch, and save its adapter to adapter-RANK.
+
+    Returns the losses before and after training, and the milliseconds of each stage of a round.
+    """
     sync_every = job_settings()["sync_every"]
     model = new_model()
-    rows = (torch.arange(2 * ROUNDS * sync_every * BATCH)[:, None] + torch.arange(TOKENS)) % VOCABULARY  # counting
+
+    # Each row counts upwards from its first token.
+    rows = (torch.arange(2 * ROUNDS * sync_every * BATCH)[:, None] + torch.arange(TOKENS)) % VOCABULARY
     dataset: Any = [{"input_ids": row, "labels": row} for row in rows]
+
     arguments = transformers.TrainingArguments(
         output_dir=f"adapter-{rank}",
         per_device_train_batch_size=BATCH,
@@ -78,13 +93,15 @@ def train(rank: int) -> dict[str, Any]:
         disable_tqdm=True,
         dataloader_pin_memory=torch.cuda.is_available(),
     )
+
     timer = RoundTimer(sync_every)
     trainer = transformers.Trainer(model=model, args=arguments, train_dataset=dataset, callbacks=[timer])
 
     def loss() -> float:
+        """Return the model's loss on a fixed batch, or 1e9 if that is not finite, because JSON has no NaN."""
         batch = rows[:VOCABULARY].to(arguments.device)
         with torch.no_grad():
-            return float(model(input_ids=batch, labels=batch).loss.nan_to_num(1e9, 1e9))  # JSON has no NaN
+            return float(model(input_ids=batch, labels=batch).loss.nan_to_num(1e9, 1e9))
 
     before = loss()
     trainer.train()
@@ -93,12 +110,16 @@ def train(rank: int) -> dict[str, Any]:
 
 
 def main() -> None:
+    """Train as one worker, and write its report to worker-RANK.json."""
     rank = own_worker()
     path = Path(f"worker-{rank}.json")
     report: dict[str, Any] = {"device": describe_device(), "has_gpu": torch.cuda.is_available()}
-    path.write_text(json.dumps(report))  # in case training crashes
+
+    # Write a first report now, in case training crashes.
+    path.write_text(json.dumps(report))
 
     def note(record: logging.LogRecord) -> bool:
+        """Copy a log record about a device problem into the report. As a logging filter, it lets all records pass."""
         if kind := getattr(record, "device_problem", None):
             report[kind] = record.getMessage()
         return True

@@ -28,19 +28,23 @@ from kvstore.wording import is_unchanged_command
 
 @functools.cache
 def install() -> None:
-    """Patch transformers, once in each process."""
+    """Patch `Trainer.train` and the hyperparameter searches of transformers, once in each process."""
     importlib.import_module("transformers.trainer")
     internals.before_any_training(_choose_checkpoint)
     internals.around_any_search(_search)
 
 
 def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
-    """Return the checkpoint that `train` resumes from. All of the Trainer's processes call it."""
+    """Return the checkpoint that `train` resumes from, given the `requested` `resume_from_checkpoint`.
+
+    Without local steps the request is returned unchanged. All of the Trainer's processes call it.
+    """
     cycle = _local_training(trainer)
     if cycle is None:
         return requested
 
     def job_has_state() -> bool:
+        """Join the job, and return whether this worker will get the job's state, as a replacement or in a resume."""
         store = _join(trainer, cycle)
         has_state = store is not None and not has_trained(store) and (store.replaces or store.checkpoints.resuming)
         return internals.holds_in_any_process(trainer, has_state)
@@ -54,7 +58,10 @@ def _choose_checkpoint(trainer: Any, requested: Any) -> Any:
 
 
 def _search(run: Callable[..., Any], backend: str, trainer: Any, options: dict[str, Any]) -> Any:
-    """Run a backend's search with these keyword arguments. Raises ConfigError if the workers cannot search together."""
+    """Run a hyperparameter search as `run(**options)`. With local steps, the workers must run the same trials.
+
+    Raises ConfigError if the workers cannot search together, as under Ray Tune.
+    """
     cycle = _local_training(trainer)
     with Patches() as patches:
         if backend == "ray" and (cycle is not None or is_unchanged_command()):
@@ -84,5 +91,8 @@ def _is_one_worker(trainer: Any) -> bool:
 
 
 def _join(trainer: Any, cycle: LocalTraining) -> KVStore | None:
-    """Join the job ahead of the training run, which then uses the same store. Only process zero gets it."""
+    """Join the job ahead of the training run, and return the store. Other processes than process zero get None.
+
+    The run then uses the same store.
+    """
     return open_store(cycle.settings.kvstore) if trainer.args.process_index == 0 else None

@@ -451,7 +451,7 @@ class Trainer:
         self._follow_model()
 
     def _loaded(self, checkpoint: Checkpoint) -> None:
-        """After the store has loaded `checkpoint`, pull its weights into the model and adopt its optimizer's settings."""
+        """Pull the weights of a `checkpoint` that the store has loaded, and adopt its optimizer's settings."""
         assert isinstance(self._weights, StoredWeights)
         self._weights.pull()
         self._adopt_settings(checkpoint)
