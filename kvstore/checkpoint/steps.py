@@ -30,7 +30,7 @@ class StepCheckpoints:
     """Whether copied state is waiting for `write`. Every step reads this."""
 
     def take_over(self, global_weights: GlobalWeights = dict) -> None:
-        """Make the store take periodic checkpoints only through this object, and not between any two of its steps."""
+        """Make the store take periodic checkpoints only through this object, not between any two of its steps."""
 
     def release(self) -> None:
         """Undo `take_over`, so that the store chooses the steps of its checkpoints again."""
@@ -49,7 +49,7 @@ class StepCheckpoints:
         """
 
     def copy_again(self, names: Collection[str] | None = None) -> None:
-        """Copy this worker's registered entries again, or those in `names`, since their step had not ended at `copy`."""
+        """Copy this worker's registered entries again, or those in `names`, if their step had not ended at `copy`."""
 
     def amend(self, user_state: UserState) -> None:
         """Set these entries in the user state of the copy that has not been written yet."""

@@ -1,8 +1,8 @@
-"""One exchange between two workers: both average, or neither does.
+"""The protocol of one exchange between two gossip workers, in which either both average or neither does.
 
-With `Exchanged` a worker promises that the peer's values arrived complete and will be averaged. It averages when it has
-sent this promise and received the peer's. When the last promise is lost, one side has averaged and the other has not:
-the coordinator notices that and has the change undone.
+With `Exchanged`, a worker promises that the peer's values have arrived completely and will be averaged. It averages
+when it has sent this promise and received the peer's. If the last promise is lost, one side has averaged and the other
+has not. The coordinator notices that, and has the change undone.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ from kvstore.values.dtypes import NDArray
 
 @dataclass
 class PairExchange:
-    """This worker's side of an exchange.
+    """The state of this worker's side of one exchange with `peer`.
 
     Attributes:
-        offer, sent: what this worker sends. The peer selects the same elements, since they follow from the schema and
-            the round.
-        received: the peer's values, once they are here. answered: the peer has promised to average, or refused.
-        reason: why the exchange failed; '' if it has not.
+        offer: The message that announces this worker's values.
+        sent: Those values. The peer selects the same elements, since they follow from the schema and the round.
+        received: The peer's values, once they have arrived.
+        answered: Whether the peer has promised to average, or has refused.
+        reason: Why the exchange failed, or '' if it has not.
     """
 
     peer: Peer
@@ -39,19 +40,21 @@ class PairExchange:
 
     @property
     def outcome(self) -> Outcome | None:
-        """How the exchange ended; None as long as it is in progress."""
+        """`FAILED`, or `DONE` once the peer's values and promise have both arrived. None while it is in progress."""
         if self.reason:
             return Outcome.FAILED
         return Outcome.DONE if self.answered and self.received is not None else None
 
     def receive(self, message: Exchange, frames: Sequence[Frame] | None) -> Exchanged | None:
-        """Take the peer's values and return the answer. Values of any other worker are refused.
+        """Store the peer's values, and return the answer: the promise to average, or a refusal.
 
-        Without `frames`, the message announces the values or asks again. There is no answer while they are in flight.
+        Invalid values fail the exchange, and values from any other worker are refused. Without `frames`, the message
+        announces the values or asks again. The result is then None while the values are still in flight.
         """
         if message.rank != self.peer.rank:
             text = f"the peer of worker {self.offer.rank} in round {self.offer.round} is worker {self.peer.rank}"
             return refusal(self.offer.rank, message, f"{text}, not {message.rank}")
+
         if self.outcome is None and self.received is None:
             if frames is None:
                 return None
@@ -59,28 +62,37 @@ class PairExchange:
                 self.received = self._read(message, frames)
             except (ProtocolError, NonFiniteError) as error:
                 self.fail(error.text)
+
         if self.reason:
             return refusal(self.offer.rank, message, self.reason)
         return Exchanged(rank=self.offer.rank, round=self.offer.round)
 
     def receive_answer(self, message: Exchanged) -> None:
+        """Record the peer's promise, or fail the exchange if it refused. Answers from other exchanges are ignored."""
         if message.rank != self.peer.rank or message.round != self.offer.round:
-            return  # late, from an earlier exchange
+            return  # This is a late answer from an earlier exchange.
         if message.failure is not None:
             self.fail(f"worker {self.peer.rank} rejected the exchange: {message.failure.text}")
         self.answered = True
 
     def fail(self, reason: str) -> None:
-        """End the exchange without averaging, unless it has ended already."""
+        """End the exchange without averaging, for `reason`, unless it has already ended."""
         if self.outcome is None:
             self.reason = reason
 
     def _read(self, message: Exchange, frames: Sequence[Frame]) -> NDArray:
+        """Decode and validate the peer's values.
+
+        Raises:
+            ProtocolError: The peer has another schema, or the frames have the wrong size.
+            NonFiniteError: A value is NaN or infinite.
+        """
         if message.schema != self.offer.schema:
             raise ProtocolError(
                 f"the schema (names, shapes, dtypes, c, dense_below, value_dtype, seed) of worker {message.rank} is "
                 f"{message.schema}, but that of worker {self.offer.rank} is {self.offer.schema}"
             )
+
         values = flat_from(frames, self.sent.dtype, self.sent.size)
         wrong = np.count_nonzero(~np.isfinite(values))
         if wrong:
@@ -89,5 +101,5 @@ class PairExchange:
 
 
 def refusal(rank: int, message: Exchange, reason: str) -> Exchanged:
-    """The answer of worker `rank` to values that it will not average."""
+    """Build the `Exchanged` answer by which worker `rank` refuses, for `reason`, to average the offered values."""
     return Exchanged(rank=rank, round=message.round, failure=Failure.of(ProtocolError(reason)))

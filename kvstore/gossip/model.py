@@ -1,6 +1,6 @@
-"""A gossip worker's model: flat arrays by key, how they are sent, and the average with a peer's selected elements.
+"""A gossip worker's model: flat arrays by key, how they are sent, and their average with a peer's selected elements.
 
-Nobody writes to the arrays in `LocalModel.values`. So they can be sent without a copy, and read from another thread.
+No code writes to the arrays in `LocalModel.values`. So they can be sent without a copy, and read from another thread.
 """
 
 from __future__ import annotations
@@ -25,18 +25,19 @@ from kvstore.shared_types import Frame, Key, Limits
 from kvstore.values.dtypes import DTYPES, NDArray, as_bytes_view, from_bytes, is_float
 
 LARGEST = Limits.frame * (Limits.frames - 1)
-"""The most bytes that a model may have."""
+"""The maximum size of a model in bytes, which is what the frames of one message can hold."""
 Values: TypeAlias = Mapping[Key, NDArray]
 """Flat arrays by key."""
 Change: TypeAlias = Mapping[Key, tuple[NDArray, NDArray]]
-"""What an exchange added to a model: by key the positions and the differences."""
+"""The change that an exchange made to a model: by key, the positions and the differences that were added."""
 
 
 @dataclass
 class LocalModel:
-    """This worker's model as other workers may get it. The parts of its state machine share this object.
+    """This worker's model, as other workers may fetch it. The parts of its state machine share this object.
 
-    `schema` is None until the list of keys is complete. `round` is the last round that is over.
+    `entries` has each key's shape and dtype. `schema` is None until the list of keys is complete. `round` is the last
+    round that is over.
     """
 
     rank: int = 0
@@ -46,23 +47,24 @@ class LocalModel:
     round: int = 0
 
     def entries_of(self, values: Values) -> list[ModelEntry]:
-        """Describe flat values by the shapes of this model and by their own types."""
+        """Describe the flat `values` for a message, with this model's shapes and the values' own dtypes."""
         return [ModelEntry(key, self.entries[key].shape, value.dtype.name) for key, value in values.items()]
 
     def answer(self, values: Values, **fields: Any) -> tuple[Model, list[Frame]]:
-        """Return the message that hands `values` to another worker, and its frames."""
+        """Return a `Model` message with `fields` that hands `values` to another worker, and its frames, without a copy."""
         frames: list[Frame] = [as_bytes_view(value) for value in values.values()]
         return Model(rank=self.rank, entries=self.entries_of(values), **fields), frames
 
 
 @dataclass
 class Call:
-    """What the user waits for, one call at a time. Its handle gets the values that result, {key: flat array}.
+    """The one blocking call that the user is waiting for. Its handle gets the resulting flat arrays, by key.
 
     Attributes:
-        values: what `init` gives, or a copy of the trained model, which the exchange writes into.
-        entries: the shapes and types of the arrays that `init` gives.
-        changes: what was written into `values`.
+        values: The arrays given to `init`, or a copy of the trained model, into which the exchange writes.
+        entries: The shapes and dtypes of the arrays given to `init`.
+        loss: The loss that the user passed, if any.
+        changes: The changes that were written into `values`.
     """
 
     handle: Handle
@@ -74,26 +76,30 @@ class Call:
 
 
 class Schema:
-    """The complete list of a model's arrays. Workers exchange those of a floating type.
+    """The complete list of a model's arrays, and the selection and averaging of the elements that are exchanged.
+
+    Only floating-point arrays are exchanged.
 
     Attributes:
-        keys: the keys of the exchanged arrays, sorted, integers before text.
-        sizes: the number of elements of each of them.
-        hash: covers keys, shapes and types of all arrays, and the settings that both sides of an exchange must share.
+        keys: The keys of the exchanged arrays, sorted, with integers before strings.
+        sizes: The number of elements of each of them.
+        hash: Covers the keys, shapes and dtypes of all arrays, and the settings that both sides of an exchange must
+            share.
     """
 
     def __init__(self, entries: Mapping[Key, ModelEntry], settings: GossipSettings) -> None:
         ordered = [entries[key] for key in sorted(entries, key=lambda key: (isinstance(key, str), key))]
         exchanged = [entry for entry in ordered if is_float(DTYPES[entry.dtype])]
+
         self.settings = settings
         self.keys: list[Key] = [entry.key for entry in exchanged]
         self.sizes = [math.prod(entry.shape) for entry in exchanged]
         shared = (settings.c, settings.dense_below, settings.seed, settings.value_dtype)
         self.hash = hashlib.blake2b(msgspec.msgpack.encode([ordered, shared]), digest_size=8).hexdigest()
-        self._drawn: tuple[int, list[NDArray]] = (0, [])  # caches the last round's positions
+        self._drawn: tuple[int, list[NDArray]] = (0, [])  # Caches the last round's positions.
 
     def positions(self, round: int) -> list[NDArray]:
-        """Return which elements of each array are exchanged in a round, the same on both sides."""
+        """Return, for each of `keys`, the positions that are exchanged in `round`. They are the same on both sides."""
         if self._drawn[0] != round:
             settings = self.settings
             self._drawn = round, [*masks(settings.seed, round, self.sizes, settings.c, settings.dense_below)]
@@ -107,15 +113,16 @@ class Schema:
         return round(elements * DTYPES[settings.value_dtype].itemsize)
 
     def select(self, round: int, values: Values) -> NDArray:
-        """Return the elements of a model that are exchanged in a round, as they are sent.
+        """Return the elements of the model `values` that `round` exchanges, as one flat array in the dtype for sending.
 
         Raises:
-            NonFiniteError: one is NaN, infinite, or too large for the type in which values are sent.
+            NonFiniteError: An element is NaN or infinite, or too large for that dtype.
         """
         dtype = DTYPES[self.settings.value_dtype]
-        with np.errstate(over="ignore"):  # found below
+        with np.errstate(over="ignore"):  # An overflow is detected below.
             parts = [values[key][at].astype(dtype) for key, at in zip(self.keys, self.positions(round), strict=True)]
         sent: NDArray = np.concatenate([np.empty(0, dtype), *parts])
+
         if not np.isfinite(sent).all():
             counts = [int(np.count_nonzero(~np.isfinite(part))) for part in parts]
             key, count, size = next(found for found in zip(self.keys, counts, map(len, parts), strict=True) if found[1])
@@ -129,18 +136,19 @@ class Schema:
         return sent
 
     def average(self, round: int, values: Values, sent: NDArray, received: NDArray) -> tuple[Change, float | None]:
-        """Replace the selected elements in `values` by their mean with the peer's.
+        """Replace the selected elements in `values`, in place, by their mean with the peer's.
 
-        A value sent in a shorter type leaves its rounding error with its owner, so that the mean of both models is
-        kept: x <- (sent + received) / 2 + (x - sent).
+        A value that is sent in a shorter dtype leaves its rounding error with its owner, so that the mean of both
+        models is preserved: x <- (sent + received) / 2 + (x - sent).
 
         Returns:
-            What has changed, and the mean square distance between `sent` and `received`; None if they are empty.
+            The change, and the mean square distance between `sent` and `received`, which is None if they are empty.
         """
         ours = sent.astype(np.float32)
         theirs = received.astype(np.float32)
         distance = float(np.mean(np.square(ours - theirs, dtype=np.float64))) if sent.size else None
         mean = ours * np.float32(0.5) + theirs * np.float32(0.5)
+
         change = {}
         start = 0
         for key, positions in zip(self.keys, self.positions(round), strict=True):
@@ -155,21 +163,22 @@ class Schema:
 
 
 def undo(change: Change, values: Values) -> None:
-    """Take a change back from a model that may have been trained on since."""
+    """Subtract an exchange's `change` from `values` in place. The model may have been trained further since."""
     for key, (positions, difference) in change.items():
         old = values[key][positions]
         values[key][positions] = (old.astype(difference.dtype) - difference).astype(old.dtype)
 
 
 def is_finite(values: Values) -> bool:
+    """Return whether all floating-point arrays in `values` are free of NaN and infinity."""
     return all(np.isfinite(value).all() for value in values.values() if is_float(value.dtype))
 
 
 def flat_from(frames: Sequence[Frame], dtype: np.dtype[np.generic], elements: int) -> NDArray:
-    """Put a flat array together again; without a copy if it came in one frame.
+    """Join `frames` into a flat array of `elements` values of `dtype`. A single frame is not copied.
 
     Raises:
-        ProtocolError: the frames hold more or less than `elements`.
+        ProtocolError: The frames have another size.
     """
     size = sum(map(frame_bytes, frames))
     if size != elements * dtype.itemsize:
@@ -178,17 +187,20 @@ def flat_from(frames: Sequence[Frame], dtype: np.dtype[np.generic], elements: in
 
 
 def model_from(entries: Sequence[ModelEntry], frames: Sequence[Frame]) -> dict[Key, NDArray]:
-    """Read the arrays of a `Model`.
+    """Decode the frames of a `Model` message into flat arrays by key, which are copies.
 
     Raises:
-        ProtocolError: an unknown type, or the frames do not match the entries.
+        ProtocolError: A dtype is unknown, or the frames do not match the entries.
     """
     for entry in entries:
         if entry.dtype not in DTYPES:
             raise ProtocolError(f"key {entry.key!r} has the unsupported dtype {entry.dtype!r}")
+
     sizes = [math.prod(entry.shape) * DTYPES[entry.dtype].itemsize for entry in entries]
     content = flat_from(frames, np.dtype(np.uint8), sum(sizes))
-    return {  # copies, which begin at aligned addresses
+
+    # Copy each array, so that it begins at an aligned address.
+    return {
         entry.key: from_bytes(content[end - size : end].tobytes(), DTYPES[entry.dtype])
         for entry, size, end in zip(entries, sizes, accumulate(sizes), strict=True)
     }

@@ -1,7 +1,7 @@
-"""Tells the user of two workers that both reach the coordinator, but not each other. Pure.
+"""Tells the user about two workers that both reach the coordinator, but cannot reach each other.
 
-A worker reports a peer that answers nothing (`Peers.tick`). Only the coordinator can tell that from a peer that is dead
-or hangs. It passes the report on to all workers, since their calls may wait for those two.
+A worker reports a peer that answers nothing (`Peers.tick`). Only the coordinator can distinguish that from a peer that
+is dead or hangs. It forwards the report to all workers, since their calls may be waiting for those two.
 """
 
 from __future__ import annotations
@@ -13,15 +13,19 @@ from kvstore.network.messages.gossip import Unreachable
 
 
 class Outage:
-    """The latest confirmed report. It is repeated while the outage lasts, and forgotten soon afterwards."""
+    """The latest confirmed report that one worker cannot reach another.
+
+    The report is repeated while the outage lasts, and is forgotten soon afterwards.
+    """
 
     def __init__(self) -> None:
         self.noted_at = -math.inf
         self._text = ""
 
     def note(self, report: Unreachable, now: float) -> None:
+        """Record a confirmed report, with its time and an explanation for the user."""
         self.noted_at = now
-        address = report.peer.endpoint.partition("|")[0]  # what follows is for workers on the same host
+        address = report.peer.endpoint.partition("|")[0]  # The rest is for workers on the same host.
         self._text = (
             f"worker {report.rank} cannot connect to worker {report.peer.rank} at {address}, although "
             "both reach the coordinator. Gossip workers must be able to connect to each other: check the routes and "
@@ -29,5 +33,5 @@ class Outage:
         )
 
     def text(self, now: float) -> str:
-        """Return the cause and its remedy; '' if no outage is known."""
+        """Return the outage's cause and remedy, or '' if none has been reported within three `CHECK_EVERY` intervals."""
         return self._text if now < self.noted_at + 3 * CHECK_EVERY else ""

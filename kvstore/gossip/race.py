@@ -1,10 +1,10 @@
-"""Finds a near source for a worker's first model, before the rounds have measured any link. Pure.
+"""Finds a nearby source for a worker's first model, before the rounds have measured any link.
 
 The worker sends a series of small probes to each candidate, each after the receipt for the one before. The race ends
-when one series is complete. So a slow link carries hardly anything if there is a fast one.
+when one series is complete. So a slow link carries hardly any data if there is a fast one.
 
-At the start of a job, the candidates are lower ranks. Only the lowest rank of a site finds none at its own site, so the
-model enters each site once.
+At the start of a job, the candidates are the lower ranks. Only the lowest rank of a site finds none at its own site, so
+the model enters each site once.
 """
 
 from __future__ import annotations
@@ -18,12 +18,16 @@ from kvstore.network.messages.gossip import Load, Peer
 from kvstore.runtime.state_machine import Action
 
 SMALLEST_MODEL = 256 * 1024
-"""A model of fewer bytes is not worth the connections and round trips."""
+"""The minimum size of a model, in bytes, for which a race is worth its connections and round trips."""
 TRIPS = 8
+"""The number of probes in the series to one candidate."""
 
 
 class Race:
-    """One race of worker `rank` for a model of `size` bytes. All probes together have at most an eighth of that."""
+    """A race of probes by which worker `rank` picks the fastest of the `candidates` as the source of its model.
+
+    `size` is the model's size in bytes. All probes together have at most an eighth of that.
+    """
 
     def __init__(self, peers: Peers, rank: int, candidates: Sequence[Peer], size: int) -> None:
         self._peers = peers
@@ -34,14 +38,17 @@ class Race:
 
     @property
     def winner(self) -> Peer | None:
-        """The first candidate that was at least half as fast as the fastest, since their order spreads the load."""
+        """The chosen candidate, or None until one has completed `TRIPS` probes. A sole candidate wins immediately.
+
+        It is the first candidate that was at least half as fast as the fastest, since their order spreads the load.
+        """
         most = max(self._trips.values())
         if most < TRIPS and len(self._trips) > 1:
             return None
         return next(peer for peer, trips in self._trips.items() if 2 * trips >= most)
 
     def advance(self, now: float) -> list[Action]:
-        """Count the probes that have arrived, and send the next ones."""
+        """Count the probes that have arrived, and return the actions that send the next ones, until there is a winner."""
         actions: list[Action] = []
         for peer in self._trips:
             if peer in self._open and self._open[peer].seconds is not None:
@@ -53,5 +60,5 @@ class Race:
         return actions
 
     def repeat(self, now: float) -> list[Action]:
-        """Ask about the probes in flight, which may be lost."""
+        """Return the actions that ask about the probes in flight, which may have been lost."""
         return [action for outflow in self._open.values() for action in self._peers.transfers.ask(outflow, now)]

@@ -1,27 +1,25 @@
-"""The coordinator of a gossip job: a pure state machine that decides who exchanges with whom in each round.
+"""The coordinator of a gossip job: a state machine that decides which workers exchange with each other in each round.
 
-Theory of operation
+A gossip job has no servers. Each worker trains its own model, and in each round averages a small part of it with one
+other worker (SAPS-PSGD, Algorithm 1; arXiv:2002.09692). The coordinator chooses these pairs, and never sees a model.
+`kvstore/gossip/worker.py` is the workers' side, and `kvstore/network/messages/gossip.py` lists the messages.
 
-A gossip job has no servers. Each worker trains a model of its own, and in each round averages a small part of it with
-one other worker (SAPS-PSGD, Algorithm 1; arXiv:2002.09692). The coordinator chooses these pairs, and never sees a
-model. `kvstore/gossip/worker.py` is the workers' side, and `kvstore/network/messages/gossip.py` lists the messages.
+The coordinator is also the job's scheduler. Its base class `Membership` decides which workers are in the job, here by
+the policy that the job continues without a lost worker, which may return. A worker in the job is in one of four phases.
 
-The coordinator is also the job's scheduler. Its base class `Membership` decides who is in the job, here by the policy
-that the job continues without a lost worker, which may return. A worker that is in has one of four phases.
-
-A worker begins by *preparing*: it gets its first model, from rank 0 or from a worker that has one by now. When its list
-of keys is complete, it sends `Ready` with a hash of names, shapes and dtypes. A worker with another model than the job
-is refused, because it could not exchange anything with the others. The first round waits until all workers are ready.
-Workers that join later wait for nobody, and nobody waits for them.
+A worker begins by *preparing*: it gets its first model, from rank 0 or from another worker that has one. When its list
+of keys is complete, it sends `Ready` with a hash of names, shapes and dtypes, its *schema*. A worker with another
+schema than the job is refused, because it could not exchange anything with the others. The first round waits until all
+workers are ready. Workers that join later wait for nobody, and nobody waits for them.
 
 A worker that is *training* takes part in every round. The coordinator pairs these workers, sends each of them its peer
 (`Round`), and waits for their answers (`RoundEnd`). A round ends when all have answered, or at a deadline that follows
-from the time that the last rounds took and from the speed of each pair's link. A pair whose values are still in flight
+from the duration of the last rounds and from the speed of each pair's link. A pair whose values are still in flight
 extends its deadline (`Exchanging`). A worker that has not answered by then is *suspect*. The next rounds begin without
 it, until it answers. So a slow worker delays the others once, not in every round.
 
-A worker that wants the final model, or trains no more, sends `Finish` and is *done*. `gather` describes what happens
-then. A worker that trains on after the final model sends `Ready` again.
+A worker that wants the final model, or stops training, sends `Finish` and is *done*. `gather` describes what happens
+then. A worker that continues training after the final model sends `Ready` again.
 
     preparing --Ready--> training --no answer to a Round--> suspect --RoundEnd--> training
         |                   |                                  |
@@ -30,10 +28,10 @@ then. A worker that trains on after the final model sends `Ready` again.
     any of these --Register--> preparing: the worker had lost the coordinator, or was taken for lost
 
 The coordinator has no timers for lost messages. Each worker sends heartbeats, and in answer to them the coordinator
-repeats whatever this worker has not confirmed. If the coordinator itself dies, the workers keep their models. The next
-one reads the ranks and the round from a small file (`journal.py`), and the workers register again.
+repeats any message that this worker has not confirmed. If the coordinator itself dies, the workers keep their models.
+The next coordinator reads the ranks and the round from a small file (`journal.py`), and the workers register again.
 
-`Coordinator` turns the coming and going of workers into phases. `Training` runs the rounds, for which `Pairings`
+`Coordinator` turns the arrivals and departures of workers into phases. `Training` runs the rounds, for which `Pairings`
 chooses pairs by the speeds that workers have measured. `Gathering` arranges the final model.
 """
 
@@ -64,11 +62,11 @@ from kvstore.shared_types import Frame, Role
 
 
 class Coordinator(Membership):
-    """The scheduler of one gossip job.
+    """The scheduler of one gossip job, which extends `Membership` with the workers' phases and the rounds.
 
     Attributes:
-        training: runs the rounds. It is replaced when the job starts.
-        ranks: how many ranks have been given out. A rank is never given twice.
+        training: Runs the rounds. It is replaced when the job starts.
+        ranks: How many ranks have been given out. A rank is never given out twice.
     """
 
     def __init__(self, config: Config, job: str) -> None:
@@ -78,13 +76,18 @@ class Coordinator(Membership):
         self.training = Training(self.config, "{}", self.workers)
         self._outage = Outage()
         self._missed: dict[int, JoinError] = {}
-        """For each rank that ended before the job was complete, the error that all others get."""
+        """For each rank that exited before all workers had joined, the error that all other workers get."""
 
     @property
     def final(self) -> Result | None:
+        """The last final model that was handed to users, as its `Result`, or None."""
         return self.training.gathering.final
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
+        """Handle a gossip message, or pass any other to `Membership`.
+
+        Then advance the rounds, and return the messages.
+        """
         match message:
             case AskSource() | Unreachable() | Ready() | Exchanging() | RoundEnd() | Finish():
                 slot = self.member(sender, message, now)
@@ -96,14 +99,16 @@ class Coordinator(Membership):
         return actions + self._advance(now)
 
     def tick(self, now: float) -> Iterable[Action]:
+        """Run the membership's timers, advance the rounds and the final model, and return the messages to send."""
         return [*super().tick(now), *self._advance(now)]
 
     def extend_deadlines(self, now: float) -> None:
+        """Restart the timeouts of the collectives, and of the final model's wait for workers that still train."""
         super().extend_deadlines(now)
         self.training.gathering.extend(now)
 
     def journal(self) -> Journal | None:
-        """Return what the next coordinator needs to continue; None before the job has begun."""
+        """Return the state that a restarted coordinator needs to continue, or None before the job has started."""
         if not self.started:
             return None
         return Journal(
@@ -117,36 +122,51 @@ class Coordinator(Membership):
         )
 
     def resume(self, journal: Journal, now: float) -> None:
-        """Take the place of the coordinator that wrote the journal; workers count as silent until they return."""
+        """Take over a running job from the coordinator that wrote `journal`.
+
+        Its workers are restored as suspect, and count as silent until they register again.
+        """
         self.started = True
         self.ranks = journal.ranks
+
         for known in journal.workers:
             worker = self.workers.slot(known.rank)
             self.table.apply(worker, Event.RESTORE, now)
             worker.identity = Identity(known.wanted_rank, known.endpoint, known.host, known.pid)
             worker.schema = known.schema
             worker.phase = Phase.SUSPECT
-        if not journal.workers:  # they had all fallen silent, so the job waits for them as for any lost worker
+
+        # All workers had fallen silent, so the job waits for them as for any lost worker.
+        if not journal.workers:
             for worker in self.workers.values():
                 self.table.apply(worker, Event.RESTORE, now)
                 self.table.apply(worker, Event.LOSE, now)
+
         self.training = Training(self.config, journal.settings, self.workers)
         self.training.resume(journal, now)
 
     # --- joining ---------------------------------------------------------------------------------------------------
 
     def check(self, register: Register) -> None:
-        """Raise an error if a process may not join. All workers need the same settings."""
+        """Raise `JoinError` or `MismatchError` unless a process is a gossip worker that may join.
+
+        A new worker of a running job must have the job's gossip settings, and a returning worker must belong to this
+        job. Once a worker has exited before the start, every process is refused.
+        """
         if self._missed:
             raise next(iter(self._missed.values())).fresh()
+
         who = admission.applicant(register)
         if register.role is not Role.WORKER or not register.settings:
             raise JoinError(f"{who} requires a job with servers, but this job is for workers that use 'dist_gossip'")
-        expected = register.settings  # before the start, this only checks that they can be parsed
+
+        # Before the start, and for a returning worker, this checks only that the settings can be parsed.
+        expected = register.settings
         if self.started and not register.job:
             expected = self.training.settings_text
         if error := settings_error(who, register.settings, expected):
             raise error
+
         if register.job:
             self._check_returning(register)
         elif not self.started:
@@ -154,73 +174,90 @@ class Coordinator(Membership):
             admission.check_before_start(self.config, self.rendezvous.of_role(Role.WORKER), register)
 
     def _check_returning(self, register: Register) -> None:
-        """A worker that returns may have a new node id, so it is recognized by its endpoint."""
+        """Raise `JoinError` unless a returning worker belongs to this job, and no other process holds its rank.
+
+        A returning worker may have a new node id, so it is recognized by its endpoint.
+        """
         running = ""
         if self.started:
             running = self.job
         if register.job != running or register.rank is None:
             who = admission.applicant(register)
             raise JoinError(f"{who} belongs to job {register.job!r}, but this scheduler runs job {running!r}")
+
         holder = self.workers.get(register.rank)
         if holder is not None and holder.identity is not None and holder.endpoint != register.endpoint:
             raise admission.rank_taken(register, holder.describe())
 
     def start_job(self, now: float) -> list[Action]:
-        """Start the job, in which all workers are there by now, unless their settings differ."""
+        """Start the job with rank 0's gossip settings, or refuse all waiting workers if their settings differ."""
         registers = {rank: process.register for process, rank in self.rendezvous.assignments()}
         settings = registers[0].settings
         for _, register in sorted(registers.items()):
             if error := settings_error(admission.describe(register), register.settings, settings):
                 return self._send_away(error)
+
         self.training = Training(self.config, settings, self.workers)
         return super().start_job(now)
 
     def _send_away(self, error: KVStoreError) -> list[Action]:
-        """Answer all waiting workers that the job cannot start like this. They may try again."""
+        """Clear the rendezvous, and send `error` to all workers that were waiting in it. They may try again."""
         waiting = list(self.rendezvous.processes)
         self.rendezvous.processes.clear()
         return [failed(node, error) for node in waiting]
 
     def admit(self, process: Process, now: float) -> list[Action]:
-        """Give a returning worker its slot, and a new worker a new one, whichever rank it asks for."""
+        """Give a returning worker its old slot, and a new worker the next unused rank, whichever it requests."""
         register = process.register
         if register.job and register.rank is not None:
             return self.register_again(self.workers.slot(register.rank), process, now)
         return self._occupy(self.workers.slot(self.ranks), Event.ADMIT, process, now)
 
     def register_again(self, slot: Slot, process: Process, now: float) -> list[Action]:
+        """Put a worker back into its slot in the preparing phase, even if it was lost, and send it `Start`.
+
+        A worker that has left gets no answer.
+        """
         if slot.state is SlotState.LEFT:
-            return []  # the message was in flight when the worker left
+            return []  # The message was in flight when the worker left.
         return self._occupy(self.workers[slot.rank], Event.RETURN, process, now)
 
     def _occupy(self, worker: Worker, event: Event, process: Process, now: float) -> list[Action]:
-        """Let a worker into the running job. One that returns reports the last round that it took part in."""
+        """Put `process` into the slot `worker` of the running job, in the preparing phase, and send it `Start`.
+
+        A returning worker reports the last round in which it took part, which may advance the job's round.
+        """
         self.table.occupy(worker, event, process, now)
         self.ranks = max(self.ranks, worker.rank + 1)
+
         register = process.register
         if register.job:
             worker.round = max(worker.round, register.round)
-            if register.round > self.training.round:  # the journal was behind, and one more round may have begun
+            if register.round > self.training.round:  # The journal was behind, and one more round may have begun.
                 self.training.round = register.round + 1
+
         worker.phase = Phase.PREPARING
         worker.skipped_turns = None
-        self.training.waiting.discard(worker.rank)  # it may still report how its round went
+        self.training.waiting.discard(worker.rank)  # It may still report how its round went.
         return self.send_start(worker, now)
 
     def send_start(self, slot: Slot, now: float, lost: int | None = None) -> list[Action]:
-        """Send a worker its rank, and from whom it gets the model. `lost` is a source that did not hand it over.
+        """Return the `Start` message for `slot`, with its rank, the settings, and the source of its first model.
 
-        If no worker has the model, the worker is out, and so is not awaited as a source itself.
+        `lost` is the rank of a source that failed to hand over the model. If no worker has the model, the worker gets a
+        `JoinError` and is removed, so that it is not awaited as a source itself.
         """
         try:
             source = self.workers.source_for(self.workers[slot.rank], lost)
         except JoinError as error:
             text = "; before that, ".join(filter(None, [error.text, self._outage.text(now)]))
             return [failed(slot.node, JoinError(text, **error.facts)), *self.remove([slot], Event.LEAVE, now)]
+
         peer = None
         if source is not None:
             source.served += 1
             peer = source.peer
+
         start = Start(
             job=self.job,
             rank=slot.rank,
@@ -233,11 +270,15 @@ class Coordinator(Membership):
         return [Send(slot.node, start)]
 
     def waiting(self) -> tuple[str, list[str]]:
-        """After the start, the first round waits for all models."""
+        """Return a text that says what the job waits for, and the nodes to send it to.
+
+        Between the start and the first round, it names the workers that have not initialized their model.
+        """
         if not self.started:
             return super().waiting()
         if self.training.round:
             return "", []
+
         slow = [worker.rank for worker in self.workers.among() if not worker.schema]
         if not slow:
             return "", []
@@ -247,26 +288,34 @@ class Coordinator(Membership):
     # --- running ---------------------------------------------------------------------------------------------------
 
     def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
-        """Answer a heartbeat, and repeat what the worker has not confirmed."""
+        """Answer a heartbeat with the roster, and repeat any message that the worker has not confirmed."""
         answer = super().beat(slot, message, now)
         worker = self.workers[slot.rank]
         if not worker.is_live:
             return answer
+
+        # A `Register` arrived late, after the worker's `Ready`, and the `Start` was lost.
         if worker.phase is Phase.PREPARING and worker.schema:
-            return self.send_start(worker, now)  # a Register came late, after its Ready, and the Start was lost
+            return self.send_start(worker, now)
         return [*answer, *self.training.repeat(worker, now)]
 
     def call(self, slot: Slot, message: Barrier | AllGather, now: float) -> list[Action]:
-        """Take part in a barrier or an all-gather. A worker that is still catching up neither waits nor is awaited."""
+        """Register a worker's barrier or all-gather, and return the replies that are due.
+
+        Once rounds have begun, a worker that is still preparing is acknowledged immediately, and is not awaited. A late
+        joiner's turn numbers are shifted to match the job's.
+        """
         worker = self.workers[slot.rank]
         if self.training.round and worker.phase is Phase.PREPARING:
             return [Send(worker.node, Ack(sequences=[message.sequence]))]
+
         actions = self.update_collectives()
-        if worker.skipped_turns is None:  # it joined late, so align its count of barriers with the job's
+        if worker.skipped_turns is None:  # It may have joined late, so align its count of barriers with the job's.
             worker.skipped_turns = self._collective.turn - message.turn
         return actions + super().call(worker, structs.replace(message, turn=message.turn + worker.skipped_turns), now)
 
     def participants(self) -> Participants:
+        """Return the live workers as participants of collectives, without preparing ones once rounds have begun."""
         workers = self.workers.among()
         if self.training.round:
             workers = [worker for worker in workers if worker.phase is not Phase.PREPARING]
@@ -275,6 +324,10 @@ class Coordinator(Membership):
     def _receive_training(
         self, worker: Worker, message: AskSource | Unreachable | Ready | Exchanging | RoundEnd | Finish, now: float
     ) -> list[Action]:
+        """Dispatch a gossip message from `worker` to its handler, and return the messages to send.
+
+        A `Finish` from a worker that is still preparing also counts as its `Ready`.
+        """
         training = self.training
         match message:
             case AskSource():
@@ -299,21 +352,29 @@ class Coordinator(Membership):
         return []
 
     def _confirm_outage(self, worker: Worker, report: Unreachable, now: float) -> list[Action]:
-        """Tell all workers if the peer was alive at two reports in a row. At the first, it may have just woken up."""
+        """Forward a report of an unreachable peer to all workers, if the peer was alive at two consecutive reports.
+
+        At the first report, the peer may have only just woken up. At most one report is forwarded per heartbeat
+        interval.
+        """
         peer = self.workers.get(report.peer.rank)
         beat = self.config.heartbeat
         previous = worker.unanswered.pop(report.peer.rank, None)
         if peer is None or not peer.is_live or now - peer.last_seen > 2 * beat:
             return []
+
         worker.unanswered[peer.rank] = report.checks
         if previous != report.checks - 1 or now < self._outage.noted_at + beat:
             return []
+
         self._outage.note(report, now)
         return [Send(slot.node, report) for slot in self.table.active()]
 
     def _ready(self, worker: Worker, schema: str, now: float) -> list[Action]:
+        """Put `worker` into the training phase, and remove the workers whose schema differs from the job's."""
         worker.phase = Phase.TRAINING
         strangers = self.training.ready(worker, schema)
+
         text = (
             "has a different model than the job: names, shapes, dtypes and the settings that select elements must be "
             "the same on all workers"
@@ -326,26 +387,34 @@ class Coordinator(Membership):
         return [*refused, *self.remove(strangers, Event.LEAVE, now)]
 
     def _advance(self, now: float) -> list[Action]:
+        """Advance the rounds and the final model of a started job, and answer collectives that this settles."""
         if not self.started:
             return []
         actions: list[Action] = [*self.training.advance(now)]
-        if self._collective.waits:  # phases change without an event of the roster
+        if self._collective.waits:  # Phases change without an event in the roster.
             actions += self.update_collectives()
         return actions
 
     # --- leaving ---------------------------------------------------------------------------------------------------
 
     def exited(self, sender: str, message: Exited, now: float) -> list[Action]:
-        """Note that a process has ended. If a worker ends before the job is complete, the job never will be."""
+        """Handle the exit of a process. If a worker exits before the start, refuse all waiting and future workers.
+
+        The job can then never be complete. The coordinator finishes once all workers have exited.
+        """
         if self.started or message.role is not Role.WORKER:
             return super().exited(sender, message, now)
+
         text = f"worker {message.rank} ended with exit code {message.code} before all workers had joined"
         self._missed[message.rank] = error = JoinError(text, role=str(Role.WORKER), rank=message.rank)
         self.finished = len(self._missed) == self.config.num_workers
         return self._send_away(error)
 
     def announce(self, removed: Sequence[Slot]) -> list[Action]:
-        """Send the roster at once to the workers that may wait for a removed one. Others get it at their next beat."""
+        """Take the `removed` workers out of the rounds, and send the roster to the workers that may wait for them.
+
+        These are their peers and the preparing workers. The others get the roster at their next heartbeat.
+        """
         workers = [self.workers[slot.rank] for slot in removed]
         for worker in workers:
             self.training.leave(worker)
@@ -356,20 +425,22 @@ class Coordinator(Membership):
     # --- inspection ------------------------------------------------------------------------------------------------
 
     def status(self, sequence: int, now: float) -> Status:
-        """Return the job's status, in which the state of an active worker is its phase."""
+        """Return the job's status with the gossip figures. The state of a live worker is its phase."""
         status = super().status(sequence, now)
         if not self.started:
             return status
+
         phases = {worker.rank: str(worker.phase) for worker in self.workers.among()}
         processes = [
             structs.replace(shown, state=phases.get(shown.rank, shown.state))
             for shown in status.processes
-            if self.workers[shown.rank].identity is not None  # a journal omits the workers that were out
+            if self.workers[shown.rank].identity is not None  # A journal omits the workers that were out.
         ]
         return structs.replace(status, processes=processes, gossip=self.training.status())
 
 
 def _journal_entry(worker: Worker) -> Known:
+    """Return the journal's record of `worker`: its rank, its identity and its schema."""
     identity = worker.identity or Identity()
     return Known(
         rank=worker.rank,
@@ -382,11 +453,15 @@ def _journal_entry(worker: Worker) -> Known:
 
 
 def settings_error(who: str, settings: str, expected: str) -> MismatchError | None:
-    """Compare the settings of a worker with those of the job, both as JSON."""
+    """Return a `MismatchError` that lists how a worker's `settings` differ from `expected`, or None if they do not.
+
+    Both are JSON. A text that cannot be parsed gives an error too. `who` describes the worker in the message.
+    """
     try:
         theirs, ours = (structs.asdict(msgspec.json.decode(text, type=GossipSettings)) for text in (settings, expected))
     except msgspec.DecodeError as error:
         return MismatchError(f"cannot parse the gossip settings: {error}; install the same version on all machines")
+
     found = ", ".join(
         f"{name}={theirs[name]} instead of {value}" for name, value in ours.items() if theirs[name] != value
     )

@@ -1,16 +1,16 @@
-"""The coordinator's part in making the final model; `kvstore/gossip/final.py` is the workers' part. It is pure.
+"""The coordinator's part in producing the final model. `kvstore/gossip/final.py` is the workers' part.
 
 All workers must get the same final model, bit for bit, whichever process or message is lost on the way.
 
-A worker whose user calls `final_model` sends `Finish`. The coordinator waits until no worker trains any more, or until
-half of a caller's time is over. Then it begins an *attempt*: it places each waiting worker in a tree of fast links
-(`Gather`). The models are summed on the way up, and their mean is handed down. A worker that has received the mean
-sends `Finish` again, now with a hash of it (`Result`). When all waiting workers report the same result, the coordinator
-sends `Agreed`, and only then do their users see the model.
+A worker whose user calls `final_model` sends `Finish`. The coordinator waits until no worker is training any more, or
+until half of a caller's timeout has passed. Then it begins an *attempt*: it places each waiting worker in a tree of
+fast links (`Gather`). The models are summed on the way up, and their mean is handed down. A worker that has received
+the mean sends `Finish` again, now with a hash of it (`Result`). When all waiting workers report the same result, the
+coordinator sends `Agreed`, and only then do their users see the model.
 
 If a worker of the tree is lost, or another one calls late, a new attempt follows. A second sum would differ from the
 first, which some user may have seen already. So once any worker has a final model, that worker becomes the root, and
-hands it down unchanged. Models are summed again only for workers that have trained on since.
+hands it down unchanged. Models are summed again only for workers that have trained since.
 """
 
 from __future__ import annotations
@@ -32,21 +32,23 @@ from kvstore.server.gossip.workers import Worker
 from kvstore.shared_types import Failure, Role
 
 Answer: TypeAlias = tuple[int, Gather | Agreed | Failed]
+"""A message, with the rank of the worker to send it to."""
 
 
 @dataclass
 class Gathering:
-    """Decides when an attempt begins, and when the users get its result.
+    """Coordinates the final model: decides when an attempt begins, and when the users get its result.
 
     Attributes:
-        choice: how the final model is made; see `GossipSettings.final`.
-        speeds: returns the speeds between some ranks, as `SpeedBook.matrix` does.
-        calls: the last `Finish` of each rank that waits for the final model.
-        results: the final model that each rank has.
-        final: the last final model that users got.
-        tree: the place of each rank in the current attempt; empty if there is none.
-        reached: the ranks that have confirmed their place in the tree.
-        deadline: when the waiting workers go on without those that still train.
+        choice: How the final model is made. See `GossipSettings.final`.
+        speeds: Returns the matrix of the speeds between some ranks, as `SpeedBook.matrix` does.
+        calls: The last `Finish` of each rank that waits for the final model.
+        results: The final model that each rank has.
+        final: The last final model that users got.
+        tree: The place of each rank in the current attempt. It is empty if there is no attempt.
+        reached: The ranks that have confirmed their place in the tree.
+        attempt: The number of the latest attempt.
+        deadline: The time at which the waiting workers continue without those that still train.
     """
 
     choice: str
@@ -61,17 +63,24 @@ class Gathering:
     deadline: float = math.inf
 
     def finish(self, message: Finish, now: float) -> list[Answer]:
-        """Note that a worker wants the final model, or has one."""
+        """Record a `Finish` message: that the worker waits for the final model, and which result it already has.
+
+        A message without a positive timeout does not wait, and is answered immediately with an empty `Agreed`.
+        Otherwise there is no answer yet, and the deadline is at most half of its timeout away.
+        """
         rank = message.rank
-        self.attempt = max(self.attempt, message.attempt)  # an earlier coordinator may have begun it
+        self.attempt = max(self.attempt, message.attempt)  # An earlier coordinator may have begun that attempt.
+
         self.results.pop(rank, None)
         if message.result is not None:
             self.results[rank] = message.result
         if rank in self.tree and message.attempt == self.tree[rank].attempt:
             self.reached.add(rank)
+
         if not message.timeout > 0:
             self.calls.pop(rank, None)
             return [(rank, Agreed(sequence=message.sequence))]
+
         if not self.calls:
             self.deadline = math.inf
         self.calls[rank] = message
@@ -79,38 +88,53 @@ class Gathering:
         return []
 
     def extend(self, now: float) -> None:
-        """Wait on for the workers that still train, since the callers' deadlines were extended."""
+        """Postpone the deadline for the workers that still train, since the callers' timeouts were restarted.
+
+        A deadline that has already passed stays.
+        """
         if self.calls and now < self.deadline:
             self.deadline = max(self.deadline, now + min(call.timeout for call in self.calls.values()) / 2)
 
     def repeat(self, rank: int) -> list[Answer]:
-        """Answer a worker's heartbeat: its last message may have been lost."""
+        """Return the worker's `Gather` message again if it has not confirmed it, since it may have been lost."""
         return [(rank, self.tree[rank])] if rank in self.tree and rank not in self.reached else []
 
     def leave(self, rank: int) -> None:
-        """Note that a worker is out, or trains on. If it was in the tree, the attempt is abandoned."""
+        """Forget a worker that is gone or resumes training. If it was in the tree, the attempt is abandoned."""
         self.calls.pop(rank, None)
         self.results.pop(rank, None)
         if rank in self.tree:
             self.tree = {}
 
     def settle(self, training: bool, now: float) -> list[Answer]:
-        """Begin an attempt or end the users' calls, if it is time. With `training`, more workers may still call."""
+        """Take the next step towards the final model if it is time, and return the messages to send.
+
+        That step is to begin a new attempt, to hand an existing final model to callers that lack it, or to send
+        `Agreed` once all have it. Callers are refused if no worker has that model any more. With `training`, more
+        workers may still call, so the step waits for the deadline.
+        """
         if all(self._has_come(rank) for rank in self.tree):
             self.tree = {}
         if not self.calls or self.tree:
             return []
+
         newest = max([*self.results.values(), *([self.final] if self.final else [])], default=None)
-        # Callers that have not trained since the newest final model must get that one; at once, if users have it.
+
+        # Callers that have not trained since the newest final model must get that one, and immediately if users have
+        # it.
         served = [rank for rank in sorted(self.calls) if newest and self.calls[rank].round <= newest.round]
         if training and now < self.deadline and not (served and newest == self.final):
             return []
+
         if newest is None or not served:
             return self._gather(sorted(self.calls))
+
         lacking = [rank for rank in served if self.results.get(rank) != newest]
         if not lacking:
             self.final = newest
             return [(rank, Agreed(sequence=self.calls.pop(rank).sequence, result=newest)) for rank in served]
+
+        # Hand the model down from the holder that has the fastest link to the first caller that lacks it.
         holders = sorted(rank for rank, result in self.results.items() if result == newest)
         if not holders:
             text = (
@@ -122,7 +146,7 @@ class Gathering:
         return self._send([nearest, *lacking], newest.round, result=newest)
 
     def _has_come(self, rank: int) -> bool:
-        """Return whether a worker of the tree has got what comes down it, or waits for that no longer."""
+        """Return whether a worker of the tree has received the attempt's result, or no longer waits for it."""
         place = self.tree[rank]
         result = self.results.get(rank)
         if rank not in self.calls:
@@ -130,23 +154,34 @@ class Gathering:
         return result is not None and (result == place.result or result.attempt == place.attempt)
 
     def _gather(self, waiting: list[int]) -> list[Answer]:
-        """Begin an attempt at a new final model: the mean of the waiting workers' models, or one of them."""
+        """Begin an attempt at a new final model from the `waiting` workers' models, and return the messages.
+
+        By `choice`, it is their average, the lowest rank's model, or the one with the lowest loss. If no worker has a
+        loss for the last of these, the callers get a `ConfigError`.
+        """
         round = max(self.calls[rank].round for rank in waiting)
         if self.choice == "average":
             return self._send(waiting, round, sums=True)
+
         losses = {
             rank: loss for rank in waiting if (loss := self.workers[rank].loss) is not None and math.isfinite(loss)
         }
         if self.choice == "best" and not losses:
             text = "final=best requires the loss of each model: pass `loss` to pushpull"
             return self._refuse(waiting, ConfigError(text))
+
         chosen = waiting[0] if self.choice == "any" else min(losses, key=lambda rank: (losses[rank], rank))
         return self._send([chosen, *(rank for rank in waiting if rank != chosen)], round)
 
     def _send(self, ranks: Sequence[int], round: int, sums: bool = False, result: Result | None = None) -> list[Answer]:
-        """Tell each worker its place in a tree whose root is the first one."""
+        """Begin the next attempt: arrange `ranks` in a tree of fast links, and return a `Gather` message for each.
+
+        The first rank is the root. With `sums`, the models are summed up the tree. Otherwise the root hands down its
+        own model, or the existing final model `result`. `round` is the round of the final model.
+        """
         self.attempt += 1
         self.reached.clear()
+
         peers = [self.workers[rank].peer for rank in ranks]
         parents = fast_tree(self._links(ranks))
         self.tree = {
@@ -164,7 +199,11 @@ class Gathering:
         return list(self.tree.items())
 
     def _links(self, ranks: Sequence[int]) -> NDArray[np.float64]:
-        """Return the speeds between workers. An unmeasured link is slow, unless it was chosen for a first model."""
+        """Return the matrix of the speeds between `ranks`, with assumed speeds for the unmeasured links.
+
+        An unmeasured link counts as slow, unless a worker chose it for its first model, which makes it count as the
+        fastest.
+        """
         speeds = self.speeds(ranks)
         assumed = np.ones_like(speeds)
         for place, rank in enumerate(ranks):
@@ -174,5 +213,6 @@ class Gathering:
         return np.where(np.isnan(speeds), np.maximum(assumed, assumed.T), speeds)
 
     def _refuse(self, ranks: Sequence[int], error: KVStoreError) -> list[Answer]:
+        """End the calls of `ranks`, and return a `Failed` reply with `error` for each."""
         failure = Failure.of(error)
         return [(rank, Failed(sequence=self.calls.pop(rank).sequence, failure=failure)) for rank in ranks]

@@ -1,4 +1,4 @@
-"""Graphs of workers as matrices: connected components ("parts"), spanning trees, matchings, and seeded shuffles."""
+"""Graph algorithms on matrices of workers: connected components ("parts"), spanning trees, matchings and shuffles."""
 
 from __future__ import annotations
 
@@ -11,24 +11,27 @@ from numpy.typing import NDArray
 from kvstore.gossip.mask import round_seed
 
 _BLOCK = 64
-"""At most about this many vertices are matched at once."""
+"""The approximate maximum number of vertices that are matched at once."""
 
 
 class Purpose(IntEnum):
-    """What an order is drawn for; orders of one round for different purposes have nothing in common."""
+    """The use of a random order. Orders drawn in one round for different purposes are independent."""
 
     PAIRS = 1
     PROBES = 2
 
 
 def shuffled(seed: int, round: int, purpose: Purpose, count: int) -> NDArray[np.intp]:
-    """A random order of 0 .. count - 1, the same with every version of NumPy."""
+    """Return a random permutation of `range(count)` that depends only on the arguments, not on NumPy's version."""
     words = np.random.Philox(counter=[0, 0, purpose, round], key=[round_seed(seed, round), 0])
     return np.argsort(words.random_raw(count), kind="stable")
 
 
 def parts(adjacent: NDArray[np.bool_]) -> NDArray[np.intp]:
-    """Number the connected parts of a graph: shape (n, n) to (n,), with 0, 1, ... by each part's first vertex."""
+    """Label the connected components of a graph, given its adjacency matrix of shape (n, n).
+
+    The result has shape (n,). Components are numbered 0, 1, ... in the order of their first vertices.
+    """
     labels = np.full(len(adjacent), -1)
     part = 0
     while (left := np.flatnonzero(labels < 0)).size:
@@ -41,15 +44,17 @@ def parts(adjacent: NDArray[np.bool_]) -> NDArray[np.intp]:
 
 
 def spanning_forest(weights: NDArray[np.float64]) -> list[tuple[int, int]]:
-    """Edges of a maximum spanning tree of each part (Prim's algorithm).
+    """Return the edges of a maximum spanning tree of each connected component, by Prim's algorithm.
 
     Args:
-        weights: (n, n), symmetric; 0 where there is no edge.
+        weights: A symmetric matrix of shape (n, n), with 0 where there is no edge.
     """
+    # For each vertex outside the forest: the weight of its heaviest edge into the forest, and that edge's other end.
     best = np.zeros(len(weights))
     near = np.zeros(len(weights), np.intp)
     outside = np.ones(len(weights), bool)
     edges = []
+
     for _ in range(len(weights)):
         new = int(np.where(outside, best, -1).argmax())
         outside[new] = False
@@ -62,7 +67,7 @@ def spanning_forest(weights: NDArray[np.float64]) -> list[tuple[int, int]]:
 
 
 def fast_tree(speeds: NDArray[np.float64]) -> dict[int, int]:
-    """Return the parent of each vertex but the root, 0, in a tree that takes a slow link only where it has to.
+    """Return the parent of each vertex except the root, 0, in a tree that uses a slow link only where it must.
 
     This is Prim's algorithm, in which links count as equal if they are at least half as fast as the best. Equal links
     give a binary tree, so that noise in the speeds makes neither a chain nor a star.
@@ -71,35 +76,42 @@ def fast_tree(speeds: NDArray[np.float64]) -> dict[int, int]:
     best = speeds[0]
     children = np.zeros(len(speeds), np.intp)
     outside = np.arange(len(speeds)) > 0
+
     while outside.any():
         enough = best[outside].max() / 2
         new = int((outside & (best >= enough)).argmax())
+
+        # Among the parents with a fast enough link, take the first that has fewer than two children, if there is one.
         inside = np.array([0, *parents])
         near = inside[speeds[new, inside] >= enough]
         parents[new] = int(near[(children[near] // 2).argmin()])
         children[parents[new]] += 1
-        outside[new], best = False, np.maximum(best, speeds[new])
+        outside[new] = False
+        best = np.maximum(best, speeds[new])
     return parents
 
 
 def blocks(vertices: NDArray[np.intp]) -> list[NDArray[np.intp]]:
     """Cut a list of vertices into blocks that are matched separately, because a matching takes cubic time.
 
-    The blocks have about the same length. Only the last may have an odd one, so at most one vertex is left over.
+    The blocks have about the same length. Only the last may have an odd length, so at most one vertex is left over.
     """
-    length = 2 * (len(vertices) // (2 * (len(vertices) // _BLOCK + 1)) + 1)  # even, just above an equal share
+    # The length is even, and just above an equal share.
+    length = 2 * (len(vertices) // (2 * (len(vertices) // _BLOCK + 1)) + 1)
     return np.split(vertices, range(length, len(vertices), length))
 
 
 def heaviest_matching(weights: NDArray[np.int64]) -> NDArray[np.intp]:
     """Return the heaviest among the matchings with the most edges, as an array of shape (edges, 2).
 
-    Which one depends on the order of the vertices, so shuffle them.
+    Ties are broken by the order of the vertices, so shuffle them first.
 
     Args:
-        weights: symmetric; 0 where there is no edge.
+        weights: A symmetric matrix, with 0 where there is no edge.
     """
     graph = rustworkx.PyGraph.from_adjacency_matrix(weights.astype(np.float64), null_value=0.0)
     found = rustworkx.max_weight_matching(graph, max_cardinality=True, weight_fn=int)
-    ordered = sorted((min(edge), max(edge)) for edge in found)  # the library gives a set, whose edges may be turned
+
+    # The library returns a set, whose edges may point either way.
+    ordered = sorted((min(edge), max(edge)) for edge in found)
     return np.array(ordered, np.intp).reshape(-1, 2)

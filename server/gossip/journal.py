@@ -1,6 +1,6 @@
-"""What a restarted coordinator has to know, in a small file: who is in, and which round it was.
+"""The *journal*: a small file from which a restarted coordinator learns the job's workers and its round.
 
-No model is in it: workers keep theirs, and register again. The file may lag behind, so they then report their round.
+It contains no model: workers keep theirs, and register again. The file may lag behind, so they then report their round.
 """
 
 from __future__ import annotations
@@ -19,13 +19,17 @@ from kvstore.errors import CheckpointError
 from kvstore.network.messages.gossip import Result
 
 EVERY = 1.0
-"""Seconds between two writings."""
+"""The seconds between two writes of the journal."""
 
 _log = logging.getLogger(__name__)
 
 
 class Known(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A worker that was in the job. `wanted_rank`: the rank that it asked for. `schema`: '' if it had no model yet."""
+    """The journal's record of one worker that was in the job.
+
+    `wanted_rank` is the rank that it requested. `schema` is the hash of its model's structure, or '' if it had no model
+    yet.
+    """
 
     rank: int
     wanted_rank: int | None = None
@@ -36,9 +40,9 @@ class Known(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The state of a coordinator. `ranks` counts the ranks given out; `final` is the last result that users got.
+    """The saved state of a coordinator. `ranks` counts the ranks given out, and `final` is the last final model.
 
-    A change of these fields needs a new `version`, and a reader of the old one in `kvstore/compat/journal.py`.
+    A change of these fields needs a new `version`, and a reader for the old one in `kvstore/compat/journal.py`.
     """
 
     version: Literal[3] = 3
@@ -52,10 +56,12 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 def read_journal(path: Path, job: str = "") -> Journal | None:
-    """Read what the last coordinator wrote; None if there is no file. `job`: the job's id, '' if any will do.
+    """Read the journal that the last coordinator wrote, or return None if there is no file.
+
+    `job` is the id that the journal's job must have, or '' if any will do.
 
     Raises:
-        CheckpointError: the file is no journal, cannot be read, or is that of another job.
+        CheckpointError: The file cannot be read, is not a journal, or belongs to another job.
     """
     try:
         journal = _decode(path.read_bytes())
@@ -64,6 +70,7 @@ def read_journal(path: Path, job: str = "") -> Journal | None:
     except (OSError, msgspec.DecodeError) as error:
         text = f"{path} is not a valid gossip journal: {error}. Remove it to start a new job."
         raise CheckpointError(text, path=str(path)) from error
+
     if job not in ("", journal.job):
         text = (
             f"{path} is the journal of job {journal.job!r}, but this is job {job!r}: remove it, or choose another file"
@@ -73,6 +80,7 @@ def read_journal(path: Path, job: str = "") -> Journal | None:
 
 
 def _decode(text: bytes) -> Journal:
+    """Decode a journal from JSON, and migrate it if it has an earlier version. Raises `msgspec.DecodeError`."""
     try:
         return msgspec.json.decode(text, type=Journal)
     except msgspec.ValidationError:
@@ -84,9 +92,10 @@ def _decode(text: bytes) -> Journal:
 
 
 class JournalFile:
-    """Keeps a file up to date with what `note` returns (None: nothing to write yet).
+    """Periodically writes the coordinator's journal to the file `path`.
 
-    `final` returns the latest final model. A new one is written at once, because users have seen it.
+    `note` returns the journal, or None if there is nothing to write yet. `final` returns the latest final model. A new
+    one is written immediately, because users have seen it.
     """
 
     def __init__(self, path: Path, note: Callable[[], Journal | None], final: Callable[[], Result | None]) -> None:
@@ -97,11 +106,15 @@ class JournalFile:
         self._written: Result | None = None
 
     def update(self) -> None:
-        """Write the file if it is time. A failure is only logged, since the job can go on without a journal."""
+        """Write the journal if `EVERY` seconds have passed since the last time, or if the final model has changed.
+
+        A failure is only logged, since the job can continue without a journal.
+        """
         now = time.monotonic()
         final = self._final()
         if now < self._next and final == self._written:
             return
+
         self._next = now + EVERY
         self._written = final
         journal = self._note()

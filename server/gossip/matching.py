@@ -1,9 +1,9 @@
-"""Who exchanges with whom: randomised maximum matchings on fast links (SAPS-PSGD, Algorithm 3; arXiv:2002.09692).
+"""Pairs the workers of each round by random maximum matchings on fast links (SAPS-PSGD, Algorithm 3; arXiv:2002.09692).
 
 Workers that have met within the last `t_thres` rounds, directly or through others, form a *group*. If there are several
-groups, a *reconnect round* brings them together. The variant `paper` takes any links between groups and ignores speeds;
-`bridge` takes the fastest that connect the groups, and pairs all others on fast links as usual. Pairs are a function of
-the seed and the calls, so a run can be replayed.
+groups, a *reconnect round* brings them together. The variant `paper` takes any links between groups, and ignores
+speeds. The variant `bridge` takes the fastest links that connect the groups, and pairs all other workers on fast links
+as usual. The pairs are a function of the seed and the calls, so a run can be replayed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, part
 from kvstore.server.gossip.speeds import SpeedBook, choose_threshold
 
 THRESHOLD_EVERY = 10
-"""The threshold of fast links is chosen again after this many rounds, after probes, and when workers come or go."""
+"""After how many rounds the threshold for fast links is chosen again.
+
+It is also chosen again after probes, and when workers join or leave.
+"""
 
 _UNKNOWN = float(np.finfo(np.float64).tiny)
 """The speed assumed for an unmeasured link: it is usable, but slower than any measured one."""
@@ -28,11 +31,13 @@ _UNKNOWN = float(np.finfo(np.float64).tiny)
 
 @dataclass(frozen=True)
 class Pairing:
-    """Who meets in a round. Every member is in one pair at most, or idle.
+    """The plan of one gossip round. Each member is either in one pair or idle.
 
-    reconnect: slower links were taken for the sake of workers that have not met for long.
-    partitioned: some members cannot reach each other, not even by way of others; models are mixed within the parts.
-    probes: which worker measures the speed to which.
+    Attributes:
+        reconnect: Whether slower links were taken, for the sake of workers that have not met for long.
+        partitioned: Whether some members cannot reach each other, not even through others. Models then mix only within
+            the connected parts.
+        probes: By rank, the worker to which that rank measures its speed.
     """
 
     pairs: tuple[tuple[int, int], ...]
@@ -43,43 +48,57 @@ class Pairing:
 
 
 class Matcher:
-    """Chooses the pairs of each round, and remembers who met lately. After a restart, `join` all workers again."""
+    """Chooses the pairs of each round, and remembers which workers have met recently.
+
+    After a restart, `join` all workers again.
+    """
 
     def __init__(self, seed: int, t_thres: int, variant: str = "bridge") -> None:
         self._seed = seed
         self._t_thres = t_thres
         self._variant = variant
-        self._joined: dict[int, int] = {}
-        self._idled: dict[int, int] = {}  # the round in which a worker idled last, or joined
-        self._met: dict[tuple[int, int], int] = {}  # the round in which a pair met last
+        self._joined: dict[int, int] = {}  # The round in which each worker joined.
+        self._idled: dict[int, int] = {}  # The round in which each worker last idled, or joined.
+        self._met: dict[tuple[int, int], int] = {}  # The round in which each pair last met.
         self._last = 0
 
     def join(self, rank: int, round: int) -> None:
-        """Let a worker take part after `round`. In its first `t_thres` rounds it causes no reconnect round."""
+        """Let a worker take part after `round`. In its first `t_thres` rounds, it causes no reconnect round."""
         self._joined[rank] = self._idled[rank] = round
 
     def leave(self, rank: int) -> None:
-        """Forget a worker that takes part no longer. One that misses some rounds is left out of `members` instead."""
+        """Forget a worker that no longer takes part.
+
+        To skip a worker for some rounds, omit it from `members` instead.
+        """
         del self._joined[rank], self._idled[rank]
         self._met = {pair: met for pair, met in self._met.items() if rank not in pair}
 
     def pair(self, round: int, members: Sequence[int], speeds: NDArray[np.float64], threshold: float) -> Pairing:
-        """Return the pairs of `round`, which must grow from call to call.
+        """Choose the pairs of `round`, and record which workers met and which idled.
 
         Args:
-            members: ranks that take part, all of them joined.
-            speeds: (members, members), in their order, symmetric; NaN: unknown, 0: unreachable. See `SpeedBook`.
-            threshold: links faster than this are preferred; the unit of `speeds`.
+            round: The round's number, which must grow from call to call.
+            members: The ranks that take part, all of which must have joined.
+            speeds: The symmetric matrix of the speeds between `members`, in their order. NaN means unknown, and 0
+                unreachable. See `SpeedBook`.
+            threshold: Links faster than this are preferred. It has the unit of `speeds`.
         """
+        # Shuffle the members, since the matching breaks ties by their order.
         order = shuffled(self._seed, round, Purpose.PAIRS, len(members))
         ranks = np.asarray(members, np.int64)[order]
         speeds = speeds[np.ix_(order, order)]
         speeds = np.where(np.isnan(speeds), _UNKNOWN, speeds)
         np.fill_diagonal(speeds, 0)
+
+        # `labels` says which workers can reach each other, and `groups` which have met recently.
         self._met = {pair: met for pair, met in self._met.items() if met > round - self._t_thres}
         labels = parts(speeds > 0)
         groups = parts(self._recent(ranks))
         settled = np.array([self._joined[rank] <= round - self._t_thres for rank in ranks.tolist()], bool)
+
+        # Match each block of a connected part separately. A block whose settled workers are in several groups
+        # reconnects them.
         pairs: list[tuple[int, int]] = []
         reconnect = False
         for part in range(labels.max(initial=-1) + 1):
@@ -92,6 +111,7 @@ class Matcher:
                     preferred = self._reconnecting(links, preferred, groups[block][:, None] != groups[block])
                 chosen = heaviest_matching(self._weights(ranks[block], links > 0, preferred))
                 pairs += [(min(pair), max(pair)) for pair in ranks[block][chosen].tolist()]
+
         taken = {rank for pair in pairs for rank in pair}
         idle = tuple(rank for rank in ranks.tolist() if rank not in taken)
         self._met |= dict.fromkeys(pairs, round)
@@ -100,11 +120,11 @@ class Matcher:
         return Pairing(tuple(pairs), idle, reconnect, bool(labels.max(initial=0) > 0))
 
     def forget(self, pair: tuple[int, int]) -> None:
-        """Note that the exchange of a pair has failed. If it was a bridge, the next round tries another one."""
+        """Forget that `pair` has met, because its exchange failed. If it was a bridge, the next round tries another."""
         self._met.pop(pair, None)
 
     def _recent(self, ranks: NDArray[np.int64]) -> NDArray[np.bool_]:
-        """Return the graph of the workers that have met within the last `t_thres` rounds."""
+        """Return the adjacency matrix of the `ranks` that have met within the last `t_thres` rounds."""
         index = {rank: i for i, rank in enumerate(ranks.tolist())}
         met = [(index[a], index[b]) for a, b in self._met if a in index and b in index]
         graph = np.zeros((len(ranks), len(ranks)), bool)
@@ -115,22 +135,26 @@ class Matcher:
     def _reconnecting(
         self, speeds: NDArray[np.float64], preferred: NDArray[np.int64], across: NDArray[np.bool_]
     ) -> NDArray[np.int64]:
-        """How much links are preferred in a reconnect round; those `across` lead from one group to another."""
+        """Return the preference of each link in a reconnect round. `across` marks the links between groups.
+
+        The variant `paper` prefers exactly those links. The variant `bridge` raises, in `preferred` itself, the fastest
+        of them that connect the groups.
+        """
         if self._variant == "paper":
             return across.astype(np.int64)
         for edge in spanning_forest(np.where(across, speeds, np.inf)):
             if across[edge]:
-                preferred[edge] = preferred[edge[::-1]] = len(speeds)  # a bridge outweighs all fast links together
+                preferred[edge] = preferred[edge[::-1]] = len(speeds)  # A bridge outweighs all fast links together.
         return preferred
 
     def _weights(
         self, ranks: NDArray[np.int64], usable: NDArray[np.bool_], preferred: NDArray[np.int64]
     ) -> NDArray[np.int64]:
-        """Return what each pair is worth to the matching.
+        """Return the matrix of the pairs' weights for the matching, with 0 for links that are not `usable`.
 
         The weights rank three aims. Above all, no worker idles twice in a row if another one can. Next, pairs use
         preferred links. Last, the idle worker is the one that has not idled for the longest time. The factors count**4,
-        count**2 and 1 let each aim outweigh the later ones; the final + 1 keeps a usable link above 0.
+        count**2 and 1 let each aim outweigh the later ones. The final + 1 keeps a usable link above 0.
         """
         count = len(ranks)
         idled = np.array([self._idled[rank] for rank in ranks.tolist()])
@@ -140,7 +164,7 @@ class Matcher:
 
 
 class Pairings:
-    """Plans the rounds of the workers in `ranks`: it feeds their measured speeds to a `Matcher`.
+    """Plans the pairs and probes of each round for the workers in `ranks`, by feeding measured speeds to a `Matcher`.
 
     Links are preferred if they are faster than `threshold`, in bytes per second.
     """
@@ -154,7 +178,7 @@ class Pairings:
         self.threshold = 0.0
 
     def join(self, rank: int, round: int) -> None:
-        """Let a worker take part after `round`; nothing happens if it does already."""
+        """Let a worker take part after `round`, unless it already does."""
         if rank not in self.ranks:
             self.ranks.add(rank)
             self._speeds.join(rank)
@@ -162,6 +186,7 @@ class Pairings:
             self._changed = True
 
     def leave(self, rank: int) -> None:
+        """Forget a worker's links and meetings, if it takes part."""
         if rank in self.ranks:
             self.ranks.discard(rank)
             self._speeds.leave(rank)
@@ -169,26 +194,33 @@ class Pairings:
             self._changed = True
 
     def report(self, ends: Iterable[RoundEnd], round: int) -> None:
+        """Record the link speeds that workers have reported in their `RoundEnd` messages."""
         for end in ends:
             for found in end.speeds:
                 self._speeds.report(end.rank, found.rank, found.speed, round)
 
     def forget(self, pair: tuple[int, int]) -> None:
+        """Forget that `pair` has met, because its exchange failed."""
         self._matcher.forget(pair)
 
     def plan(self, round: int, members: Sequence[int]) -> Pairing:
-        """Return pairs and probes of a round; call it once for each, in order. `members`: the ranks, ascending."""
+        """Return the pairs and probes of `round`. Call this once for each round, in order.
+
+        `members` has the ranks in ascending order. The threshold for fast links is chosen again when it is due.
+        """
         speeds = self._speeds.matrix(members, round)
         if self._changed or round % THRESHOLD_EVERY == 0:
             self.threshold = choose_threshold(self._b_thres, speeds)
+
         # Pairs do not follow probes: a round would wait for each slow link, while nobody waits for a probe.
         probes = self._speeds.probes(members, round)
         self._changed = bool(probes)
         return replace(self._matcher.pair(round, members, speeds, self.threshold), probes=probes)
 
     def speed(self, pair: tuple[int, int], round: int) -> float | None:
-        """Return the measured bytes per second between two workers; None if unknown or unreachable."""
+        """Return the measured bytes per second between the workers of `pair`, or None if unknown or unreachable."""
         return self._speeds.speed(*pair, round)
 
     def speeds(self, members: Sequence[int], round: int) -> NDArray[np.float64]:
+        """Return the matrix of the speeds between `members`, as `SpeedBook.matrix` does."""
         return self._speeds.matrix(members, round)

@@ -1,7 +1,7 @@
-"""The speeds that workers have measured between each other, and which link is measured next. Time counts in rounds.
+"""Records the speeds that workers have measured between each other, and decides which link is measured next.
 
-A link is unknown, or unreachable for some rounds after a failure, or has a speed: the median of the last samples, whose
-changes are smoothed. Of both directions the slower one counts.
+Time is counted in rounds. A link is unknown, or unreachable for some rounds after a failure, or has a speed. The speed
+is the median of the last samples, whose changes are smoothed. Of a link's two directions, the slower one counts.
 """
 
 from __future__ import annotations
@@ -16,32 +16,50 @@ from numpy.typing import NDArray
 from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, shuffled, spanning_forest
 
 HIGHEST = 1e12
-"""A reported speed counts as at most this many bytes per second."""
+"""The cap on a reported speed, in bytes per second."""
 
-STALE_AFTER, RETRY_AFTER, PROBE_EVERY = 1000, 5, 50
-"""Rounds until a speed is forgotten, until an unreachable worker is tried again, and between probes of old links."""
+STALE_AFTER = 1000
+"""After how many rounds a measured speed is forgotten."""
+RETRY_AFTER = 5
+"""After how many rounds an unreachable link is first tried again. Each further failure doubles this."""
+PROBE_EVERY = 50
+"""The number of rounds between the periodic probes of old links."""
 
 MEASURE_ALL = 128
-"""In jobs of up to this many workers, a new one measures every link; in larger ones, as many as connect it well."""
+"""The largest number of workers for which a new worker measures every link.
+
+In larger jobs, it measures only as many links as connect it well.
+"""
 
 _SAMPLES = 5
+"""How many of a link's latest samples enter the median."""
 _SMOOTHING = 0.3
+"""The fraction of the distance to the new median by which a link's speed moves at each sample."""
 _MOST_DOUBLINGS = 6
+"""How often the wait before retrying an unreachable link is doubled at most."""
 _LINK = np.dtype([("samples", "f8", _SAMPLES), ("speed", "f8"), ("until", "i8"), ("failures", "i8")])
-"""One direction of a link. The newest sample comes first. It is valid up to round `until`, which is 0 if unmeasured."""
+"""The record of one direction of a link.
+
+The newest sample comes first. The record is valid up to round `until`, which is 0 if the link is unmeasured.
+"""
 
 
 class SpeedBook:
-    """Speeds between workers, in bytes per second."""
+    """The table of the measured speeds between workers, in bytes per second, and of the probes in progress."""
 
     def __init__(self, seed: int) -> None:
-        """The job's `seed` decides which worker measures which."""
+        """Create an empty table. The job's `seed` decides which worker measures which link."""
         self._seed = seed
         self._links = np.zeros((0, 0), _LINK)
-        self._places: dict[int, int] = {}  # of a rank in the matrix of links; those of lost workers are used again
-        self._probing: dict[int, tuple[int, int]] = {}  # whom a worker measures, and since which round
+
+        # Each rank's index in the matrix of links. The indices of lost workers are reused.
+        self._places: dict[int, int] = {}
+
+        # For each probing worker: the rank that it measures, and since which round.
+        self._probing: dict[int, tuple[int, int]] = {}
 
     def join(self, rank: int) -> None:
+        """Give `rank` the lowest free row and column of the matrix, with all its links unmeasured."""
         place = min(set(range(len(self._places) + 1)) - set(self._places.values()))
         if place == len(self._links):
             grown = np.zeros((2 * place + 8,) * 2, _LINK)
@@ -55,20 +73,23 @@ class SpeedBook:
         self._probing.pop(rank, None)
 
     def report(self, reporter: int, other: int, speed: float, round: int) -> None:
-        """Note how many bytes per second reached `other` from `reporter`; 0 means that it could not be reached.
+        """Record a measured `speed`, in bytes per second, from `reporter` to `other`. 0 means that it was unreachable.
 
-        Reports about workers that have left are ignored.
+        An unreachable link is retried after a wait that doubles with each failure. Reports about workers that have left
+        are ignored.
         """
         if reporter == other or not {reporter, other} <= self._places.keys():
             return
         if self._probing.get(reporter, (None, 0))[0] == other:
             del self._probing[reporter]
+
         link = self._links[self._places[reporter], self._places[other]]
         if speed <= 0:
             link["until"] = round + (RETRY_AFTER << min(int(link["failures"]), _MOST_DOUBLINGS))
             link["failures"] += 1
             link["samples"] = link["speed"] = 0
             return
+
         samples = [min(speed, HIGHEST), *link["samples"].tolist()][:_SAMPLES]
         known = sorted(sample for sample in samples if sample)
         median = known[(len(known) - 1) // 2]
@@ -79,33 +100,40 @@ class SpeedBook:
         link["failures"] = 0
 
     def matrix(self, members: Sequence[int], round: int) -> NDArray[np.float64]:
-        """Speeds between `members`, in their order: symmetric; NaN: unknown, 0: unreachable. The diagonal is 0."""
+        """Return the symmetric matrix of the speeds between `members`, in their order, by the slower direction.
+
+        NaN means unknown or stale, and 0 unreachable. The diagonal is 0.
+        """
         square = self._square(members)
         speeds = np.where(self._links["until"][square] < round, np.nan, self._links["speed"][square])
         np.fill_diagonal(speeds, 0)
         return np.fmin(speeds, speeds.T)
 
     def speed(self, first: int, second: int, round: int) -> float | None:
-        """Return one entry of `matrix`; None if it is unknown or 0."""
+        """Return the speed between two workers, as in `matrix`, or None if it is unknown or they are unreachable."""
         places = self._places[first], self._places[second]
         links = self._links[places], self._links[places[::-1]]
         return min((float(link["speed"]) for link in links if link["until"] >= round), default=0.0) or None
 
     def probes(self, members: Sequence[int], round: int) -> dict[int, int]:
-        """Return which worker measures the speed to which in this round. In most rounds none does.
+        """Choose the probes of this round, and return by rank the worker to which each prober measures its speed.
 
-        Both ends of a link measure it. A new worker measures one link at a time, so that its probes do not compete.
-        Later, each worker tries an unknown link now and then. A worker gets no new task until it has reported, or
-        `PROBE_EVERY` rounds have passed.
+        In most rounds there are none. Both ends of a link measure it. A new worker measures one link at a time, so that
+        its probes do not compete. Later, each worker tries an unknown link every `PROBE_EVERY` rounds. A worker gets no
+        new task until it has reported, or `PROBE_EVERY` rounds have passed.
         """
         ranks = [members[place] for place in shuffled(self._seed, round, Purpose.PROBES, len(members))]
         wanted = np.isnan(self.matrix(ranks, round))
-        if round % PROBE_EVERY:  # between the periodic probes, only new workers' links that were never measured
+
+        # Between the periodic probes, measure only those links of new workers that were never measured.
+        if round % PROBE_EVERY:
             known = self._links["until"][self._square(ranks)] > 0
             known |= known.T
             enough = len(ranks) - 1 if len(ranks) <= MEASURE_ALL else 2 * math.ceil(math.log2(len(ranks)))
             new = known.sum(axis=0) < enough
             wanted &= ~known & (new | new[:, None])
+
+        # Pair up the workers that are not probing already.
         idle = np.array([self._probing.get(rank, (0, -PROBE_EVERY))[1] <= round - PROBE_EVERY for rank in ranks], bool)
         wanted &= idle & idle[:, None]
         asked: dict[int, int] = {}
@@ -116,26 +144,30 @@ class SpeedBook:
         return asked
 
     def _square(self, ranks: Sequence[int]) -> tuple[NDArray[np.intp], ...]:
+        """Return the index that selects the rows and columns of `ranks` from the matrix of links."""
         places = [self._places[rank] for rank in ranks]
         return np.ix_(places, places)
 
 
 def choose_threshold(b_thres: float | Literal["auto"], speeds: NDArray[np.float64]) -> float:
-    """The speed (bytes per second) that a link must exceed to be preferred; `b_thres` in MB/s or 'auto'.
-
-    'auto' is the highest threshold at which the preferred links still connect all workers, and include a quarter of
-    each worker's links (at least three). Only measured links count.
+    """Return the speed, in bytes per second, that a link must exceed to be preferred.
 
     Args:
-        speeds: as `SpeedBook.matrix` gives them. For 'auto', call again when they changed much, not every round.
+        b_thres: A threshold in MB/s, or 'auto'. That means the highest threshold at which the preferred links still
+            connect all workers, and include a quarter of each worker's links (at least three). Only measured links
+            count.
+        speeds: The result of `SpeedBook.matrix`. For 'auto', call again when they have changed much, not in every
+            round.
     """
     if b_thres != "auto":
         return b_thres * 1e6
+
     known = np.nan_to_num(speeds)
     measured = len(speeds) - np.isnan(speeds).sum(axis=0)
     usable = (known > 0).sum(axis=0)
     needed = np.minimum(np.maximum(3, -(-measured // 4)), usable)
+
     ascending = np.sort(known, axis=0)
     lowest = [ascending[-count, worker] for worker, count in enumerate(needed) if count]
     lowest += [known[edge] for edge in spanning_forest(known)]
-    return float(np.nextafter(min(lowest, default=0.0), 0))  # just below the slowest link that is needed
+    return float(np.nextafter(min(lowest, default=0.0), 0))  # Just below the slowest link that is needed.

@@ -1,4 +1,4 @@
-"""What the coordinator knows of each worker of a gossip job. `coordinator.py` explains the phases."""
+"""The coordinator's record of each worker of a gossip job. `coordinator.py` explains the phases."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from kvstore.server.scheduler.roster import Slot
 from kvstore.shared_types import Role
 
 MOST_CANDIDATES = 32
-"""A worker compares its source with at most this many others, since each costs a connection."""
+"""The most other workers with which a worker compares the source of its first model. Each costs a connection."""
 
 
 class Phase(StrEnum):
-    """What a worker of the job is doing; see the text of `coordinator.py`. The values appear in `ProcessStatus`."""
+    """The stage of a gossip worker, as `coordinator.py` explains. The values appear in `ProcessStatus`."""
 
     PREPARING = "preparing"
     TRAINING = "training"
@@ -25,18 +25,20 @@ class Phase(StrEnum):
 
 @dataclass(kw_only=True, eq=False)
 class Worker(Slot):
-    """The slot of one gossip worker.
+    """The coordinator's slot for one gossip worker, with its phase and its state in the rounds.
 
     Attributes:
-        schema: hash of its model, '' until Ready. size: the bytes that it sends in an exchange.
-        open_round, sent_at: the Round that it has yet to answer (or None), and when that was sent.
-        round: the number of the last Round that it was sent.
-        undo: what its last exchange changed must be taken back.
-        served: how many workers got their model from it.
-        loss: the last loss that it reported.
-        skipped_turns: how many more barriers the job has seen than this worker has called. None: not known, since
-            it has joined or returned, and has made no call yet.
-        unanswered: by rank, the `checks` of its last `Unreachable` about a worker that was sending heartbeats.
+        schema: The hash of its model's structure. It is '' until the worker has sent `Ready`.
+        size: The number of bytes that it sends in an exchange.
+        open_round: The `Round` that it has yet to answer, or None.
+        sent_at: The time at which that was sent.
+        round: The number of the last `Round` that it was sent.
+        undo: Whether it must undo its last exchange.
+        served: How many workers were told to get their model from it.
+        loss: The last loss that it reported.
+        skipped_turns: How many more barriers the job has seen than this worker has called. It is None if the worker has
+            joined or returned, and has made no call since.
+        unanswered: By peer's rank, the `checks` of its last `Unreachable` about a peer that was sending heartbeats.
     """
 
     phase: Phase = Phase.PREPARING
@@ -53,11 +55,12 @@ class Worker(Slot):
 
     @property
     def has_model(self) -> bool:
-        """Whether this worker has a model. A worker that comes back has one even before it has sent its schema."""
+        """Whether this worker has a model. A returning worker has one even before it has sent its schema."""
         return bool(self.schema or self.round)
 
     @property
     def peer(self) -> Peer:
+        """The rank and the address by which other workers reach this one."""
         return Peer(self.rank, self.endpoint)
 
 
@@ -69,12 +72,15 @@ class Workers(dict[int, Worker]):
         return self.setdefault(rank, Worker(Role.WORKER, rank))
 
     def among(self, *phases: Phase) -> list[Worker]:
-        """Return the workers that are in the job, sorted by rank; if phases are given, only those in one of them."""
+        """Return the live workers, sorted by rank. If `phases` are given, return only those in one of them."""
         workers = [self[rank] for rank in sorted(self)]
         return [worker for worker in workers if worker.is_live and (not phases or worker.phase in phases)]
 
     def candidates(self, worker: Worker, source: Worker) -> list[Peer]:
-        """Return `source`, and others that could serve a worker. They have lower ranks, so nobody waits in a circle."""
+        """Return the peers from which `worker` may get its first model: `source`, and up to `MOST_CANDIDATES` others.
+
+        The others have lower ranks than `worker`, so that no workers wait for each other in a cycle.
+        """
         others = [
             other
             for other in self.among()
@@ -83,27 +89,30 @@ class Workers(dict[int, Worker]):
         return [found.peer for found in (source, *others[-MOST_CANDIDATES:])]
 
     def source_for(self, worker: Worker, lost: int | None = None) -> Worker | None:
-        """Return from whom a worker gets its model; None for rank 0 at the start, and for a worker that has one.
+        """Return the worker from which `worker` gets its first model, or None if it has one or is the first rank 0.
 
-        The source is the least asked of the workers that have a model. Before any worker has one, it is the next live
-        one on the way up to rank 0 in a binary tree, which waits for a source of its own. `lost`: the rank of a source
-        that did not hand its model over; it is asked again only if there is nobody else.
+        The source is the least used of the workers that have a model. Before any worker has one, it is the next live
+        worker on the way up to rank 0 in a binary tree, which waits for a source of its own. `lost` is the rank of a
+        source that did not hand over its model. It is asked again only if there is no other.
 
         Raises:
-            JoinError: nobody has the model any more.
+            JoinError: No worker has the model any more.
         """
         if worker.has_model:
             return None
+
         live = {source.rank: source for source in self.among()}
         having = [source for source in live.values() if source.has_model]
         if having:
             slow = (Phase.PREPARING, Phase.SUSPECT)
             return min(having, key=lambda found: (found.rank == lost, found.phase in slow, found.served, found.rank))
+
         if worker.rank == 0:
             return None
         if 0 not in live:
             text = "worker 0 was lost, and no other worker has the model: restart the job"
             raise JoinError(text, role=str(Role.WORKER), rank=0)
+
         rank = worker.rank if lost is None else min(worker.rank, lost)
         while rank > 0:
             rank = (rank - 1) // 2
