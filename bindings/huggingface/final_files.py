@@ -16,7 +16,10 @@ from kvstore.checkpoint.final_files import Files, span_of, stamps_in
 
 
 def follow_trainer(final_model: FinalModel, trainer: Any) -> None:
-    """Have `final_model` export this Trainer's files, but only its floor until `is_deferred` is cleared."""
+    """Set up `final_model` to export this Trainer's files, but only its floor until `is_deferred` is cleared.
+
+    If the script has overridden a save method, the Trainer's save methods are watched for the files that they write.
+    """
     final_model.is_deferred = True
     final_model.framework_save = partial(_save_for_export, final_model, trainer)
     final_model.script_saves.tokenizer_files = partial(_processor_files, trainer)
@@ -27,7 +30,10 @@ def follow_trainer(final_model: FinalModel, trainer: Any) -> None:
 
 
 def save_with_library(final_model: FinalModel, trainer: Any, folder: str) -> None:
-    """Write the Trainer's model as `save_model` does, or as closely as the libraries can without the script."""
+    """Write the Trainer's model to `folder` as `save_model` does, but without calling the script's overrides.
+
+    If the script has any, the result is as close to that as the libraries' own methods can get.
+    """
     if not _script_takes_part(trainer):
         save_without_upload(trainer, folder)
     elif not (trainer.is_fsdp_enabled or _script_saves_parts(trainer)) and (save := library_method(trainer, SAVE)):
@@ -39,12 +45,13 @@ def save_with_library(final_model: FinalModel, trainer: Any, folder: str) -> Non
 
 
 def _save_for_export(final_model: FinalModel, trainer: Any, folder: str) -> str:
+    """Write the files for `gradkv export` to `folder`, and return a description of their source for the user."""
     # With sharded state dicts, `save_model` writes nothing. Of a plain module, it would write the frozen base too.
     if trainer.is_fsdp_enabled or not hasattr(unwrapped(trainer.model), "save_pretrained"):
         return _save_parts(final_model, trainer, folder)
 
     save_with_library(final_model, trainer, folder)
-    Path(folder, "training_args.bin").unlink(missing_ok=True)  # a pickle, which may contain the Hub's token
+    Path(folder, "training_args.bin").unlink(missing_ok=True)  # It is a pickle, which may contain the Hub's token.
     if _script_takes_part(trainer):
         return "the files of the library's save, since the script has not saved these weights with its own method"
     return "the files of trainer.save_model"
@@ -56,25 +63,30 @@ def _script_takes_part(trainer: Any) -> bool:
 
 
 def _script_saves_parts(trainer: Any) -> bool:
+    """Return whether the script has overridden `save_pretrained` of the model or of its processor."""
     return any(is_overridden(part, "save_pretrained") for part in (unwrapped(trainer.model), _processor(trainer)))
 
 
 def _save_parts(final_model: FinalModel, trainer: Any, folder: str) -> str:
+    """Save the model in `final_model`'s default way, and then the processor. Return the source's description."""
     source = final_model.save_by_default(folder)
     _save_processor(trainer, folder)
     return source
 
 
 def _processor(trainer: Any) -> Any:
+    """Return the Trainer's tokenizer or processor, or else its data collator's tokenizer, or None."""
     return trainer.processing_class or getattr(trainer.data_collator, "tokenizer", None)
 
 
 def _save_processor(trainer: Any, folder: str) -> None:
+    """Save the Trainer's processor with the library's own `save_pretrained`, if it has one."""
     if save := library_method(_processor(trainer), "save_pretrained"):
         save(folder)
 
 
 def _processor_files(trainer: Any) -> Files:
+    """Save the processor to a temporary directory, and return the contents of its files by relative path."""
     with tempfile.TemporaryDirectory(prefix="gradkv-model-") as folder:
         _save_processor(trainer, folder)
         return {path.relative_to(folder).as_posix(): [span_of(path.read_bytes())] for path in stamps_in(Path(folder))}

@@ -61,12 +61,16 @@ _TRAIN_ARGUMENTS = ("resume_from_checkpoint", "trial")
 
 
 def before_any_training(callback: Callable[[Any, Any], Any]) -> None:
-    """Call `callback(trainer, resume_from_checkpoint)` in every `train` of this process. It returns what to resume."""
+    """Patch the `Trainer` class so that every `train` first calls `callback(trainer, resume_from_checkpoint)`.
+
+    The callback's result replaces `resume_from_checkpoint`.
+    """
     trainer_class = sys.modules["transformers.trainer"].Trainer
-    original = trainer_class.train  # not `_inner_training_loop`, whose source some tools read and replace
+    original = trainer_class.train  # Not `_inner_training_loop`, whose source some tools read and replace.
 
     @functools.wraps(original)
     def train(self: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Call the original `train` with the checkpoint that the callback chooses."""
         return original(self, callback(self, resume_from_checkpoint), *args, **kwargs)
 
     trainer_class.train = train
@@ -75,10 +79,11 @@ def before_any_training(callback: Callable[[Any, Any], Any]) -> None:
 def around_any_search(wrapper: Callable[[Callable[..., Any], str, Any, dict[str, Any]], Any]) -> None:
     """Turn every hyperparameter search of this process into `wrapper(run, backend, trainer, options)`.
 
-    `backend` is a name such as 'optuna', and `run(**options)` searches.
+    `backend` is a name such as 'optuna', and `run(**options)` runs the original search.
     """
 
     def run(self: Any, original: Callable[..., Any], trainer: Any, *args: Any, **options: Any) -> Any:
+        """Call the wrapper with a backend's original `run`, bound to this search's trainer and arguments."""
         return wrapper(functools.partial(original, self, trainer, *args), self.name, trainer, options)
 
     for backend in sys.modules["transformers.hyperparameter_search"].ALL_HYPERPARAMETER_SEARCH_BACKENDS.values():
@@ -91,7 +96,7 @@ def around_trial(patches: Patches, trainer: Any, wrapper: Callable[..., Any]) ->
 
 
 def around_pruning(patches: Patches, trial: Any, wrapper: Callable[[Callable[[], bool]], bool]) -> None:
-    """Have `wrapper(should_prune)` say whether to prune a trial of Optuna."""
+    """Patch an Optuna trial so that `wrapper(should_prune)` decides whether it is pruned."""
     patches.wrap(trial, "should_prune", wrapper)
 
 
@@ -99,6 +104,7 @@ def after_report_to_search(patches: Patches, trainer: Any, callback: Callable[[]
     """Call `callback` in all processes after each evaluation within a trial, once the pruner has seen it."""
 
     def report(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Report the evaluation to the search, and then call the callback."""
         method(*args, **kwargs)
         callback()
 
@@ -116,13 +122,13 @@ def stop_training(trainer: Any) -> None:
 
 
 def gather_numbers(trainer: Any, own: int) -> list[int]:
-    """Return the number that each of the Trainer's processes has passed."""
+    """Return the number that each of the Trainer's processes has passed. This is a collective."""
     numbers: list[int] = trainer.accelerator.gather(torch.tensor([own], device=trainer.args.device)).tolist()
     return numbers
 
 
 def holds_in_any_process(trainer: Any, condition: bool) -> bool:
-    """A collective of the Trainer's processes."""
+    """Return whether `condition` is true in any of the Trainer's processes. This is a collective."""
     return any(gather_numbers(trainer, int(condition)))
 
 
@@ -133,59 +139,72 @@ def loads_standard_weights(trainer: Any) -> bool:
 
 
 def keep_all_trainers_from_hub(instead_of_repository: Callable[[Any], None]) -> None:
+    """Patch the `Trainer` class so that `push_to_hub` only saves locally, and no Hub repository is created.
+
+    `instead_of_repository(trainer)` is called in place of `init_hf_repo`.
+    """
     trainer_class = sys.modules["transformers.trainer"].Trainer
     trainer_class.init_hf_repo = lambda self, *args, **kwargs: instead_of_repository(self)
     trainer_class.push_to_hub = _only_save
 
 
 def keep_from_hub(trainer: Any) -> None:
-    """Have this Trainer act like a process other than zero, except that it writes its files."""
+    """Permanently turn off one Trainer's uploads. Unlike a process other than zero, it still writes its files."""
     patches = Patches()
     patches.wrap(trainer, "push_to_hub", lambda *args, **kwargs: _only_save(trainer))
     patches.wrap(trainer, "_push_from_checkpoint", lambda *args, **kwargs: None)
 
 
 def _only_save(trainer: Any, *args: Any, **kwargs: Any) -> None:
+    """Replace `push_to_hub`: save the model to the output directory, and upload nothing."""
     save_without_upload(trainer, trainer.args.output_dir)
 
 
 def save_without_upload(trainer: Any, directory: str) -> None:
+    """Call the Trainer's `save_model` in the way that skips the upload to the Hub."""
     trainer.save_model(directory, _internal_call=True)
 
 
 def track_loss_sum(run: TrainerRun) -> Callable[[], float]:
-    """Return a function that gives the sum of the losses of this run's steps."""
+    """Return a function that returns the sum of the losses of this run's steps so far."""
     trainer = run.trainer
     total = 0.0
     if hasattr(trainer, "_tr_loss"):
         return lambda: float(trainer._total_loss_scalar) + float(trainer._tr_loss)
 
     def training_step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run the training step, and add its loss to the total."""
         nonlocal total
         loss = method(*args, **kwargs)
         total = total + loss.detach().float()
         return loss
 
-    run.around_training_step(training_step)  # older training loops keep their sum in a local variable
+    # Older training loops keep their sum in a local variable, so compute it again here.
+    run.around_training_step(training_step)
     return lambda: float(total)
 
 
 def _has_old_loop(trainer: Any) -> bool:
-    """Before transformers 5.3, the training loop was a single method."""
+    """Return whether the training loop is a single method, as it was before transformers 5.3."""
     return not hasattr(trainer, "_run_epoch")
 
 
 def keep_epoch_length(patches: Patches, trainer: Any, steps: int) -> None:
-    """Let epochs last up to so many steps, although callbacks and files get the user's unset `max_steps`.
+    """Let the old loop's epochs last up to `steps` steps, while callbacks and files see the user's `max_steps`.
 
-    The old loop computes `max_steps * gradient_accumulation_steps` for each epoch, and no hook precedes that.
+    The user's value is unset. The old loop computes `max_steps * gradient_accumulation_steps` for each epoch, and no
+    hook precedes that. Newer loops are not patched.
     """
 
     class Unset(int):
+        """An int with the user's unset value of `max_steps`, which multiplies as if it were `steps`."""
+
         def __mul__(self, batches: int) -> int:
+            """Return `steps * batches`, ignoring this int's own value."""
             return steps * batches
 
         def __reduce__(self) -> tuple[Any, ...]:
+            """Pickle and copy as a plain int."""
             return int, (int(self),)
 
     if _has_old_loop(trainer):
@@ -193,33 +212,38 @@ def keep_epoch_length(patches: Patches, trainer: Any, steps: int) -> None:
 
 
 def begin_epoch(trainer: Any) -> None:
+    """Send `on_epoch_begin` to all of the Trainer's callbacks, and keep the resulting control."""
     trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
 
 
 def run_epoch_from(
     trainer: Any, method: Callable[..., None], epoch: int, batch: int, arguments: dict[str, Any]
 ) -> None:
-    """Call the `method` of `TrainerRun.around_epoch` for this epoch, from this batch on."""
+    """Call the `method` that `TrainerRun.around_epoch` provides for this `epoch`, starting at this `batch`."""
     position = {"epoch": epoch, "epochs_trained": epoch, "steps_trained_in_current_epoch": batch}
     with Patches() as patches:
-        # It skips batches only if a checkpoint is named, from which it reads nothing but the generators' state.
+        # The method skips batches only if a checkpoint is named, from which it reads nothing but the generators' state.
         patches.wrap(trainer, "_load_rng_state", lambda *args, **kwargs: None)
         method(**arguments | position | {"resume_from_checkpoint": ""})
 
 
 def keep_all_packed_batches(loader: Any) -> None:
-    """Axolotl cuts each epoch to the fewest batches that the machine's processes got in a few random trials."""
+    """Stop Axolotl's packing sampler from truncating epochs. Other loaders are not changed.
+
+    Axolotl cuts each epoch to the fewest batches that the machine's processes got in a few random trials.
+    """
     if hasattr(loader.batch_sampler, "_len_across_ranks"):
         loader.batch_sampler._len_across_ranks = len(loader.dataset)
 
 
 def callbacks_of(trainer: Any, kind: type) -> list[Any]:
+    """Return the Trainer's callbacks that are instances of `kind`, in order."""
     return [callback for callback in trainer.callback_handler.callbacks if isinstance(callback, kind)]
 
 
 def optimizers_of(trainer: Any) -> list[Any]:
-    """Return the optimizers that update the weights. Layer-wise ones, such as GaLore's, are behind a dummy."""
-    inner = getattr(trainer.optimizer, "optimizer", trainer.optimizer)  # accelerate has wrapped it
+    """Return the optimizers that update the weights, including layer-wise ones behind a dummy, such as GaLore's."""
+    inner = getattr(trainer.optimizer, "optimizer", trainer.optimizer)  # Accelerate has wrapped it.
     layer_wise = getattr(inner, "optimizer_dict", None)
     if layer_wise:
         return list(layer_wise.values())
@@ -227,37 +251,43 @@ def optimizers_of(trainer: Any) -> list[Any]:
 
 
 def has_own_scheduler(trainer: Any) -> bool:
-    """Whether the next training loop will use the Trainer's present scheduler, instead of creating one."""
+    """Return whether the next training loop will use the Trainer's current scheduler, instead of creating one."""
     require("transformers", trainer, "_created_lr_scheduler")
     return trainer.lr_scheduler is not None and not trainer._created_lr_scheduler
 
 
 def replace_scheduler(trainer: Any, steps: int) -> None:
-    """Have a Trainer that is about to take its first step create its scheduler again, for so many steps."""
+    """Reset the learning rates, and have the Trainer create a new scheduler for `steps` steps.
+
+    Call this just before the Trainer's first step.
+    """
+    # Many schedulers scale the current rate, which the first scheduler has scaled already.
     for group in trainer.optimizer.param_groups:
-        if "initial_lr" in group:  # many schedulers scale the present rate, which the first one has scaled already
+        if "initial_lr" in group:
             group["lr"] = copy.deepcopy(group["initial_lr"])
+
     trainer.lr_scheduler = None
     trainer.create_scheduler(num_training_steps=steps)
     trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
 
 
 def around_train_loader(patches: Patches, trainer: Any, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
-    """Have the Trainer train on `wrapper(get_train_dataloader)`."""
+    """Patch the Trainer to train on the loader that `wrapper(get_train_dataloader)` returns."""
     patches.wrap(trainer, "get_train_dataloader", wrapper)
 
 
 def around_batches_of_step(patches: Patches, trainer: Any, wrapper: Callable[..., Any]) -> None:
-    """Have `wrapper(method, iterator, count, ...)` return the batches of each step, and their number of tokens."""
+    """Patch the Trainer so that `wrapper(method, iterator, count, ...)` returns a step's batches and token count."""
     require("transformers", trainer, "get_batch_samples")
     patches.wrap(trainer, "get_batch_samples", wrapper)
 
 
 def replace_log_lines(patches: Patches, replacements: Callable[[], Mapping[str, str]]) -> None:
-    """Give the fields 'NAME = NUMBER' in the Trainer's log these values, or drop those whose value is ''."""
+    """Filter the Trainer's log: set each field 'NAME = NUMBER' to its replacement, or drop it if that is ''."""
 
     def replace(record: logging.LogRecord) -> bool:
-        for name, value in replacements().items():  # Unsloth puts several on a line, with bars between them
+        """Rewrite the record's fields in place, and return whether any text is left to log."""
+        for name, value in replacements().items():  # Unsloth puts several on a line, with bars between them.
             record.msg = re.sub(rf"{name} = [\d,]+( \| )?", rf"{name} = {value}\1" if value else "", str(record.msg))
         return bool(str(record.msg).strip())
 
@@ -267,13 +297,14 @@ def replace_log_lines(patches: Patches, replacements: Callable[[], Mapping[str, 
 
 
 def shuffled_by_trainer(size: int, seed: int, epoch: int) -> Any:
-    """Return the order in which a Trainer without gradkv reads a shuffled dataset."""
+    """Return the order of indices in which a Trainer without gradkv reads a shuffled dataset in this epoch."""
     sampler = sys.modules["accelerate"].data_loader.SeedableRandomSampler(range(size), data_seed=seed)
     sampler.set_epoch(epoch)
     return np.fromiter(sampler, np.int64)
 
 
 def override_arguments(patches: Patches, trainer: Any, **arguments: Any) -> None:
+    """Set these attributes of the Trainer's `args`, until `patches` is closed."""
     for name, value in arguments.items():
         patches.set(trainer.args, name, value)
 
@@ -284,12 +315,16 @@ def with_collectives(trainer: Any, collectives: Mapping[str, Callable[..., Any]]
 
 
 def restore_callback(callback: Any, attributes: Mapping[str, Any]) -> None:
+    """Set the saved `attributes` on a stateful callback."""
     for name, value in attributes.items():
         setattr(callback, name, value)
 
 
 def restore_trainer_state(trainer: Any, fields: Mapping[str, Any]) -> None:
-    """Set the fields that this version of `TrainerState` has. The throughput counts the tokens from here."""
+    """Set those of the `fields` that this version of `TrainerState` has.
+
+    The Trainer's throughput then counts only the tokens from here on.
+    """
     for name, value in fields.items():
         if hasattr(trainer.state, name):
             setattr(trainer.state, name, value)
@@ -297,32 +332,37 @@ def restore_trainer_state(trainer: Any, fields: Mapping[str, Any]) -> None:
 
 
 def repeat_default_flow(args: Any, state: Any, control: Any) -> None:
-    """Have the Trainer decide again whether to log, evaluate, save and stop, after its step or its last step moved."""
+    """Decide again, in `control`, whether to log, evaluate, save and stop, after the step or last step has moved."""
     sys.modules["transformers"].DefaultFlowCallback().on_step_end(args, state, control)
 
 
 def around_event(patches: Patches, trainer: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Turn an event of all callbacks into `wrapper(method, *args, **kwargs)`, which returns the control."""
+    """Turn the callback handler's event `name` into `wrapper(method, *args, **kwargs)`, which returns the control."""
     patches.wrap(trainer.callback_handler, name, wrapper)
 
 
 def call_callbacks(trainer: Any, callbacks: list[Any], event: str, control: Any) -> Any:
-    """Give an event to some of the callbacks, and return the control."""
+    """Send `event` to only these callbacks, and return the resulting control."""
     with Patches() as patches:
         patches.set(trainer.callback_handler, "callbacks", callbacks)
         return trainer.callback_handler.call_event(event, trainer.args, trainer.state, control)
 
 
 def begin_with_bars_last(trainer: Any, event: Callable[[], Any]) -> Any:
-    """Run `on_train_begin` so that progress bars are first drawn with the step and the total that it has set."""
+    """Run the `on_train_begin` `event` with the progress bars last, and return the control.
+
+    The bars are then first drawn with the step and the total that the other callbacks have set.
+    """
     module = sys.modules["transformers.trainer_callback"]
     bars = callbacks_of(trainer, module.ProgressCallback)
     with Patches() as patches:
         for bar in bars:
             patches.set(bar, "on_train_begin", lambda *args, **kwargs: None)
         control = event()
+
     if not bars:
         return control
+
     with Patches() as patches:
         patches.set(module, "tqdm", functools.partial(module.tqdm, initial=trainer.state.global_step))
         control = call_callbacks(trainer, bars, "on_train_begin", control)
@@ -333,41 +373,45 @@ def begin_with_bars_last(trainer: Any, event: Callable[[], Any]) -> Any:
 
 
 def set_progress_bar_total(trainer: Any, steps: int) -> None:
+    """Set the total of the Trainer's training progress bars to `steps`, and move them to the current step."""
     for callback in callbacks_of(trainer, sys.modules["transformers"].ProgressCallback):
         if callback.training_bar is not None:
             callback.training_bar.total = steps
-            callback.on_step_end(trainer.args, trainer.state, trainer.control)  # the step count may have jumped too
+            callback.on_step_end(trainer.args, trainer.state, trainer.control)  # The step count may have jumped too.
 
 
 class AttachedTrainer(Patches):
-    """The Trainer that was passed to `attach`. It is patched until `close`.
+    """The Trainer that was passed to `attach`, with the patches on it, which last until `close`.
 
     Attributes:
-        train_arguments: the keyword arguments of the running training loop; empty between runs.
+        train_arguments: The keyword arguments of the running training loop. It is empty between runs.
     """
 
     def __init__(self, trainer: Any) -> None:
-        """Raise NotSupportedError if this version of transformers lacks one of the members."""
+        """Start recording the training loop's arguments. Raise NotSupportedError if transformers lacks a member."""
         super().__init__()
         require("transformers", trainer, "_inner_training_loop", "callback_handler.callbacks")
         self.trainer = trainer
         self.train_arguments: Mapping[str, Any] = {}
-        # Not `train`: it may get True instead of a directory, and subclasses give it other signatures.
+
+        # `train` is not suitable: it may get True instead of a directory, and subclasses give it other signatures.
         self.wrap(trainer, "_inner_training_loop", self._record_arguments)
 
     def around_training(self, context: Callable[[], AbstractContextManager[Any]]) -> None:
         """Run each training loop within a new `context()`, from before the Trainer creates its loader."""
 
         def training_loop(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            """Run the loop within a new context, and make its output's `training_loss` match the logged value."""
             with context():
                 output = method(*args, **kwargs)
-            if "train_loss" in (getattr(output, "metrics", None) or ()):  # `before_log` may have changed it
+            if "train_loss" in (getattr(output, "metrics", None) or ()):  # `before_log` may have changed it.
                 output = output._replace(training_loss=output.metrics["train_loss"])
             return output
 
         self.wrap(self.trainer, "_inner_training_loop", training_loop)
 
     def _record_arguments(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run the training loop, and expose its keyword arguments as `train_arguments` while it runs."""
         self.train_arguments = kwargs
         try:
             return method(*args, **kwargs)
@@ -379,7 +423,10 @@ class TrainerRun(Patches):
     """One call of `train`: the Trainer, the checkpoint that it resumes from, and its patches until `close`."""
 
     def __init__(self, trainer: Any, train_arguments: Mapping[str, Any]) -> None:
-        """Raise NotSupportedError if this version of transformers lacks one of the members, or is too old for FSDP2."""
+        """Read the run's checkpoint and output directory from the training loop's `train_arguments`.
+
+        Raises NotSupportedError if this version of transformers lacks one of the members, or is too old for FSDP2.
+        """
         super().__init__()
         require("transformers", trainer, *_MEMBERS)
         if uses_fsdp2(trainer.accelerator):
@@ -388,6 +435,7 @@ class TrainerRun(Patches):
             names = ", ".join(_TRAIN_ARGUMENTS)
             needed = f"a call of {type(trainer).__name__}._inner_training_loop with the keywords {names}"
             raise changed("transformers", needed)
+
         self.trainer = trainer
         self.resumed_from: Path | None = None
         if train_arguments["resume_from_checkpoint"]:
@@ -402,7 +450,7 @@ class TrainerRun(Patches):
         return self.output_dir / f"checkpoint-{self._state.global_step}"
 
     def skip_to(self, step: int) -> None:
-        """Set `global_step`. The steps in between count neither in the logged mean losses nor in the throughput."""
+        """Set `global_step`. The skipped steps count neither in the logged mean losses nor in the throughput."""
         skipped = step - self._state.global_step
         self._state.global_step = step
         for name in ("_globalstep_last_logged", "_initial_global_step"):
@@ -419,7 +467,10 @@ class TrainerRun(Patches):
         self._extend("_save_checkpoint", save_checkpoint)
 
     def before_best_model(self, callback: Callable[[], None]) -> None:
-        """Call `callback` before the Trainer loads its best model, if it does that before it logs its summary."""
+        """Call `callback` before the Trainer loads its best model. Only the old loop is patched.
+
+        That loop loads the model before it logs its summary.
+        """
 
         def load_best_model(method: Callable[[], None]) -> None:
             callback()
@@ -434,7 +485,7 @@ class TrainerRun(Patches):
             self._extend("_save_checkpoint", save_first_replica)
 
     def before_log(self, callback: Callable[[dict[str, Any]], None]) -> None:
-        """Let `callback` add to the values of each log."""
+        """Call `callback` with the values of each log before the loggers get them, so that it can change them."""
 
         def log(method: Callable[..., Any], logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
             callback(logs)
@@ -446,17 +497,18 @@ class TrainerRun(Patches):
         """Keep the values whose names have this prefix out of the lines that the Trainer prints itself."""
 
         def on_log(method: Callable[..., Any], *args: Any, logs: Any = None, **others: Any) -> Any:
+            """Call the callback's `on_log` without the values whose names have the prefix."""
             shown = logs and {name: value for name, value in logs.items() if not str(name).startswith(prefix)}
             return method(*args, logs=shown, **others)
 
         transformers = sys.modules["transformers"]
         for kind in (transformers.ProgressCallback, transformers.PrinterCallback):
             for callback in callbacks_of(self.trainer, kind):
-                if type(callback).on_log is kind.on_log:  # a script's own method may read them
+                if type(callback).on_log is kind.on_log:  # A script's own method may read them.
                     self.wrap(callback, "on_log", on_log)
 
     def around_epoch(self, wrapper: Callable[..., None]) -> bool:
-        """Turn each epoch into `wrapper(method, **arguments)`. Returns whether that is possible."""
+        """Turn each epoch into `wrapper(method, **arguments)`. Return False if the loop is too old to allow that."""
         if possible := not _has_old_loop(self.trainer):
             self._extend("_run_epoch", wrapper)
         return possible
@@ -466,9 +518,10 @@ class TrainerRun(Patches):
         self._extend("training_step", wrapper)
 
     def show_default_flow(self, shown: Callable[[], Any]) -> None:
-        """Have the Trainer decide on `shown()`, instead of its state, what follows a step."""
+        """Make `DefaultFlowCallback` decide what follows a step from `shown()`, instead of the Trainer's state."""
 
         def on_step_end(method: Callable[..., Any], args: Any, state: Any, control: Any, **others: Any) -> Any:
+            """Call the default flow with `shown()` in place of this run's state."""
             return method(args, shown() if state is self._state else state, control, **others)
 
         for callback in callbacks_of(self.trainer, sys.modules["transformers"].DefaultFlowCallback):
@@ -479,9 +532,15 @@ class TrainerRun(Patches):
         self.wrap(self.trainer.accelerator, name, wrapper)
 
     def divert_token_count(self, callback: Callable[[int], None]) -> bool:
-        """Pass this process's tokens to `callback`, instead of gathering them. Returns whether that is possible."""
+        """Pass this process's token counts to `callback`, instead of letting the Trainer gather and add them.
+
+        Return False if this version of the Trainer does not allow that.
+        """
 
         def track(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            """Count the batch's tokens without gathering, pass the count to the callback, and restore the state's
+            total.
+            """
             before = self._state.num_input_tokens_seen
             with Patches() as patches:
                 patches.set(self.trainer.accelerator, "gather", lambda own: own)
@@ -497,13 +556,17 @@ class TrainerRun(Patches):
         """Wrap a method of the Trainer for this run only, even if an exception ends it without `close`."""
 
         def during_run(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            """Call the wrapper while the Trainer still has this run's state, and the plain method after that."""
             return wrapper(method, *args, **kwargs) if self.trainer.state is self._state else method(*args, **kwargs)
 
         self.wrap(self.trainer, name, during_run)
 
 
 class TrlMetrics:
-    """What a trainer of TRL has collected for its next log. `present` is False for other trainers."""
+    """Reads and replaces the metrics that a TRL trainer has collected for its next log.
+
+    `present` is False for other trainers.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -512,15 +575,16 @@ class TrlMetrics:
 
     @property
     def new_tokens(self) -> int:
-        """The tokens that it has counted since the last `replace`."""
+        """The number of tokens that the trainer has counted since the last `replace`."""
         return int(self._trainer._total_train_tokens) - self._tokens
 
     @property
     def pending(self) -> dict[str, list[float]]:
-        """By name, the values since the last log, which will report their mean."""
+        """The values of each metric since the last log, by name. The next log reports their mean."""
         return dict(self._trainer._metrics["train"])
 
     def replace(self, new_tokens: int, pending: dict[str, list[float]]) -> None:
+        """Overwrite the trainer's pending metrics, and set its token total to the previous total plus `new_tokens`."""
         self._trainer._total_train_tokens = self._tokens = self._tokens + new_tokens
         counted = {"num_tokens": [self._tokens]} if new_tokens and "num_tokens" in pending else {}
         self._trainer._metrics["train"].update(pending | counted)

@@ -1,4 +1,4 @@
-"""The accepting end of streams, which authenticates their connections and connects each stream to its route's target."""
+"""The accepting end of streams, which authenticates connections and leads each stream to its route's target."""
 
 from __future__ import annotations
 
