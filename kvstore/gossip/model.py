@@ -51,7 +51,7 @@ class LocalModel:
         return [ModelEntry(key, self.entries[key].shape, value.dtype.name) for key, value in values.items()]
 
     def answer(self, values: Values, **fields: Any) -> tuple[Model, list[Frame]]:
-        """Return a `Model` message with `fields` that hands `values` to another worker, and its frames, without a copy."""
+        """Return a `Model` message with `fields` that sends `values` to another worker, and its uncopied frames."""
         frames: list[Frame] = [as_bytes_view(value) for value in values.values()]
         return Model(rank=self.rank, entries=self.entries_of(values), **fields), frames
 

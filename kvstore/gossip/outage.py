@@ -33,5 +33,5 @@ class Outage:
         )
 
     def text(self, now: float) -> str:
-        """Return the outage's cause and remedy, or '' if none has been reported within three `CHECK_EVERY` intervals."""
+        """Return the outage's cause and remedy, or '' if none was reported within three `CHECK_EVERY` intervals."""
         return self._text if now < self.noted_at + 3 * CHECK_EVERY else ""

@@ -48,7 +48,7 @@ class Race:
         return next(peer for peer, trips in self._trips.items() if 2 * trips >= most)
 
     def advance(self, now: float) -> list[Action]:
-        """Count the probes that have arrived, and return the actions that send the next ones, until there is a winner."""
+        """Count the probes that have arrived, and return the actions that send the next, until there is a winner."""
         actions: list[Action] = []
         for peer in self._trips:
             if peer in self._open and self._open[peer].seconds is not None:

@@ -89,7 +89,9 @@ class Workers(dict[int, Worker]):
         return [found.peer for found in (source, *others[-MOST_CANDIDATES:])]
 
     def source_for(self, worker: Worker, lost: int | None = None) -> Worker | None:
-        """Return the worker from which `worker` gets its first model, or None if it has one or is the first rank 0.
+        """Return the worker from which `worker` gets its first model, or None if it needs no source.
+
+        It needs none if it has a model, or if it is rank 0 and no worker has one yet.
 
         The source is the least used of the workers that have a model. Before any worker has one, it is the next live
         worker on the way up to rank 0 in a binary tree, which waits for a source of its own. `lost` is the rank of a
