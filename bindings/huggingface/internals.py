@@ -538,9 +538,7 @@ class TrainerRun(Patches):
         """
 
         def track(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-            """Count the batch's tokens without gathering, pass the count to the callback, and restore the state's
-            total.
-            """
+            """Count the batch's tokens without gathering, pass them to the callback, and restore the total."""
             before = self._state.num_input_tokens_seen
             with Patches() as patches:
                 patches.set(self.trainer.accelerator, "gather", lambda own: own)
