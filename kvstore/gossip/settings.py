@@ -1,4 +1,4 @@
-"""Settings of a gossip job (SAPS-PSGD), from keyword arguments of `create` or variables `KVSTORE_GOSSIP_<NAME>`."""
+"""The settings of a gossip job (SAPS-PSGD), from keyword arguments of `create` or `KVSTORE_GOSSIP_<NAME>` variables."""
 
 from __future__ import annotations
 
@@ -44,10 +44,12 @@ VARIABLES = {name: GOSSIP_PREFIX + name.upper() for name in GossipSettings.__str
 
 
 def read_gossip_settings(environment: Mapping[str, str] | None = None, **settings: object) -> GossipSettings:
-    """Build the settings from variables and keyword arguments (which win; None means not given).
+    """Return the `GossipSettings` from the `KVSTORE_GOSSIP_*` variables, overridden by `settings`.
+
+    A setting of None, or an empty variable, counts as not given. `environment` defaults to `os.environ`.
 
     Raises:
-        ParameterError: an unknown name, or a value that is malformed or out of range.
+        ParameterError: A name is unknown, or a value is malformed or out of range.
     """
     environment = os.environ if environment is None else environment
     values: dict[str, object] = {

@@ -1,9 +1,9 @@
-"""How a worker gets its first model, and hands its model to others.
+"""Fetches a gossip worker's first model, and serves its model to other workers.
 
 The coordinator names the worker to fetch it from, the source. At the start of a job, rank 0's values are passed on in
 this way. A joiner, a worker that arrives after rounds have begun, gets its source's current model. At the start, keys
-that a worker already has are recognised by their digests and not sent. For a large model, the worker first looks for
-a nearer source (`race.py`).
+that a worker already has are recognised by their digests and not sent. For a large model, the worker first looks for a
+nearer source (`race.py`).
 """
 
 from __future__ import annotations
@@ -27,14 +27,19 @@ from kvstore.values.dtypes import NDArray
 
 
 class Sources:
-    """Gets this worker's first model, and hands its model to others."""
+    """The part of a gossip worker that completes `init` with a source's values, and answers others' fetches.
+
+    Methods return the messages to send.
+    """
 
     def __init__(self, config: Config, model: LocalModel, peers: Peers) -> None:
         self._config = config
         self._model = model
         self._peers = peers
         self._task = Start(job="", rank=0)
+        """The coordinator's latest `Start`, which names the source."""
         self._init: Call | None = None
+        """The user's pending `init` call."""
         self._sequence = 0
         self._repeats = Repeats(0.0, config.retry)
         self._joined_with: tuple[dict[Key, ModelEntry], dict[Key, NDArray]] | None = None
@@ -45,8 +50,12 @@ class Sources:
         self._race: Race | None = None
 
     def assign(self, task: Start, now: float) -> list[Action]:
-        """Fetch from the source that the coordinator named. If its model was refused before, `init` fails."""
-        self._task, init = task, self._init
+        """Adopt the source that the coordinator names in `task`, and fetch from it if an `init` is pending.
+
+        If this source's model was refused before for NaN or infinity, the pending `init` fails instead.
+        """
+        self._task = task
+        init = self._init
         if init is not None and task.source is not None and task.source.rank in self._damaged:
             ranks = ", ".join(map(str, sorted(self._damaged)))
             init.handle.fail(
@@ -57,25 +66,31 @@ class Sources:
         return self._begin(now)
 
     def init(self, init: Call, now: float) -> list[Action]:
+        """Begin the user's `init` call, which is resolved with the job's values for its keys."""
         self._init = init
         return self._begin(now)
 
     def give_up(self) -> None:
+        """Forget the user's pending `init`, and any race between sources."""
         self._init = self._race = None
 
     def advance_race(self, now: float) -> list[Action]:
-        """Continue the race, if there is one. Its winner is the source for all further calls of `init` too."""
+        """Continue the race between candidate sources, if there is one, and fetch from the winner once it is known.
+
+        The winner is the source for all further calls of `init` too.
+        """
         if self._race is None:
             return []
         actions = self._race.advance(now)
         if (winner := self._race.winner) is None:
             return actions
+
         self._task = structs.replace(self._task, source=winner, candidates=[])
         self._peers.nearest = winner.rank
         return actions + self._begin(now)
 
     def transfer(self) -> Transfer | None:
-        """Return how far the first model has come."""
+        """Return the progress of the first model's download for display, or None if none is arriving."""
         source = self._task.source if self._init else None
         for inflow in self._peers.transfers.arriving(source.rank) if source else ():
             if isinstance(inflow.head, Model):
@@ -85,23 +100,28 @@ class Sources:
 
     @property
     def waits(self) -> str:
-        """Which worker the user's call waits for, as text; '' if it waits for none."""
+        """A clause that names the source for which the user's `init` waits, or '' if it waits for none."""
         source = self._task.source if self._init else None
         return f"worker {source.rank} has not sent its values yet" if source else ""
 
     def lost(self, ranks: Sequence[int]) -> list[Action]:
-        """Ask the coordinator for another source if ours is among these workers, which are lost or cannot serve us."""
+        """Ask the coordinator for another source if the current one is among `ranks`, which are lost or unusable."""
         source = self._task.source if self._init else None
         if source is None or source.rank not in ranks:
             return []
         return [Send(SCHEDULER, AskSource(rank=self._model.rank, lost=source.rank))]
 
     def answer(self, fetch: Fetch) -> tuple[Model, Sequence[Frame]] | None:
-        """Return what another worker asks for; None as long as it is not here."""
+        """Return the `Model` message and frames that answer another worker's `fetch`, or None if it must wait.
+
+        A fetch without keys asks for the whole model, which is available once the list of keys is complete. Values
+        whose digests match those in `fetch` are omitted.
+        """
         model = self._model
         available = model.values.keys() >= set(fetch.keys) if fetch.keys else model.schema is not None
         if not available:
             return None
+
         values = {key: model.values[key] for key in fetch.keys or model.values}
         same = [key for key, digest in zip(fetch.keys, fetch.digests, strict=False) if digest == digest_of(values[key])]
         entries = model.entries_of(values)
@@ -111,14 +131,20 @@ class Sources:
         return structs.replace(message, entries=entries), frames
 
     def receive_model(self, message: Model, frames: Sequence[Frame]) -> list[Action]:
-        """Take the source's values. If they do not match the user's arrays, the user's call fails."""
+        """Complete the pending `init` with the source's values. It fails if they do not match the user's arrays.
+
+        A stale answer is ignored. A joiner keeps the whole model for its later calls, and asks for another source if
+        the model is not finite.
+        """
         if self._init is None or message.sequence != self._sequence:
             return []
+
         entries = {entry.key: entry for entry in message.entries}
         values = _read(message, frames, self._init.values)
         if self._joins and not is_finite(values):
             self._damaged.add(message.rank)
             return self.lost([message.rank])
+
         if self._joins:
             self._joined_with = entries, values
             self._model.round = message.round
@@ -126,9 +152,13 @@ class Sources:
         return []
 
     def tick(self, now: float) -> list[Action]:
-        """Ask again, since the question or its answer may be lost."""
+        """Repeat the fetch, or the race's requests, if that is due, since a request or its answer may be lost.
+
+        A joiner's first model is dropped once the list of keys is complete.
+        """
         if self._model.schema is not None:
-            self._joined_with = None  # no more calls of init
+            self._joined_with = None  # There will be no more calls of `init`.
+
         if self._init is None or self._task.source is None:
             return []
         if self._race is not None:
@@ -138,13 +168,20 @@ class Sources:
 
     @property
     def _joins(self) -> bool:
-        """Whether rounds had begun when this worker came."""
+        """Whether this worker is a joiner, that is, rounds had begun when it arrived."""
         return self._task.round > 0
 
     def _begin(self, now: float) -> list[Action]:
+        """Serve the pending `init`, if there is one, or start to fetch its values.
+
+        It is completed at once from a joiner's stored model, or with the user's own values if there is no source.
+        Otherwise a race between the candidate sources begins for a joiner or a large model, or else the source is
+        asked.
+        """
         self._race = None
         if self._init is None:
             return []
+
         if self._joined_with is not None:
             self._take(*self._joined_with)
         elif self._task.source is None:
@@ -154,7 +191,7 @@ class Sources:
             self._repeats = Repeats(now, self._config.retry)
             if self._task.candidates:
                 size = sum(value.nbytes for value in (self._model.values | self._init.values).values())
-                if size >= SMALLEST_MODEL or self._joins:  # a joiner fetches all keys, also those of its later calls
+                if size >= SMALLEST_MODEL or self._joins:  # A joiner fetches all keys, also those of its later calls.
                     self._race = Race(self._peers, self._model.rank, self._task.candidates, max(size, SMALLEST_MODEL))
                     return self.advance_race(now)
             self._digests = [] if self._joins else [digest_of(self._init.values[key]) for key in self._init.entries]
@@ -162,20 +199,26 @@ class Sources:
         return []
 
     def _ask(self) -> list[Action]:
+        """Send the source a `Fetch` for the pending `init`'s keys with their digests, or for all keys if joining."""
         assert self._init and self._task.source
         keys = [] if self._joins else list(self._init.entries)
         fetch = Fetch(sequence=self._sequence, rank=self._model.rank, keys=keys, digests=self._digests)
         return self._peers.send(self._task.source, fetch)
 
     def _take(self, entries: dict[Key, ModelEntry], values: dict[Key, NDArray]) -> None:
-        """End the user's `init` with the values of its keys, or with an error if they do not match its arrays."""
+        """Store the job's `values` of the pending `init`'s keys in the model, and resolve that call with them.
+
+        The call fails instead if the job's `entries` lack one of its keys, or have another shape or dtype for it.
+        """
         init = self._init
         self._init = None
         assert init is not None
+
         for key, entry in init.entries.items():
             if error := _difference(entry, entries.get(key)):
                 init.handle.fail(error)
                 return
+
         found = {key: values[key] for key in init.entries}
         self._model.entries.update(init.entries)
         self._model.values = self._model.values | found
@@ -183,7 +226,10 @@ class Sources:
 
 
 def _read(message: Model, frames: Sequence[Frame], own: Values) -> dict[Key, NDArray]:
-    """Return a first model, with this worker's `own` values where they are the same. Raises ProtocolError."""
+    """Decode the values of a `Model` message, taking those that it marks as the same from this worker's `own`.
+
+    Raises `ProtocolError` if it omits a key that this worker does not have.
+    """
     same = set(message.same)
     if not same <= own.keys():
         raise ProtocolError("the received model omits keys that this worker does not have")
@@ -192,6 +238,7 @@ def _read(message: Model, frames: Sequence[Frame], own: Values) -> dict[Key, NDA
 
 
 def _difference(entry: ModelEntry, expected: ModelEntry | None) -> KVStoreError | None:
+    """Return the error for `init` if the user's `entry` is missing from the job's model or differs, or else None."""
     if expected is None:
         return KeyNotInitializedError(f"init of {entry.key!r}: the model of this job has no such key", key=entry.key)
     if entry != expected:

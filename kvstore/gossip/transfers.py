@@ -1,13 +1,14 @@
-"""Carries the payloads between gossip workers: exchanged values, models and probes. Pure.
+"""Transfers the payloads between gossip workers: exchanged values, models and probes. It does no I/O itself.
 
 A message with a payload (`Bulk`) is the *head* of a transfer. A small payload comes with it. A larger one follows in
 `Segment`s, so that the receiver sees it advance, and the receiver's `Receipt`s show that to the sender.
 
 A payload is never sent again for being slow. A sender that hears nothing *asks*: it repeats the head alone. Since a
 connection keeps the order of its messages, the question arrives after all segments that were sent before it. If some
-are missing then, the connection has broken and lost them. The receiver says so, and the sender resumes at the first.
+are missing then, the connection has broken and lost them. The receiver says so, and the sender resumes at the first
+missing segment.
 
-Between two addresses there is one transfer of each kind at a time. A newer one takes the place of the older.
+Between two addresses there is one transfer of each kind at a time. A newer one replaces the older.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from kvstore.runtime.state_machine import Action, Reconnect, Send
 from kvstore.shared_types import Frame
 
 WINDOW = 4 << 20
-"""A sender has at most this many bytes without a receipt. The receiver sends one after each quarter at the latest."""
+"""The maximum bytes that a sender has in flight without a receipt. A receipt is due after each quarter of it."""
 
 Head = Exchange | Model | Load
 _KINDS = (Exchange, Model, Load)
@@ -39,14 +40,18 @@ _KINDS = (Exchange, Model, Load)
 
 @dataclass(eq=False)
 class Outflow:
-    """A payload on its way to worker `rank` at address `to`.
+    """The sender's state of one payload that is being sent to worker `rank` at address `to`.
 
     Attributes:
-        parts, ends: the payload, and the offset at which each part ends.
-        active_at: when it last advanced, or was asked about.
-        sent, confirmed: the bytes that were handed to the connection, and those that have a receipt.
+        head: The message that describes the payload.
+        parts: The pieces of the payload.
+        ends: The offset at which each part ends.
+        began: The time at which the transfer began.
+        active_at: The time at which it last advanced, or was asked about.
+        sent: The bytes that have been handed to the connection.
+        confirmed: The bytes that have a receipt.
         turn: 1, plus the number of times that sending has resumed.
-        seconds: how long it took; None until all has arrived.
+        seconds: How long the transfer took, or None until everything has arrived.
     """
 
     to: str
@@ -62,7 +67,7 @@ class Outflow:
     seconds: float | None = None
 
     def take(self, size: int) -> bytes:
-        """Return up to `size` bytes that have not been sent."""
+        """Return a copy of the next unsent bytes of the payload, up to `size`, and count them as sent."""
         taken = []
         stop = min(self.sent + size, self.head.size)
         while self.sent < stop:
@@ -75,7 +80,15 @@ class Outflow:
 
 @dataclass(eq=False)
 class Inflow:
-    """A payload that is arriving, or has arrived. `confirmed`, `confirmed_at`: of the last receipt."""
+    """The receiver's state of one payload that is arriving, or has arrived.
+
+    Attributes:
+        active_at: The time at which it last advanced, or was asked about.
+        confirmed_at: The time of the last receipt.
+        received: The bytes that have arrived.
+        confirmed: The bytes that the last receipt confirmed.
+        content: The bytes so far. They are handed over when the payload is complete.
+    """
 
     head: Head
     began: float
@@ -91,7 +104,10 @@ class Inflow:
 
 
 class Arrival(NamedTuple):
-    """What follows from a message. `frames` is the payload of `head`, once: when it has become complete."""
+    """The result of receiving a head or a segment: the receipts to send, and any message to deliver.
+
+    `frames` is the payload of `head`. It is set only once, when the payload has become complete.
+    """
 
     actions: list[Action]
     head: Head | None = None
@@ -99,11 +115,12 @@ class Arrival(NamedTuple):
 
 
 class Transfers:
-    """All transfers of one worker.
+    """Sends and receives all payloads of one gossip worker in segments, with receipts and resumption.
 
     Attributes:
-        sent, received: bytes of payloads by the type of their head, including those that were sent twice.
-        slow_progress_at: when a transfer last advanced that takes long enough to matter for the timeouts of calls.
+        sent: The payload bytes sent, by the type of their head, including bytes that were sent twice.
+        received: The payload bytes received, by the type of their head.
+        slow_progress_at: The time of the last progress of a transfer that is long enough to matter for calls' timeouts.
     """
 
     def __init__(self, config: Config) -> None:
@@ -117,37 +134,52 @@ class Transfers:
         self._progressed_at: dict[int, float] = {}
 
     def progressed_at(self, rank: int) -> float:
-        """Return when bytes last arrived from or at a worker. Transfers of any kind count, as they share a link."""
+        """Return the time of the last progress of any transfer to or from worker `rank`, or -inf if none.
+
+        Transfers of all kinds count, since they share a link.
+        """
         return self._progressed_at.get(rank, -math.inf)
 
     def arriving(self, rank: int) -> list[Inflow]:
-        """Return the incomplete transfers from a worker."""
+        """Return the incomplete transfers from worker `rank`."""
         return [inflow for inflow in self._inflows.values() if inflow.head.rank == rank and not inflow.is_complete]
 
     def outflow(self, to: str, kind: type) -> Outflow | None:
-        """Return the incomplete transfer of a kind to an address."""
+        """Return the incomplete transfer to the address `to` whose head has the type `kind`, or None."""
         return self._outflows.get((to, kind))
 
     # --- sending --------------------------------------------------------------------------------------------------
 
     def send(self, to: str, rank: int, head: Head, frames: Sequence[Frame], now: float) -> tuple[Outflow, list[Action]]:
-        """Begin a transfer to worker `rank`. The frames must not change until it is over."""
+        """Begin to send `head` with the payload `frames` to worker `rank` at `to`.
+
+        Returns the new transfer and its first messages. A payload of up to one `SEGMENT` is sent with the head; a
+        larger one follows in segments, up to `WINDOW`. The frames must not change until the transfer is over.
+        """
         parts = [memoryview(frame).cast("B") for frame in frames if frame_bytes(frame)]
         ends = list(accumulate(part.nbytes for part in parts))
         head = structs.replace(head, transfer=next(self._numbers), size=ends[-1] if ends else 0)
         outflow = self._outflows[to, type(head)] = Outflow(to, rank, head, parts, ends, now, now)
+
         if head.size > SEGMENT:
             return outflow, [Send(to, head), *self._fill_window(outflow)]
         self.sent[type(head)] += head.size
         return outflow, [Send(to, head, [outflow.take(SEGMENT)])]
 
     def ask(self, outflow: Outflow, now: float) -> list[Action]:
-        """Repeat the head without the payload. The receiver says what it lacks, or answers the head again."""
+        """Repeat the head of `outflow` without its payload.
+
+        The receiver reports any missing bytes, or answers again.
+        """
         outflow.active_at = now
         return [Send(outflow.to, structs.replace(outflow.head, sent=outflow.sent, turn=outflow.turn))]
 
     def cancel(self, outflow: Outflow) -> list[Action]:
-        """Give up a transfer on a connection that this worker opened. Its queued segments would delay the next one."""
+        """Abandon `outflow`, which must be on a connection that this worker has opened.
+
+        If more than a segment is unconfirmed, the connection is reopened, since the queued segments would delay the
+        next transfer.
+        """
         key = outflow.to, type(outflow.head)
         if self._outflows.get(key) is not outflow:
             return []
@@ -155,24 +187,33 @@ class Transfers:
         return [Reconnect(outflow.to)] if outflow.sent - outflow.confirmed > SEGMENT else []
 
     def receive_receipt(self, sender: str, receipt: Receipt, now: float) -> list[Action]:
+        """Record the bytes that `receipt` confirms, and return the segments that now fit into the window.
+
+        The last receipt completes the transfer. One that reports missing bytes makes it resume at the first of them. A
+        receipt for an unknown transfer is ignored.
+        """
         found = (self._outflows.get((sender, kind)) for kind in _KINDS)
         outflow = next((flow for flow in found if flow and flow.head.transfer == receipt.transfer), None)
         if outflow is None or receipt.received > outflow.head.size:
             return []
+
         if receipt.received > outflow.confirmed:
-            outflow.confirmed, outflow.sent = receipt.received, max(outflow.sent, receipt.received)
+            outflow.confirmed = receipt.received
+            outflow.sent = max(outflow.sent, receipt.received)
             self._note_progress(outflow, outflow.rank, now)
         if outflow.confirmed == outflow.head.size:
             outflow.seconds = now - outflow.began
             outflow.parts = []
             del self._outflows[sender, type(outflow.head)]
             return []
-        if receipt.lacks == outflow.turn:  # answers to earlier questions do not make it resume again
+
+        if receipt.lacks == outflow.turn:  # Answers to earlier questions must not make it resume again.
             outflow.sent = outflow.confirmed = receipt.received
             outflow.turn += 1
         return self._fill_window(outflow)
 
     def _fill_window(self, outflow: Outflow) -> list[Action]:
+        """Return the next segments of `outflow`, until `WINDOW` bytes are unconfirmed or all have been sent."""
         actions: list[Action] = []
         while outflow.sent < min(outflow.head.size, outflow.confirmed + WINDOW):
             segment = Segment(transfer=outflow.head.transfer, offset=outflow.sent)
@@ -183,20 +224,28 @@ class Transfers:
     # --- receiving ------------------------------------------------------------------------------------------------
 
     def receive_head(self, sender: str, head: Head, frames: Sequence[Frame], now: float) -> Arrival:
-        """Take the head of a transfer, or a question about it. Raises ProtocolError if the payload is too long."""
+        """Handle the head of a new transfer, with any payload that comes with it, or a question about a transfer.
+
+        A question is answered with a receipt, which says whether sent bytes are missing. Raises `ProtocolError` if the
+        payload is longer than announced.
+        """
         inflow = self._inflows.get((sender, type(head)))
         if inflow is None or (inflow.head.rank, inflow.head.transfer) != (head.rank, head.transfer):
             inflow = self._inflows[sender, type(head)] = Inflow(head, now, now, now)
             self._note_progress(inflow, head.rank, now)
             if frames or not head.size:
                 return self._add(sender, inflow, frames, now)
+
         inflow.active_at = now
         if not head.turn:
             return Arrival([], head)
         return Arrival([self._receipt(sender, inflow, now, head.turn if inflow.received < head.sent else 0)], head)
 
     def receive_segment(self, sender: str, segment: Segment, frames: Sequence[Frame], now: float) -> Arrival:
-        """Take a segment if it is the next one. Raises ProtocolError if the payload is too long."""
+        """Append a segment to its transfer if it is the next one expected, and ignore it otherwise.
+
+        Raises `ProtocolError` if the payload is longer than announced.
+        """
         found = (self._inflows.get((sender, kind)) for kind in _KINDS)
         inflow = next((flow for flow in found if flow and flow.head.transfer == segment.transfer), None)
         if (
@@ -209,17 +258,24 @@ class Transfers:
         return self._add(sender, inflow, frames, now)
 
     def _add(self, sender: str, inflow: Inflow, frames: Sequence[Frame], now: float) -> Arrival:
+        """Append `frames` to the payload of `inflow`, and return a receipt if one is due.
+
+        Once the payload is complete, the result also has the head and the payload. Raises `ProtocolError` for too many
+        bytes.
+        """
         head = inflow.head
         length = sum(map(frame_bytes, frames))
         if inflow.received + length > head.size:
             raise ProtocolError(
                 f"received {length} bytes from worker {head.rank}, but expected {head.size - inflow.received} more"
             )
+
         for frame in frames:
             inflow.content += frame
         inflow.received += length
         self.received[type(head)] += length
         self._note_progress(inflow, head.rank, now)
+
         if inflow.is_complete:
             content = inflow.content
             inflow.content = bytearray()
@@ -228,6 +284,10 @@ class Transfers:
         return Arrival([self._receipt(sender, inflow, now)] if is_due else [])
 
     def _receipt(self, sender: str, inflow: Inflow, now: float, lacks: int = 0) -> Send:
+        """Return a receipt for all bytes of `inflow` so far, and record them as confirmed.
+
+        `lacks` is the turn of the sender's question if sent bytes are missing, and otherwise 0.
+        """
         inflow.confirmed = inflow.received
         inflow.confirmed_at = now
         return Send(sender, Receipt(transfer=inflow.head.transfer, received=inflow.received, lacks=lacks))
@@ -235,11 +295,11 @@ class Transfers:
     # --- both -----------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> list[Action]:
-        """Show senders their progress, and forget transfers that have been idle for `timeout`."""
+        """Return the receipts that are due for unconfirmed bytes, and forget transfers that are idle for `timeout`."""
         oldest = now - self._config.timeout
         self._outflows = {key: flow for key, flow in self._outflows.items() if flow.active_at > oldest}
         self._inflows = {key: flow for key, flow in self._inflows.items() if flow.active_at > oldest}
-        pause = min(self._config.retry, self._config.timeout) / 8  # a fraction of the shortest stall limit
+        pause = min(self._config.retry, self._config.timeout) / 8  # This is a fraction of the shortest stall limit.
         return [
             self._receipt(sender, inflow, now)
             for (sender, _), inflow in self._inflows.items()
@@ -247,6 +307,7 @@ class Transfers:
         ]
 
     def _note_progress(self, flow: Inflow | Outflow, rank: int, now: float) -> None:
+        """Record that `flow`, to or from worker `rank`, has advanced. A long transfer also sets `slow_progress_at`."""
         flow.active_at = self._progressed_at[rank] = now
         if now - flow.began >= min(self._config.heartbeat, self._config.timeout / 8):
             self.slow_progress_at = now

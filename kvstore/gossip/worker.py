@@ -81,12 +81,15 @@ log = logging.getLogger("kvstore")
 
 
 class GossipWorker(MemberStateMachine):
-    """A `kvstore.runtime.state_machine.StateMachine`; the module's text says how it works."""
+    """The state machine of a gossip worker, which dispatches the user's calls and all messages to its parts.
+
+    Its methods take the time, and return the messages to send. The module docstring describes the protocol.
+    """
 
     def __init__(
         self, config: Config, settings: GossipSettings, *, scheduler: str, pid: int = 0, host: str = ""
     ) -> None:
-        """`settings`: those of this worker, until it has entered the job and uses rank 0's."""
+        """Create the worker's parts. Its own `settings` apply only until it has entered the job and adopts rank 0's."""
         text = msgspec.json.encode(settings).decode()
         self.config = config
         self.settings = settings
@@ -102,24 +105,28 @@ class GossipWorker(MemberStateMachine):
             returns=True,
         )
         self.num_workers = config.num_workers
-        """The number of workers when this one came in."""
+        """The number of workers at the time that this one entered the job."""
+
         self.peers = Peers(config)
         self.transfers = self.peers.transfers
         self.sources = Sources(config, self.model, self.peers)
         self.rounds = Rounds(config, self.model, self.peers)
         self.final = FinalModel(config, self.model, self.peers)
+
         self._outage = Outage()
         self._sequences = itertools.count(1)
         self._waiting: dict[tuple[int, int, bool], tuple[str, Fetch]] = {}
         """Requests that cannot be answered yet, with their senders, by (rank, sequence, is for the final model)."""
         self._user: Call | None = None
+        """The user's current call."""
         self._called_at = 0.0
-        self._turn = 0  # counts this worker's barriers
+        self._turn = 0  # The number of this worker's barriers so far.
         self._barrier: Barrier | None = None
-        """The message that asks for a barrier, if that is what the user waits for."""
+        """The message that asks for a barrier, if the user's call is waiting for one."""
         self._barrier_again = math.inf
+        """The time at which to repeat an unanswered `Barrier`."""
         self._ready_again = math.inf
-        """When to repeat a `Barrier` and a `Ready` that have had no answer."""
+        """The time at which to repeat an unanswered `Ready`."""
 
     @property
     def rank(self) -> int:
@@ -128,50 +135,69 @@ class GossipWorker(MemberStateMachine):
     # --- the user -------------------------------------------------------------------------------------------------
 
     def call(self, begin: Callable[[GossipWorker, Call, float], list[Action]], call: Call, now: float) -> list[Action]:
-        """Begin a call of the user by `begin`, one of the next four methods, unless this worker is out of the job."""
+        """Make `call` the user's current call, and start it with `begin`.
+
+        `begin` is `init`, `train`, `final_model` or `barrier`. If this worker is out of the job, the call fails at once
+        with that error.
+        """
         if self.member.error is not None:
             call.handle.fail(self.member.error)
             return []
+
         self._user = call
         self._barrier = None
         self._called_at = now
         return begin(self, call, now) + self._answer_waiting(now)
 
     def init(self, call: Call, now: float) -> list[Action]:
+        """Begin the user's `init`, which gets the job's values for its keys."""
         return self.sources.init(call, now)
 
     def train(self, call: Call, now: float) -> list[Action]:
+        """Begin the user's call for one round's exchange.
+
+        The first such call completes the list of keys, and tells the coordinator that this worker is `Ready`. So does
+        the first one after `final_model`.
+        """
         first = self.model.schema is None or bool(self.rounds.closed)
         self._close_schema()
         self.rounds.closed = ""
         return (self._send_ready(now) if first else []) + self.rounds.begin(call, now)
 
     def final_model(self, call: Call, now: float) -> list[Action]:
+        """Begin the user's `final_model`: stop this worker's exchanges, and take part in forming the final model."""
         self._close_schema()
         actions = self.rounds.close(f"worker {self.rank} has finished training")
         return actions + self.final.begin(call, next(self._sequences), now)
 
     def barrier(self, call: Call, now: float) -> list[Action]:
+        """Begin the user's barrier by sending a `Barrier` to the coordinator, which `tick` repeats until answered."""
         self._turn += 1
-        left = max(call.deadline - now, 0.0) * 0.9  # so the coordinator times out first, and says who is missing
+        left = max(call.deadline - now, 0.0) * 0.9  # The coordinator times out first, and says who is missing.
         self._barrier = Barrier(sequence=next(self._sequences), rank=self.rank, turn=self._turn, timeout=left)
         self._barrier_again = now + self.config.retry
         return [Send(SCHEDULER, self._barrier)]
 
     def transfer(self) -> Transfer | None:
+        """Return the progress of the first model's download for display, or None if none is arriving."""
         return self.sources.transfer()
 
     def _stall(self) -> Stall | None:
+        """Return the name of the user's unfinished call and the time since which it has made no progress, or None."""
         if self._user is None or self._user.handle.done():
             return None
         return Stall(self._user.handle.what, max(self._called_at, self.transfers.slow_progress_at))
 
     def _extend(self, progressed_at: float) -> None:
-        """Let the timeout of the user's call run from the time of some progress, or of a notice about busy workers."""
+        """Extend the deadline of the user's call to a full timeout after the time `progressed_at`, if that is later.
+
+        That is the time of a transfer's progress, or of a notice about busy workers.
+        """
         if self._user is not None:
             self._user.deadline = max(self._user.deadline, progressed_at + self.config.timeout)
 
     def end(self, error: KVStoreError) -> None:
+        """Fail the user's current call with `error`, and make all parts give it up."""
         user = self._user
         self._user = None
         self._barrier = None
@@ -183,6 +209,7 @@ class GossipWorker(MemberStateMachine):
     # --- messages -------------------------------------------------------------------------------------------------
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
+        """Handle a message from the coordinator or another worker, and answer the fetches that have become possible."""
         if sender == SCHEDULER:
             actions = self._receive_coordinator(message, now)
         else:
@@ -191,6 +218,10 @@ class GossipWorker(MemberStateMachine):
         return actions + self._answer_waiting(now)
 
     def _receive_worker(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
+        """Dispatch a message from another worker to the transfers, the rounds or the waiting fetches.
+
+        Raises `ProtocolError` for an unexpected type of message.
+        """
         match message:
             case Exchange() | Model() | Load():
                 return self._deliver(sender, self.transfers.receive_head(sender, message, frames, now), now)
@@ -205,28 +236,33 @@ class GossipWorker(MemberStateMachine):
             case Exchanged():
                 return self.rounds.receive_exchanged(message)
             case Fetch():
+                # A repeated fetch whose answer is already being sent only prompts a question about that transfer.
                 outflow = self.transfers.outflow(sender, Model)
                 if outflow is not None and isinstance(outflow.head, Model) and _answers(outflow.head, message):
                     return self.transfers.ask(outflow, now)
                 self._waiting[message.rank, message.sequence, message.attempt > 0] = (sender, message)
                 return []
             case Failed():
-                return []  # the peer rejected a message of ours; whatever waits for its answer will time out
+                return []  # The peer has rejected a message. The wait for its answer will time out.
             case _:
                 raise ProtocolError(f"a gossip worker received an unexpected {type(message).__name__} from {sender}")
 
     def _deliver(self, sender: str, arrival: Arrival, now: float) -> list[Action]:
-        """Give a message with a payload to the part that it is for. A probe needs nothing but its receipt."""
+        """Pass the head and payload of `arrival` to the rounds, the final model or the sources, with its receipts.
+
+        A `Model` is passed on only when it is complete. A probe needs nothing but its receipt.
+        """
         receipts, head, frames = arrival
         if isinstance(head, Exchange):
             return receipts + self.rounds.receive_exchange(sender, head, frames)
         if not isinstance(head, Model) or frames is None:
             return receipts
-        if head.attempt:  # attempts at the final model count from 1
+        if head.attempt:  # Attempts at the final model count from 1.
             return receipts + self.final.receive_model(head, frames, now)
         return receipts + self.sources.receive_model(head, frames)
 
     def _answer_waiting(self, now: float) -> list[Action]:
+        """Start a transfer for each waiting `Fetch` whose model is now available, and return its messages."""
         actions: list[Action] = []
         for asked, (sender, fetch) in list(self._waiting.items()):
             answer = self.final.answer(fetch) if fetch.attempt else self.sources.answer(fetch)
@@ -236,20 +272,24 @@ class GossipWorker(MemberStateMachine):
         return actions
 
     def unreachable(self, to: str, now: float) -> list[Action]:
-        """Do nothing: whoever waits for the answer that could not be sent asks again."""
+        """Ignore that a message to `to` could not be sent: the worker that waits for it asks again."""
         return []
 
     def tick(self, now: float) -> list[Action]:
-        """Repeat what got no answer, and end the user's call when its deadline has passed."""
+        """Advance all parts, repeat unanswered messages, and fail the user's call if its deadline has passed.
+
+        The call does not time out while its exchange is in progress.
+        """
         self.member.round = self.model.round
         self.member.peer_wait.stall = self._stall()
         actions = self.member.tick(now)
-        if now >= self._ready_again and not self.rounds.closed:  # once closed, `Finish` takes the place of `Ready`
+        if now >= self._ready_again and not self.rounds.closed:  # Once closed, `Finish` takes the place of `Ready`.
             actions += self._send_ready(now)
         actions += self.transfers.tick(now) + self.sources.tick(now) + self.rounds.tick(now) + self.final.tick(now)
         if self.member.state is MemberState.ACTIVE:
             actions += self.peers.tick(self.rank, now)
         actions += self.member.report_progress(self.transfers.slow_progress_at, now)
+
         self._extend(self.transfers.slow_progress_at)
         user = self._user
         if user is None:
@@ -264,14 +304,20 @@ class GossipWorker(MemberStateMachine):
         return actions
 
     def _receive_coordinator(self, message: Message, now: float) -> list[Action]:
+        """Dispatch a message from the coordinator to the member, the rounds, the final model or the user's barrier.
+
+        Raises `ProtocolError` for an unexpected type of message.
+        """
         if self.member.concerns(message):
             return self.member.receive(message, now) + self._follow(message, now)
+
         match message:
             case Round():
                 self._ready_again = math.inf
                 self.member.waiting_text = ""
                 return self.rounds.receive_round(message, now)
             case Gather():
+                # Undo on a copy, because other workers may be fetching the current values.
                 if message.undo or self.rounds.must_undo:
                     values = {key: value.copy() for key, value in self.model.values.items()}
                     self.rounds.undo(values)
@@ -304,44 +350,60 @@ class GossipWorker(MemberStateMachine):
                 )
 
     def _follow(self, message: Message, now: float) -> list[Action]:
+        """React to a message that `Member` has handled: apply any `Start`, and pass a roster's lost workers on."""
         actions: list[Action] = []
         for event in self.member.take_events():
             if isinstance(event, Start):
                 actions += self._started(event, now)
-        if isinstance(message, Roster):  # react to all lost workers each time: our first reaction may be lost too
+
+        # React to all lost workers each time, because the first reaction may have been lost too.
+        if isinstance(message, Roster):
             lost = [gone.rank for gone in self.member.roster.gone(Role.WORKER)]
             self.peers.lost(lost)
             actions += self.rounds.lost(lost) + self.sources.lost(lost)
         return actions
 
     def _started(self, start: Start, now: float) -> list[Action]:
-        """Take a `Start`, by which the coordinator lets this worker in, or names another source of the model."""
+        """Apply a `Start`, by which the coordinator admits this worker or names another source of the model.
+
+        The worker adopts its rank and the job's settings, and fetches from the source.
+        """
         self.num_workers = start.num_workers
         self.model.rank = start.rank
         self.settings = msgspec.json.decode(start.settings, type=GossipSettings)
         actions = self.sources.assign(start, now)
-        if self.model.schema is not None:  # this worker is rejoining, so repeat its last message to the coordinator
+
+        # This worker is rejoining, so it repeats its last message to the coordinator.
+        if self.model.schema is not None:
             actions += self.final.send_finish(now) if self.rounds.closed else self._send_ready(now)
         return actions
 
     # --- shared ---------------------------------------------------------------------------------------------------
 
     def _close_schema(self) -> None:
-        """Complete the list of keys, in the first round or final model; others may fetch the complete model then."""
+        """Fix the model's list of keys as its `Schema`, unless that has been done.
+
+        Others may then fetch the whole model.
+
+        This happens in the first round, or in `final_model`.
+        """
         self.model.schema = self.model.schema or Schema(self.model.entries, self.settings)
 
     def _send_ready(self, now: float) -> list[Action]:
+        """Return a `Ready` with the model's schema for the coordinator, and schedule its repetition."""
         schema = self.model.schema
         assert schema is not None
         self._ready_again = now + self.config.retry
         return [Send(SCHEDULER, Ready(rank=self.rank, schema=schema.hash, size=schema.exchanged_bytes))]
 
     def _timed_out(self, user: Call, now: float) -> OperationTimeoutError:
+        """Return the timeout error for the user's call, with the most specific reason that is known."""
         reasons = [self.member.waiting_text]
         if self.member.state is MemberState.ACTIVE:
             silence = self.member.silence_text
             silence = silence and f"{silence}; if it was restarted, it needs its journal to recover this job"
             reasons = [self.sources.waits, silence, *reasons]
+
         causes = next(filter(None, reasons), ""), self._outage.text(now)
         reason = "; ".join(filter(None, causes)) or "the coordinator is waiting for other workers"
         waited = round(user.deadline - self._called_at, 1)
@@ -350,4 +412,5 @@ class GossipWorker(MemberStateMachine):
 
 
 def _answers(model: Model, fetch: Fetch) -> bool:
+    """Return whether the `Model` message is the answer to `fetch`, by its sequence number, attempt and kind."""
     return (model.sequence, model.attempt, model.models is not None) == (fetch.sequence, fetch.attempt, fetch.sums)

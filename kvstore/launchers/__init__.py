@@ -1,1 +1,1 @@
-"""Adapters from torchrun, Slurm and Ray to the supervisor (`kvstore.server.launch.supervisor`), and what they share."""
+"""Adapters from torchrun, Slurm and Ray to the supervisor (`kvstore.server.launch.supervisor`), and their helpers."""

@@ -1,4 +1,4 @@
-"""The interface of an adapter, and which adapter a process uses. Start here to add a launcher.
+"""Defines the interface of a launcher's adapter, and chooses a process's adapter. Start here to add a launcher.
 
 A launcher that starts all workers together and gives each its rank needs a class like `Slurm`, in a file of its own,
 and an entry in `ADAPTERS`. `startup` does the rest, and the supervisor needs no change.
@@ -18,18 +18,24 @@ from kvstore.launchers.torchrun import Torchrun
 
 
 class Adapter(Protocol):
-    """What differs between launchers that start all workers of a job together. `timeout` is in seconds."""
+    """The interface through which workers agree on a job, under a launcher that starts all of them together.
+
+    Each `timeout` is in seconds.
+    """
 
     place: Place
 
     def new_job(self, config: Config) -> Job:
-        """On rank 0: return the job's id, its secret and the scheduler's port (0 for any)."""
+        """Return the new job's id, its secret and the scheduler's port (0 for any). Called on rank 0."""
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
-        """On rank 0: let the other ranks find the job, whose scheduler is listening."""
+        """Make `job`, whose scheduler is listening, known to the other ranks. Called on rank 0."""
 
     def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
-        """On other ranks: return the job of rank 0. `defaults`: what this worker's own settings say of it."""
+        """Wait for the job that rank 0 has published, and return its settings. Called on the other ranks.
+
+        `defaults` are the job's settings according to this worker's own configuration.
+        """
 
     def is_first_on_machine(self, job: Job, timeout: float) -> bool:
         """Return whether this worker starts its machine's supervisor. Rank 0 asks before it publishes the job."""
@@ -43,7 +49,10 @@ ADAPTERS: dict[str, Callable[[Mapping[str, str]], Adapter]] = {
 
 
 def find_adapter(environment: Mapping[str, str]) -> Adapter | None:
-    """Return the adapter of the launcher that set these variables, if any. Raises ConfigError if some are missing."""
+    """Return the adapter of the launcher that has set `environment`, or None if no known launcher has.
+
+    Raises `ConfigError` if some of that launcher's variables are missing.
+    """
     for variable, make_adapter in ADAPTERS.items():
         if variable in environment:
             return make_adapter(environment)

@@ -1,9 +1,9 @@
-"""Gives the processes of one attempt a common name, under which they find no keys of an earlier attempt.
+"""Gives the processes of one torchrun attempt a common name, under which they find no keys of an earlier attempt.
 
 torchrun's store outlives a restart, and no variable identifies the attempt: each agent counts only the restarts that
-its own workers caused. So rank 0 draws a random name. To tell it from an old one, every other rank takes a ticket from
-a counter in the store, and rank 0 publishes the name together with the last ticket that it has seen. Only a rank 0 that
-is alive can have seen a new ticket. This needs no collective, so it also works if some ranks do not take part.
+its own workers caused. So rank 0 draws a random name. To distinguish it from an old name, every other rank takes a
+ticket from a counter in the store, and rank 0 publishes the name together with the last ticket that it has seen. Only a
+live rank 0 can have seen a new ticket. This needs no collective, so it also works if some ranks do not take part.
 """
 
 from __future__ import annotations
@@ -18,21 +18,29 @@ from typing import Any
 from kvstore.errors import JoinError
 
 POLL = 0.02
+"""The minimum seconds between two reads of the store."""
 LONGEST_POLL = 1.0
-"""Seconds between two looks at the store. Rank 0 slows down while it waits for ranks that may never come."""
+"""The maximum of that interval. Rank 0 slows down while it waits for ranks that may never come."""
 
 
 def attempt_name(store: Any, topic: str, rank: int, size: int, timeout: float) -> str:
-    """Return the name that rank 0 draws in this call. Rank 0 returns at once, and answers the others in a thread.
+    """Return a random name for this attempt, which rank 0 draws in this call and all ranks share.
 
-    `store` is a `torch.distributed.Store` with a prefix of its own, and `topic` names the call in errors.
-    Raises JoinError if rank 0 has not called within `timeout` seconds.
+    Rank 0 returns at once, and informs the others from a thread. They block until they know the name.
+
+    Args:
+        store: A `torch.distributed.Store` with a prefix of its own.
+        topic: The name of the user's call, for error messages.
+        rank: This process's rank.
+        size: The number of ranks.
+        timeout: The seconds after which `JoinError` is raised if rank 0 has not called.
     """
     if rank == 0:
         name = secrets.token_hex(8)
         if size > 1:
             _Announcer(store, name, size - 1).start()
         return name
+
     ticket = store.add("tickets", 1)
     deadline = time.monotonic() + timeout
     while True:
@@ -49,7 +57,10 @@ def attempt_name(store: Any, topic: str, rank: int, size: int, timeout: float) -
 
 
 class _Announcer(threading.Thread):
-    """Publishes the name again after each new ticket, until so many other ranks know it or the process exits."""
+    """Rank 0's thread that publishes the attempt's name again after each new ticket.
+
+    It ends when `others` ranks know the name, or when the process exits.
+    """
 
     def __init__(self, store: Any, name: str, others: int) -> None:
         super().__init__(name="gradkv-attempt", daemon=True)
@@ -58,14 +69,18 @@ class _Announcer(threading.Thread):
         self._attempt = name
         self._others = others
         self._exiting = threading.Event()
-        atexit.register(self._end)  # a thread that returns from PyTorch during the interpreter's exit aborts it
+
+        # A thread that returns from PyTorch during the interpreter's exit aborts the process, so end it before that.
+        atexit.register(self._end)
 
     def run(self) -> None:
+        """Poll the store ever more slowly, and publish the name with each new ticket, until all ranks know it."""
         store = self._store
         seen = 0
         began = time.monotonic()
-        del self._store  # it is closed when the thread ends
-        with contextlib.suppress(RuntimeError):  # the store is gone, which the other ranks notice themselves
+        del self._store  # The store is then closed when the thread ends.
+
+        with contextlib.suppress(RuntimeError):  # The store is gone, which the other ranks notice themselves.
             while store.add(f"informed/{self._attempt}", 0) < self._others:
                 if (tickets := store.add("tickets", 0)) > seen:
                     seen = tickets
@@ -74,5 +89,6 @@ class _Announcer(threading.Thread):
                     return
 
     def _end(self) -> None:
+        """Tell the thread to stop, and wait briefly for it. Called at the interpreter's exit."""
         self._exiting.set()
         self.join(LONGEST_POLL)

@@ -1,11 +1,11 @@
-"""Ends what a launch leaves behind, also when the launcher itself was killed with SIGKILL.
+"""Terminates the processes that a launch leaves behind, even if the launcher itself was killed with SIGKILL.
 
-All processes of a launch, and their descendants, carry the job id in their environment (KVSTORE_JOB), by which they
-are found in /proc. Without /proc, only the process groups that the launcher started can be found.
+All processes of a launch, and their descendants, carry the job id in their environment (KVSTORE_JOB), by which they are
+found in /proc. Without /proc, only the process groups that the launcher started can be found.
 
 Run as a script, this file is the guard, a watchdog process. It reads those groups from the launcher's pipe, one per
-line, until `done`. If the pipe closes before that, the launcher has died, and the guard kills the job.
-It imports the standard library only, so that it starts within milliseconds.
+line, until `done`. If the pipe closes before that, the launcher has died, and the guard kills the job. It imports only
+the standard library, so that it starts within milliseconds.
 """
 
 from __future__ import annotations
@@ -19,17 +19,22 @@ from collections.abc import Callable, Iterable
 
 MARK = "KVSTORE_JOB"
 REMOTE_MARK = f"GUEST_OF_{MARK}"
-"""Marks what `kvstore-server join` starts, without setting a job id. A search for `MARK` matches this suffix too."""
+"""The variable that marks the processes of `gradkv join` without setting a job id.
+
+Its name ends with `MARK`, so a search for that matches it too.
+"""
 DONE = "done"
-_PROC = "/proc"  # importing pathlib would take a third of the guard's start
-_PAUSE = 0.02  # seconds between looks at processes that were asked to exit
-_LIMIT = 5.0  # seconds in which a killed process has to be gone
+_PROC = "/proc"  # Importing pathlib would take a third of the guard's start.
+_PAUSE = 0.02
+"""Seconds between checks on processes that were asked to exit."""
+_LIMIT = 5.0
+"""Seconds within which a killed process has to be gone."""
 
 
 def survivors(job: str, groups: Iterable[int]) -> set[int]:
-    """Return the pids of living processes of the job, this one excepted; zombies do not count.
+    """Return the pids of the live processes that have the mark `job` or are in one of the process `groups`.
 
-    Without /proc the living groups are returned, as negative numbers.
+    This process and zombies do not count. Without /proc, the live groups are returned instead, as negative numbers.
     """
     if not _has_proc():
         return {-group for group in groups if _group_lives(group)}
@@ -39,7 +44,10 @@ def survivors(job: str, groups: Iterable[int]) -> set[int]:
 
 
 def group_runs(group: int) -> bool:
-    """Return whether a process of this group lives. Without /proc, zombies cannot be told apart, so it says no."""
+    """Return whether any process of the process group `group` is alive.
+
+    Without /proc, zombies cannot be recognized, so the result is False.
+    """
     return _has_proc() and any(_belongs(pid, None, {group}) for pid in _other_pids())
 
 
@@ -50,9 +58,14 @@ def end(
     pause: Callable[[float], object] = time.sleep,
     hurries: Callable[[], bool] = lambda: False,
 ) -> set[int]:
-    """SIGTERM what lives of the job, SIGKILL it after `patience` seconds; return what outlives that too.
+    """Terminate the job's processes with SIGTERM and then SIGKILL, and return the pids of any that survive.
 
-    pause: waits for so many seconds. hurries: asked whether to kill at once.
+    Args:
+        job: The id with which the job's processes are marked.
+        groups: The job's process groups.
+        patience: The seconds between SIGTERM and SIGKILL. Survivors are given up `_LIMIT` seconds after that.
+        pause: Waits for the given seconds between two checks.
+        hurries: Returns True to send SIGKILL at once.
     """
     groups = list(groups)
     signalled = set[int]()
@@ -72,27 +85,36 @@ def end(
 
 
 def send(target: int, number: int) -> None:
-    """Send a signal to a process, or to a process group if `target` is negative; one that is gone is no error."""
+    """Send a signal to a process, or to a process group if `target` is negative, ignoring one that is gone.
+
+    SIGTERM is followed by SIGCONT.
+    """
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.kill(target, number)
         if number == signal.SIGTERM:
-            os.kill(target, signal.SIGCONT)  # a process that stands still takes SIGTERM once it goes on
+            os.kill(target, signal.SIGCONT)  # A stopped process handles SIGTERM only once it continues.
 
 
 def stop_now(pid: int) -> None:
-    """End a scheduler, server or supervisor without the grace period that SIGTERM alone would give the workers."""
-    send(pid, signal.SIGTERM)  # first, since SIGINT makes a process that is still starting print a traceback
+    """Make a scheduler, server or supervisor exit without a grace period, by sending SIGTERM and then SIGINT.
+
+    SIGTERM alone would make it wait for the workers.
+    """
+    send(pid, signal.SIGTERM)  # It comes first, since SIGINT makes a starting process print a traceback.
     send(pid, signal.SIGINT)
 
 
 class Guard:
-    """The launcher's handle on its guard process."""
+    """The launcher's handle on its guard process, which kills the job if the launcher dies."""
 
     def __init__(self, job: str, *directories: str) -> None:
-        """Start it. If it has to kill the job, it removes the temporary `directories` too. Raises OSError."""
-        import subprocess  # which the guard itself can do without
+        """Start the guard process for the job with the mark `job`, or raise `OSError`.
 
-        # Without the mark, and in a session of its own, it survives what it guards.
+        If the guard has to kill the job, it removes the temporary `directories` too.
+        """
+        import subprocess  # The guard process itself does not need it.
+
+        # Without the mark, and in a session of its own, the guard survives the processes that it guards.
         environment = {name: value for name, value in os.environ.items() if name != MARK}
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", __file__, job, *directories],
@@ -108,17 +130,18 @@ class Guard:
         self._tell(str(group))
 
     def dismiss(self) -> None:
-        """Let it end, since nothing is left to guard."""
+        """Tell the guard to exit without killing anything, and wait for it."""
         self._tell(DONE)
-        with contextlib.suppress(Exception), self._process:  # trouble with the guard must not fail the launcher
+        with contextlib.suppress(Exception), self._process:  # Trouble with the guard must not fail the launcher.
             try:
                 self._process.wait(_LIMIT)
             finally:
-                self._process.kill()  # if it stands still: leaving this block waits for it without a limit
+                self._process.kill()  # If it hangs, leaving the `with` block would wait for it forever.
 
     def _tell(self, line: str) -> None:
+        """Write `line` to the guard's stdin, ignoring errors."""
         assert self._process.stdin is not None
-        with contextlib.suppress(OSError):  # somebody ended it: the job goes on without
+        with contextlib.suppress(OSError):  # Somebody has ended the guard, so the job continues without it.
             self._process.stdin.write(f"{line}\n".encode())
             self._process.stdin.flush()
 
@@ -128,34 +151,41 @@ def _has_proc() -> bool:
 
 
 def _other_pids() -> set[int]:
+    """Return the pids of all processes in /proc, except this one."""
     return {int(entry.name) for entry in os.scandir(_PROC) if entry.name.isdigit()} - {os.getpid()}
 
 
 def _belongs(pid: int, mark: bytes | None, groups: set[int]) -> bool:
+    """Return whether process `pid` is alive, and is in one of `groups` or has `mark` in its environment."""
     try:
         if os.getpgid(pid) not in groups and (mark is None or mark not in _read(pid, "environ") + b"\0"):
             return False
-    except OSError:  # it ended meanwhile, or belongs to another user
+    except OSError:  # It has exited meanwhile, or belongs to another user.
         return False
     return _lives(pid)
 
 
 def _lives(pid: int) -> bool:
+    """Return whether /proc shows that process `pid` exists and is not a zombie."""
     try:
-        # The name, field 2, stands in brackets and may hold anything; the state is field 3.
+        # Field 2, the name, is in parentheses and may contain anything. The state is field 3.
         state = _read(pid, "stat").rpartition(b")")[2].split()[0]
     except (OSError, IndexError):
         return False
-    return state not in b"ZX"  # zombie or dead
+    return state not in b"ZX"  # These states are zombie and dead.
 
 
 def _read(pid: int, name: str) -> bytes:
-    """It runs for every process in every search, and `Path` with a buffer takes several times as long."""
+    """Return the contents of the file /proc/PID/`name`.
+
+    This runs for every process in every search, and `Path` with a buffer takes several times as long.
+    """
     with open(f"{_PROC}/{pid}/{name}", "rb", buffering=0) as file:  # noqa: PTH123
         return file.readall()
 
 
 def _group_lives(group: int) -> bool:
+    """Return whether the process group `group` exists and may be signalled, even if it has only zombies."""
     try:
         os.killpg(group, 0)
     except (ProcessLookupError, PermissionError):
@@ -164,16 +194,22 @@ def _group_lives(group: int) -> bool:
 
 
 def main(job: str, *directories: str) -> int:
-    """Watch the launcher through standard input; return the exit code."""
+    """Run the guard: read process groups from stdin, and kill the job if stdin ends without `done`.
+
+    After killing the job, it removes `directories`. It ignores the usual termination signals, and always returns 0.
+    """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
+
     groups: list[int] = []
     for line in sys.stdin:
         if line.strip() == DONE:
             return 0
         groups.append(int(line))
+
+    # The pipe has closed, so the launcher has died.
     end(job, groups, patience=0.0)
-    import shutil  # which most guards never need
+    import shutil  # Most guards never need it.
 
     for directory in directories:
         shutil.rmtree(directory, ignore_errors=True)

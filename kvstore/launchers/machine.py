@@ -1,4 +1,4 @@
-"""Numbers the workers of each machine from 0, for launchers whose workers come one by one: their local ranks."""
+"""Identifies machines and assigns local ranks, for launchers whose workers arrive one by one."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from pathlib import Path
 
 
 def this_machine() -> str:
-    """Return a name that all processes of this machine or container share. Cloned machines may share a host name."""
+    """Return an id that all processes of this machine or container share: the host name and the boot id.
+
+    The host name alone is not enough, since cloned machines may share it.
+    """
     name = socket.gethostname()
     with suppress(OSError):
         name += " " + Path("/proc/sys/kernel/random/boot_id").read_text().strip()

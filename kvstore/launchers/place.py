@@ -1,4 +1,4 @@
-"""Where a worker is in a job that another launcher started, and helpers for the adapters."""
+"""Describes a worker's place in a job that another launcher has started, and has helpers for the adapters."""
 
 from __future__ import annotations
 
@@ -15,16 +15,21 @@ Job: TypeAlias = dict[str, Any]
 """The settings that all processes of a job share, by the names of `Config`."""
 SHARED = ("root_uri", "root_port", "job", "secret", "num_workers", "num_servers", "snapshot_dir", "resume")
 LOOPBACK = "127.0.0.1"
-RETRY = 0.1  # seconds between two attempts to reach the scheduler
+RETRY = 0.1
+"""Seconds between two attempts to reach the scheduler."""
 _LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID")
 
 
 class Place(NamedTuple):
-    """A worker's place in its job.
+    """A worker's rank and machine in a job that another launcher has started.
 
-    rank, workers: its number, and how many workers there are; local_rank: its number among those of its machine.
-    host, hosts: the number of its machine, and how many machines there are.
-    root: name or address of the machine of rank 0.
+    Attributes:
+        rank: The worker's rank.
+        workers: The number of workers.
+        local_rank: Its number among the workers of its machine.
+        host: The number of its machine.
+        hosts: The number of machines.
+        root: The name or address of the machine of rank 0.
     """
 
     rank: int
@@ -36,38 +41,52 @@ class Place(NamedTuple):
 
 
 def start_timeout(config: Config) -> float:
-    """Return how many seconds processes wait for each other before they have joined the job."""
+    """Return the seconds for which processes wait for each other before they have joined the job."""
     return max(config.timeout, config.join_timeout or 0.0)
 
 
 def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> Place:
-    """Read the fields of `Place` from these variables. Raises ConfigError: one is missing or is not a number."""
+    """Return the `Place` whose fields are in the environment variables `names`, in the order of the fields.
+
+    Raises `ConfigError` if a variable is missing, or if one other than the last is not an integer.
+    """
     if missing := [name for name in names if not environment.get(name)]:
         raise ConfigError(f"this worker's launcher did not set {', '.join(missing)}: start it with torchrun or srun")
+
     *numbers, root = (environment[name] for name in names)
     if wrong := [f"{name}={text!r}" for name, text in zip(names, numbers, strict=False) if not text.isdecimal()]:
         raise ConfigError(f"{', '.join(wrong)}: expected integers, as torchrun and srun set them")
+
     rank, workers, local_rank, host, hosts = map(int, numbers)
     return Place(rank, workers, local_rank, host, hosts, root)
 
 
 def foreign_local_rank(environment: Mapping[str, str]) -> int | None:
-    """Return the local rank that torchrun, mpirun or srun gave to a worker whose job was set up by hand, if any."""
+    """Return the local rank that torchrun, mpirun or srun has set in `environment`, or None.
+
+    This serves a worker whose job was set up manually.
+    """
     names = (*_LOCAL_RANKS, "SLURM_LOCALID") if "SLURM_STEP_NODELIST" in environment else _LOCAL_RANKS
     return next((int(environment[name]) for name in names if environment.get(name, "").isdecimal()), None)
 
 
 def scheduler_address(place: Place, config: Config) -> str:
-    """Return the host at which this worker finds the scheduler. Raises AddressError if its name is unknown."""
+    """Return the host at which this worker finds the scheduler: loopback on one machine, else rank 0's host.
+
+    Raises `AddressError` if that name cannot be resolved.
+    """
     if place.hosts == 1:
         return LOOPBACK
     if place.host == 0 and not is_loopback(place.root) and is_loopback(resolve(place.root, config.role)):
-        return outward_host(config)  # this machine resolves its own name to loopback, which others cannot reach
+        return outward_host(config)  # This machine resolves its own name to loopback, which others cannot reach.
     return place.root
 
 
 def wait_for_scheduler(read_job: Callable[[], Job], timeout: float) -> Job:
-    """Call `read_job` until a scheduler listens at the address that it returns. Raises JoinError after `timeout`."""
+    """Call `read_job` until a scheduler listens at the address in its result, and return that job.
+
+    Raises `JoinError` after `timeout` seconds.
+    """
     deadline = time.monotonic() + timeout
     while True:
         job = read_job()

@@ -25,25 +25,37 @@ from kvstore.torch_internals import new_groups_meet_in, store_of, timeout_of
 
 _LEAST_LEADER_TIMEOUT = timedelta(hours=6)
 _MEETINGS: Counter[str] = Counter()
-_ATTEMPT: list[str] = []  # the name of this attempt, once it is known
+"""The number of `Rendezvous` that this process has held on each topic."""
+_ATTEMPT: list[str] = []  # The name of this attempt, once it is known.
 
 
 def rank_and_size() -> tuple[int, int] | None:
-    """Return this process's place in the default process group, or None if there is none."""
+    """Return this process's rank and the world size of the default process group, or None if there is none.
+
+    This does not import PyTorch.
+    """
     dist = sys.modules.get("torch.distributed")
     return (dist.get_rank(), dist.get_world_size()) if dist and dist.is_available() and dist.is_initialized() else None
 
 
 def node_name() -> str:
-    """Return a name that the processes of one machine share. Two agents of torchrun on one host are two machines."""
+    """Return a name that the processes of one machine share. Two torchrun agents on one host are two machines."""
     return f"{this_machine()} {os.environ.get('GROUP_RANK') or os.environ.get('NODE_RANK') or 0}"
 
 
 class Rendezvous:
-    """Processes send each other one JSON value. All of them hold their meetings on a topic in the same order."""
+    """One exchange of a JSON value per process, through the store of the default process group.
+
+    All processes must hold their exchanges on a topic in the same order. `store` is a part of that store which belongs
+    to this exchange and this attempt alone.
+    """
 
     def __init__(self, topic: str, value: Any, timeout: float | None = None) -> None:
-        """Publish this process's value. Only a process's first meeting waits, and only for rank 0. Raises JoinError."""
+        """Publish this process's `value` for the next exchange on `topic`.
+
+        Only a process's first exchange blocks, until rank 0 has named the attempt. It raises `JoinError` after
+        `timeout` seconds, by default the job's start timeout.
+        """
         from torch.distributed import PrefixStore, get_rank, get_world_size, group
 
         _MEETINGS[topic] += 1
@@ -52,11 +64,12 @@ class Rendezvous:
         if not _ATTEMPT:
             timeout = start_timeout(read_config(os.environ, ())) if timeout is None else timeout
             _ATTEMPT.append(attempt_name(store, topic, get_rank(), get_world_size(), timeout))
+
         self.store = PrefixStore(f"{_ATTEMPT[0]}/{topic}/{_MEETINGS[topic]}", store)
         self.store.set(str(get_rank()), json.dumps(value))
 
     def values(self, ranks: Sequence[int], timeout: float) -> list[Any]:
-        """Return the values of these ranks. Raises JoinError if some have not come within `timeout` seconds."""
+        """Wait for the values of `ranks`, and return them in order. Raises `JoinError` after `timeout` seconds."""
         if missing := self.missing([str(rank) for rank in ranks], timeout):
             raise JoinError(
                 f"ranks {', '.join(missing)} of the process group did not call {self._topic} within {timeout:g} s: "
@@ -65,7 +78,7 @@ class Rendezvous:
         return [json.loads(self.store.get(str(rank))) for rank in ranks]
 
     def missing(self, names: list[str], timeout: float) -> list[str]:
-        """Wait until these entries are set. Return those that are not after `timeout` seconds."""
+        """Wait up to `timeout` seconds until the store has the keys `names`, and return those that it lacks."""
         deadline = time.monotonic() + timeout
         while not self.store.check(names) and time.monotonic() < deadline:
             time.sleep(RETRY / 5)
@@ -73,24 +86,30 @@ class Rendezvous:
 
 
 def introduce(timeout: float | None = None) -> Rendezvous:
-    """Say where this process runs. Every process calls it once for each job, also those that will not be workers."""
+    """Publish this process's machine and host name to the process group, and return that `Rendezvous`.
+
+    Every process calls this once for each job, including processes that will not be workers.
+    """
     return Rendezvous("kvstore.create", [node_name(), socket.gethostname()], timeout)
 
 
 def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = None, backend: str | None = None) -> Any:
-    """Create a process group for each list of ranks, and return that of this process. Every process calls it.
+    """Create a process group for each list in `ranks`, and return this process's group.
 
-    By default the groups have the timeout of the default group, where PyTorch would give them that of their backend.
+    Every process must call this. By default the groups have the timeout of the default group, whereas PyTorch would
+    give them that of their backend. Raises `JoinError` if a process does not call in time.
 
     PyTorch names a group's keys in the store by the group's number. After a restart by torchrun, a rank that is early
-    would read the address that a peer had before. So these groups get a store of this attempt. Raises JoinError.
+    would read the address that a peer had before. So these groups get a store that belongs to this attempt.
     """
     from torch.distributed import get_world_size, new_subgroups_by_enumeration
 
     config = read_config(os.environ, ())
-    seconds = max(start_timeout(config), config.peer_timeout or 0.0)  # rank 0 may be busy, as before any collective
+    seconds = max(start_timeout(config), config.peer_timeout or 0.0)  # Rank 0 may be busy, as before any collective.
     rendezvous = Rendezvous("new_subgroups", None, seconds)
-    # Creating a group blocks in the store. Without `Store.clone`, rank 0 could then not answer a late rank.
+
+    # Wait for all ranks first. Creating a group blocks in the store, and without `Store.clone`, rank 0 could then not
+    # answer a late rank.
     rendezvous.values(range(get_world_size()), seconds)
     with new_groups_meet_in(rendezvous.store):
         return new_subgroups_by_enumeration([*map(list, ranks)], timeout or group_timeout(), backend)[0]
@@ -105,39 +124,54 @@ def group_timeout(group: Any = None) -> timedelta:
 
 
 def leader_timeout() -> timedelta:
-    """Return how long a rank waits for the one of its machine that exchanges through a store.
+    """Return how long a rank waits for its machine's leader, which exchanges with the servers for it.
 
-    That one has the store's deadlines, which progress extends, and gloo reports its death at once.
+    It is the default group's timeout, but at least six hours. That is safe because the leader has the store's own
+    deadlines, which progress extends, and gloo reports its death at once.
     """
     return max(_LEAST_LEADER_TIMEOUT, group_timeout())
 
 
 class ProcessGroup:
-    """See `Adapter`. The job's workers are the processes with the given ranks, in that order."""
+    """The `Adapter` for workers that share a PyTorch process group, and agree on the job through its store.
+
+    The job's workers are the processes with the given `ranks`, in that order.
+    """
 
     def __init__(self, introduction: Rendezvous, ranks: Sequence[int], timeout: float) -> None:
-        """Wait until these processes have called `introduce`. Raises JoinError."""
+        """Wait until the processes `ranks` have called `introduce`, and derive this worker's `place`.
+
+        Raises `JoinError` after `timeout` seconds.
+        """
         from torch.distributed import get_rank
 
         self._meeting = introduction
         nodes, names = zip(*self._meeting.values(ranks, timeout), strict=True)
         rank = ranks.index(get_rank())
         hosts = list(dict.fromkeys(nodes))
-        # MASTER_ADDR names the machine of rank 0.
+
+        # MASTER_ADDR names the machine of the group's rank 0, so it serves only if the first worker runs there.
         beside_master = self._meeting.values([0], timeout)[0][0] == nodes[0]
         root = (beside_master and os.environ.get("MASTER_ADDR")) or names[0]
+
         local_rank = nodes[:rank].count(nodes[rank])
         self.place = Place(rank, len(ranks), local_rank, hosts.index(nodes[rank]), len(hosts), root)
         self._entry = f"job of {ranks[0]}"
 
     def new_job(self, config: Config) -> Job:
+        """Return the settings of a new job from `random_job`."""
         return random_job(config)
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
-        public = job | {"secret": ""} if config.secret else job  # anyone who reaches the store can read it
+        """Write `job` to the group's store for the other workers, without the secret if the user has set one."""
+        public = job | {"secret": ""} if config.secret else job  # Anyone who reaches the store can read it.
         self._meeting.store.set(self._entry, json.dumps(public))
 
     def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
+        """Wait until the first worker has published the job and its scheduler listens, and return the job.
+
+        Raises `JoinError` if either takes more than `timeout` seconds.
+        """
         if self._meeting.missing([self._entry], timeout):
             raise JoinError(
                 f"the first worker started no scheduler within {timeout:g} s: check its output. KVSTORE_JOIN_TIMEOUT "
@@ -145,10 +179,12 @@ class ProcessGroup:
             )
 
         def read_job() -> Job:
+            """Return the shared settings of the job that is published in the store."""
             job = json.loads(self._meeting.store.get(self._entry))
             return {name: job[name] for name in SHARED}
 
         return wait_for_scheduler(read_job, timeout)
 
     def is_first_on_machine(self, job: Job, timeout: float) -> bool:
+        """Return whether this worker has local rank 0."""
         return self.place.local_rank == 0

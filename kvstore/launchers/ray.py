@@ -20,12 +20,17 @@ MAX_RESTARTS = 10
 
 
 class Services:
-    """Keeps a supervisor running on this machine, from the first `enter` until all workers have left. Thread-safe."""
+    """Runs a Ray job's scheduler and servers under a supervisor on this machine, and admits its workers.
+
+    The supervisor runs from the first `enter` until all workers have left. The methods are thread-safe.
+    """
 
     def __init__(self, workers: int, servers: int, address: str) -> None:
-        """Read the settings of the job from the environment. `address`: by which workers reach this machine."""
+        """Read the job's settings from the environment. `address` is the one at which workers reach this machine."""
         config = self._config = read_config(os.environ, (), num_workers=workers, num_servers=servers)
-        place = Place(0, workers, 0, host=0, hosts=0, root=address)  # number of hosts unknown; 1 would mean loopback
+
+        # The number of hosts is unknown. It must not be 1, which would mean loopback.
+        place = Place(0, workers, 0, host=0, hosts=0, root=address)
         self._job: Job = {
             "root_uri": scheduler_address(place, config),
             "root_port": config.root_port,
@@ -34,20 +39,24 @@ class Services:
             "min_workers": config.min_workers or 1,
             "secret": config.secret or ("" if config.insecure else secrets.token_hex(16)),
         }
+
         self._supervised: Supervised | None = None
         self._entered: set[int] = set()
-        self._places: dict[int, tuple[str, int]] = {}  # machine and local rank, by rank
+        self._places: dict[int, tuple[str, int]] = {}  # The machine and the local rank of each rank.
         self._lock = threading.Lock()
 
     def enter(self, rank: int, machine: str = "") -> dict[str, str]:
-        """Return the variables for a worker on `machine`. Any earlier worker of this rank is taken to have ended.
+        """Admit the worker `rank` on `machine`, and return the environment variables with which it joins the job.
 
-        Raises as `Supervised` does if a job has to be started.
+        Any earlier worker of this rank is taken to have ended. If no job is running, or it cannot take the replacement,
+        a new job is started, which may raise as `Supervised` does. The worker gets the lowest free local rank on its
+        machine.
         """
         with self._lock:
             supervised = self._supervised
             if supervised is None or not self._may_join(supervised, rank):
                 supervised = self._start_job()
+
             self._entered.add(rank)
             self._places.pop(rank, None)
             local_rank = free_local_rank(number for where, number in self._places.values() if where == machine)
@@ -55,18 +64,24 @@ class Services:
             return environment_of(**self._job | supervised.settings, worker_id=rank, local_rank=local_rank)
 
     def end(self) -> None:
-        """End the job, whether or not it is over."""
+        """Stop the supervisor and its job, whether or not the job is over."""
         with self._lock:
             if self._supervised is not None:
                 self._supervised.stop()
 
     def _may_join(self, supervised: Supervised, rank: int) -> bool:
+        """Return whether the worker `rank` can join the running job.
+
+        If that rank has entered before, this reports its earlier worker to the supervisor as replaced.
+        """
         return supervised.running and (rank not in self._entered or supervised.replace_worker(rank))
 
     def _start_job(self) -> Supervised:
+        """Stop any earlier job, start a supervisor with the scheduler and all servers of a new one, and return it."""
         if self._supervised is not None:
             self._supervised.stop()
         self._entered.clear()
+
         config = self._config
         restarts = MAX_RESTARTS if config.max_restarts is None else config.max_restarts
         self._supervised = Supervised(

@@ -1,4 +1,4 @@
-"""Decides which checkpoint a job resumes from. Every launcher asks here, before each start of a job."""
+"""Decides which checkpoint a job resumes from. Every launcher calls this before each start of a job."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from kvstore.errors import CheckpointError, ConfigError
 
 
 class StartingPoint(NamedTuple):
-    """Where a job starts.
+    """The checkpoint directory of a job that is about to start, and the checkpoint from which it resumes.
 
-    directory: the absolute path at which it writes checkpoints; '' if it writes none.
-    resume: the value of KVSTORE_RESUME for its processes; '' if it starts from scratch.
-    description: names the checkpoint for users; '' if it starts from scratch.
+    Attributes:
+        directory: The absolute path at which it writes checkpoints, or '' if it writes none.
+        resume: The value of KVSTORE_RESUME for its processes, or '' if it starts from scratch.
+        description: The checkpoint's name for users, or '' if it starts from scratch.
     """
 
     directory: str = ""
@@ -25,23 +26,27 @@ class StartingPoint(NamedTuple):
 
 
 def find_starting_point(directory: str, resume: str) -> StartingPoint:
-    """Create the checkpoint directory, and find the latest usable checkpoint. No process of the job may be running.
+    """Create the checkpoint directory, remove its drafts, and find the latest usable checkpoint.
+
+    No process of the job may be running.
 
     Args:
-        directory: the user's `--checkpoint-dir`, or ''. The job resumes from it if it holds a checkpoint.
-        resume: the user's `--resume`, or ''. It is a file of `kv.save`, or a directory that holds a checkpoint; such a
-            directory is the default of `directory`.
+        directory: The user's `--checkpoint-dir`, or ''. The job resumes from it if it holds a checkpoint.
+        resume: The user's `--resume`, or ''. It is a file from `kv.save`, or a directory that holds a checkpoint. Such
+            a directory is the default for `directory`.
 
     Raises:
-        CheckpointError: a directory cannot be used, `resume` has no checkpoint, or all checkpoints are damaged.
+        CheckpointError: A directory cannot be used, `resume` has no checkpoint, or all checkpoints are damaged.
         ConfigError: `directory` holds checkpoints that do not continue the one in `resume`.
     """
     if not (directory or resume):
         return StartingPoint()
+
     source = find_checkpoint(Path(resume).resolve()) if resume else None
     text = "" if source is None else _resume_text(source)
     if isinstance(source, SavedFile) and not directory:
         return StartingPoint("", text, str(source))
+
     path = Path(directory or resume).resolve()
     try:
         path.mkdir(parents=True, exist_ok=True)
@@ -49,6 +54,8 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
         is_used = bool(complete(parts_in(path)))
     except OSError as error:
         raise CheckpointError(f"the checkpoint directory {path} cannot be used: {error}", path=str(path)) from error
+
+    # The directory's own checkpoint wins over `resume`, but it must continue that one.
     if is_used and (source is None or isinstance(source, SavedFile) or source.folder != path):
         latest = latest_whole(path)
         if source is not None and (run_of(latest) != jobs_resumed(text)[0] or latest.round < source.round):
@@ -58,8 +65,10 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
             )
         source = latest
         text = resume_text(latest)
+
     return StartingPoint(str(path), text, "" if source is None else str(source))
 
 
 def _resume_text(source: Source) -> str:
+    """Return the value of KVSTORE_RESUME that names `source`, which is a saved file or a periodic checkpoint."""
     return resume_text_of(source) if isinstance(source, SavedFile) else resume_text(source)

@@ -18,18 +18,22 @@ from kvstore.errors import CheckpointError
 from kvstore.launchers.place import RETRY, Job
 
 VISIBLE_WITHIN = 30.0
-"""Seconds after which a network file system must show a new file, unless the job's timeout is shorter."""
+"""Seconds within which a network file system must show a new file, unless half the job's timeout is shorter."""
 
 
 @contextlib.contextmanager
 def marked(job: Job) -> Iterator[None]:
-    """Keep the marker in the job's checkpoint directory during the block. Raises CheckpointError."""
+    """Keep a marker file with the job's `resume` value in its checkpoint directory during the block.
+
+    Raises `CheckpointError` if the directory is not writable.
+    """
     path = _marker(job)
     try:
         path.write_text(json.dumps(job["resume"]))
     except OSError as error:
         text = f"the checkpoint directory {path.parent} is not writable: {error}"
         raise CheckpointError(text, path=str(path.parent)) from error
+
     try:
         yield
     finally:
@@ -37,12 +41,16 @@ def marked(job: Job) -> Iterator[None]:
 
 
 def read_marker(job: Job, timeout: float) -> str:
-    """Return the job's KVSTORE_RESUME, once its scheduler listens. Raises CheckpointError if the marker is not seen."""
+    """Wait for rank 0's marker in the checkpoint directory, and return the KVSTORE_RESUME that it holds.
+
+    Call this once the job's scheduler listens. Raises `CheckpointError` if the marker does not appear within half of
+    `timeout`, or within `VISIBLE_WITHIN` seconds.
+    """
     path = _marker(job)
     deadline = time.monotonic() + min(timeout / 2, VISIBLE_WITHIN)
     while time.monotonic() < deadline:
-        with contextlib.suppress(OSError, ValueError):  # not there yet, or partly written
-            os.listdir(path.parent)  # makes NFS forget that the file did not exist  # noqa: PTH208
+        with contextlib.suppress(OSError, ValueError):  # The file is not there yet, or is partly written.
+            os.listdir(path.parent)  # noqa: PTH208  # This makes NFS forget that the file did not exist.
             return str(json.loads(path.read_text()))
         time.sleep(RETRY)
     raise CheckpointError(
@@ -53,5 +61,8 @@ def read_marker(job: Job, timeout: float) -> str:
 
 
 def _marker(job: Job) -> Path:
-    """It is named like a temporary file of a checkpoint, so the next job removes one that a killed job left."""
+    """Return the path of the job's marker file in its checkpoint directory.
+
+    It is named like a checkpoint's temporary file, so the next job removes a marker that a killed job has left.
+    """
     return Path(job["snapshot_dir"]) / f".gradkv-start-{job['job']}.tmp"

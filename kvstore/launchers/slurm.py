@@ -16,8 +16,9 @@ from kvstore.launchers.place import Job, read_place, wait_for_scheduler
 from kvstore.launchers.shared_directory import read_marker
 from kvstore.network.security import user_secret
 
-FIRST_PORT, PORTS = 20_000, 10_000
-"""Where schedulers listen: below the ports that systems give to outgoing connections."""
+FIRST_PORT = 20_000
+PORTS = 10_000
+"""Schedulers listen on one of this many ports from `FIRST_PORT` on, below those of outgoing connections."""
 _VARIABLES = (
     *("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_STEP_NUM_NODES"),
     "SLURM_STEP_NODELIST",
@@ -25,13 +26,19 @@ _VARIABLES = (
 
 
 class Slurm:
-    """See `Adapter`. `step` identifies this attempt of the job on the cluster."""
+    """The `Adapter` for the tasks of srun, each of which derives the job's settings from its job step.
+
+    `step` identifies this attempt of the job on the cluster.
+    """
 
     MARK = "SLURM_STEP_NODELIST"
     """The variable by which a task of srun is recognized. sbatch sets others too, but no SLURM_STEP_*."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
-        """Raises ConfigError: a variable is missing, or rank 0 is not on the first machine."""
+        """Read this task's place and job step from Slurm's variables.
+
+        Raises `ConfigError` if a variable is missing, or if rank 0 is not on the first machine.
+        """
         place = read_place(environment, _VARIABLES)
         self.place = place._replace(root=first_host(place.root))
         if place.rank == 0 and place.host != 0:
@@ -42,14 +49,23 @@ class Slurm:
         self.step = ".".join(environment.get(f"SLURM_{name}", "0") for name in ("JOB_ID", "STEP_ID", "RESTART_COUNT"))
 
     def new_job(self, config: Config) -> Job:
+        """Derive the job's id, secret and port from the job step, so that every task gets the same ones.
+
+        The secret also depends on the user's stored secret. It is "" if `config` has its own secret or is insecure.
+        """
         name = _digest(self.step)
         secret = "" if config.secret or config.insecure else _digest(f"{self.step} {user_secret()}")
         return {"job": name, "secret": secret, "root_port": config.root_port or FIRST_PORT + int(name, 16) % PORTS}
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
-        """The other ranks derive what they need."""
+        """Do nothing, since the other ranks derive the job's settings themselves."""
 
     def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
+        """Return `defaults` plus the settings that `new_job` derives.
+
+        With a checkpoint directory, first wait for the scheduler, and read the checkpoint to resume from rank 0's
+        marker.
+        """
         job = defaults | self.new_job(config)
         if job["snapshot_dir"]:
             wait_for_scheduler(lambda: job, timeout)
@@ -57,13 +73,15 @@ class Slurm:
         return job
 
     def is_first_on_machine(self, job: Job, timeout: float) -> bool:
+        """Return whether this task has local rank 0."""
         return self.place.local_rank == 0
 
 
 def first_host(hosts: str) -> str:
-    """Return the first of Slurm's list of hosts: 'rack[2-4,7]-gpu[01-16],login' -> 'rack2-gpu01'."""
+    """Return the first host of a Slurm host list: 'rack[2-4,7]-gpu[01-16],login' gives 'rack2-gpu01'."""
     return re.sub(r"\[(\d+)[^]]*]", r"\1", hosts).partition(",")[0]
 
 
 def _digest(text: str) -> str:
+    """Return a 128-bit BLAKE2b hash of `text` in hexadecimal."""
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()

@@ -1,8 +1,9 @@
 """Sets up the job when `kvstore.create` is called in a worker of torchrun or Slurm, or in a process group.
 
-The first worker of each machine starts a supervisor for that machine's servers; that of rank 0 also runs the scheduler.
-These launchers kill what is left on a machine when its last worker exits, so a worker waits at exit for its supervisor.
-When a server is lost all workers fail. The launcher starts them again, and the new job resumes from the checkpoint.
+The first worker of each machine starts a supervisor for that machine's servers. Rank 0's supervisor also runs the
+scheduler. These launchers kill all remaining processes on a machine when its last worker exits, so a worker waits at
+exit for its supervisor. When a server is lost, all workers fail. The launcher then starts them again, and the new job
+resumes from the checkpoint.
 """
 
 from __future__ import annotations
@@ -26,34 +27,44 @@ from kvstore.runtime.termination import BEFORE_DEATH
 from kvstore.runtime.thread import AtExit
 from kvstore.terminal import inform
 
-SAY_AFTER = 10.0  # seconds after which a worker that is done says why it has not ended
+SAY_AFTER = 10.0
+"""Seconds after which a finished worker explains that it is still waiting for its supervisor."""
 _log = logging.getLogger("kvstore")
 BESIDE_SEPARATE_JOBS: dict[str, Any] = {}
-"""Settings that keep `launched_job` from the checkpoint directory and the ports of this process's separate jobs."""
+"""Settings that keep `launched_job` off the checkpoint directory and ports of this process's separate jobs."""
 TRAINING_UNFINISHED = threading.Event()
-"""Set by a framework's binding while an exit would abandon a run, whose other ranks may then wait for this one in a
-collective. `AtExit` cannot tell: Lightning on SIGTERM, and Hydra after an error, end the process by SystemExit."""
+"""Set by a framework's binding while an exit would abandon a run.
+
+The other ranks may then be waiting for this one in a collective. `AtExit` cannot detect that, because Lightning on
+SIGTERM, and Hydra after an error, end the process by `SystemExit`.
+"""
 
 
 @contextlib.contextmanager
 def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[None]:
-    """Set the variables that `kvstore-server launch` sets for a worker, if another launcher started this process.
+    """Set up the job for a worker that another launcher has started, and set the variables that `launch` would.
 
-    The `with` block should join the job; if it fails, everything is undone, to allow a retry. `settings` are those
-    given to `kvstore.create`; the checkpoint paths among them are moved to the variables, where they are resolved.
+    This may start this machine's supervisor. Without such a launcher or a process group, it does nothing. The `with`
+    block should join the job; if it fails, everything is undone to allow a retry. `settings` are those given to
+    `kvstore.create`. The checkpoint paths are removed from them, and their resolved values go into the variables.
 
     Raises:
-        ConfigError: a setting is wrong. AddressError: the name of rank 0's machine is unknown.
-        CheckpointError: the checkpoint directory cannot be used, or the machines do not share it.
-        JoinError: the scheduler did not start, or was not found in time.
+        ConfigError: A setting is wrong.
+        AddressError: The name of rank 0's machine is unknown.
+        CheckpointError: The checkpoint directory cannot be used, or the machines do not share it.
+        JoinError: The scheduler did not start, or was not found in time.
     """
-    adapter, (_, processes) = find_adapter(os.environ), rank_and_size() or (0, 0)
-    if processes > (0 if adapter is None else adapter.place.workers):  # Lightning and `spawn` start their own
+    adapter = find_adapter(os.environ)
+    (_, processes) = rank_and_size() or (0, 0)
+
+    # The process group wins if it is larger than the launcher's job: Lightning and `spawn` start their own processes.
+    if processes > (0 if adapter is None else adapter.place.workers):
         timeout = start_timeout(read_config(os.environ, (), **settings))
         adapter = ProcessGroup(introduce(timeout), range(processes), timeout)
     if adapter is None:
         yield
         return
+
     before = {name: os.environ[name] for name in ENVIRONMENT.values() if name in os.environ}
     with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as until_joined:
         on_failure.callback(_restore, before)
@@ -68,7 +79,11 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
 
 @contextlib.contextmanager
 def separate_job(adapter: Adapter, settings: Mapping[str, Any]) -> Iterator[Config]:
-    """Like `launched_job`, but yield the worker's settings and set no variables: a process may join several jobs."""
+    """Set up a job through `adapter` as `launched_job` does, but yield the worker's `Config`.
+
+    It sets no environment variables, so that a process may join several jobs. If the block fails, a supervisor that was
+    started for it is stopped.
+    """
     with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as until_joined:
         job = _start(adapter, settings, False, on_failure, until_joined)
         place = adapter.place
@@ -85,7 +100,17 @@ def _start(
     on_failure: contextlib.ExitStack,
     until_joined: contextlib.ExitStack,
 ) -> Job:
-    """Find or create the job, and start this machine's supervisor if that is up to this worker."""
+    """Create the job on rank 0 or find it on other ranks, and return its shared settings.
+
+    The first worker of a machine also starts that machine's supervisor, and waits for it at exit.
+
+    Args:
+        adapter: The launcher's adapter.
+        settings: The settings that were given to `kvstore.create`.
+        gossip: Whether it is a gossip job, which has no servers or checkpoints.
+        on_failure: Receives the callbacks that stop the supervisor if joining fails.
+        until_joined: Holds rank 0's marker in the checkpoint directory until the worker has joined.
+    """
     place = adapter.place
     config = read_config(os.environ, (), **settings)
     timeout = start_timeout(config)
@@ -100,15 +125,18 @@ def _start(
     job |= adapter.find_job(config, job, timeout) if place.rank else adapter.new_job(config)
     if config.secret or (config.insecure and place.rank == 0):
         job["secret"] = config.secret
+
+    # The servers are dealt out to the machines in turn.
     share = Share(scheduler=place.rank == 0, servers=tuple(range(place.host, job["num_servers"], place.hosts)))
     if adapter.is_first_on_machine(job, timeout) and (share.scheduler or share.servers):
         if job["snapshot_dir"] and not share.scheduler:
             read_marker(job, timeout)
         supervised = Supervised({**settings, **job, "checkpoint_dir": None}, share, timeout)
         on_failure.callback(supervised.stop)
-        BEFORE_DEATH.append(supervised.begin_grace)  # torchrun signals only its workers
+        BEFORE_DEATH.append(supervised.begin_grace)  # torchrun signals only its workers.
         on_failure.callback(AtExit(partial(_finish, supervised)).cancel)
         job |= supervised.settings if share.scheduler else {}
+
     if place.rank == 0:
         if job["snapshot_dir"] and place.workers > 1:
             until_joined.enter_context(marked(job))
@@ -117,6 +145,11 @@ def _start(
 
 
 def _finish(supervised: Supervised, failed: bool) -> None:
+    """At the worker's exit, wait for its supervisor to end, which it does when all workers have left.
+
+    The supervisor is stopped instead if this worker has `failed`, or after `SAY_AFTER` seconds if it exits in the
+    middle of training.
+    """
     if failed:
         supervised.stop()
     elif supervised.wait(SAY_AFTER):
@@ -130,6 +163,7 @@ def _finish(supervised: Supervised, failed: bool) -> None:
 
 
 def _restore(before: Mapping[str, str]) -> None:
+    """Remove the job's variables from `os.environ`, and restore the earlier values in `before`."""
     for name in (*SHARED, "worker_id", "local_rank"):
         os.environ.pop(ENVIRONMENT[name], None)
     os.environ.update(before)

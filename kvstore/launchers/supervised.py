@@ -26,30 +26,42 @@ STOP_TIMEOUT = 8.0
 
 
 class Share(msgspec.Struct, frozen=True):
-    """What one supervisor runs of a job whose workers belong to another launcher: the scheduler, and these servers."""
+    """The processes that one supervisor runs in a job whose workers belong to another launcher.
+
+    Attributes:
+        scheduler: Whether it runs the scheduler.
+        servers: The ranks of the servers that it runs.
+    """
 
     scheduler: bool
     servers: tuple[int, ...]
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """From the supervisor: the settings that it chose for the job's other processes, or why the job cannot run."""
+    """A supervisor's reply to its adapter: the settings that it has chosen for the job, or why the job cannot run."""
 
     settings: dict[str, Any] = {}
     failure: Failure | None = None
 
 
 class Supervised:
-    """A running supervisor. `settings`: the scheduler's port, the checkpoint directory and what to resume from."""
+    """An adapter's handle on a supervisor process, which runs this machine's scheduler and servers.
+
+    `settings` has the supervisor's choices: the scheduler's port, the checkpoint directory and the checkpoint to resume
+    from.
+    """
 
     def __init__(self, settings: Mapping[str, Any], share: Share, timeout: float) -> None:
-        """Start it, and wait up to `timeout` seconds until its processes have started.
+        """Start the supervisor for `share`, and wait up to `timeout` seconds until its processes have started.
+
+        `settings` are passed in its environment.
 
         Raises:
-            ConfigError, CheckpointError: the supervisor refused the settings or the checkpoint directory.
-            JoinError: it did not start the job.
+            ConfigError, CheckpointError: The supervisor has refused the settings or the checkpoint directory.
+            JoinError: It did not start the job.
         """
-        import multiprocessing  # which the importers of `Share` and `Answer` can do without
+        # The modules that import only `Share` and `Answer` do not need this.
+        import multiprocessing
 
         self._timeout = timeout
         self._connection, theirs = multiprocessing.Pipe()
@@ -60,8 +72,9 @@ class Supervised:
                 env={**os.environ, **environment_of(**settings)},
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                start_new_session=True,  # Ctrl-C is for the workers
+                start_new_session=True,  # Ctrl-C is for the workers.
             )
+
         try:
             self.settings = self._receive().settings
         except BaseException:
@@ -73,7 +86,7 @@ class Supervised:
         return self._process.poll() is None
 
     def replace_worker(self, rank: int) -> bool:
-        """Report that a new process takes the place of this worker. Returns False if the job cannot continue."""
+        """Tell the supervisor that a new process replaces worker `rank`. Return whether the job can continue."""
         try:
             self._connection.send_bytes(str(rank).encode())
             self._receive()
@@ -82,34 +95,46 @@ class Supervised:
         return True
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the supervisor has ended, as it does when all workers have left. Returns whether it has."""
+        """Wait up to `timeout` seconds for the supervisor to exit, and return whether it has.
+
+        It exits when all workers have left.
+        """
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(timeout)
             self._connection.close()
         return not self.running
 
     def begin_grace(self) -> None:
-        """Pass SIGTERM on, so that the supervisor outlives this process until the other workers have saved."""
+        """Send the supervisor SIGTERM, so that it outlives this process until the other workers have saved."""
         self._process.terminate()
 
     def stop(self) -> None:
-        """End the supervisor and its processes. The other machines of the job are notified at once."""
-        if self.running:  # else its pid may be another process's by now
+        """Stop the supervisor and its processes without a grace period, and kill it after `STOP_TIMEOUT` seconds.
+
+        The other machines of the job are notified at once.
+        """
+        if self.running:  # Otherwise its pid may belong to another process by now.
             guard.stop_now(self._process.pid)
         if not self.wait(STOP_TIMEOUT):
-            self._process.kill()  # its guard kills the rest
+            self._process.kill()  # Its guard kills the remaining processes.
             self.wait(STOP_TIMEOUT)
 
     def _receive(self) -> Answer:
+        """Wait for the supervisor's next `Answer` and return it, or raise the failure that it carries.
+
+        Raises `JoinError` if the supervisor has exited, or does not answer in time.
+        """
         if not self._connection.poll(self._timeout):
             raise JoinError(
                 f"the supervisor of the scheduler and servers did not respond within {self._timeout:g} s. If it is "
                 "verifying a large checkpoint, raise KVSTORE_JOIN_TIMEOUT"
             )
+
         try:
             answer = msgspec.json.decode(self._connection.recv_bytes(), type=Answer)
         except (EOFError, OSError) as error:
             raise JoinError("the scheduler or a server did not start: see the messages above") from error
+
         if answer.failure is not None:
             raise answer.failure.to_error()
         return answer

@@ -14,11 +14,11 @@ from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.place import SHARED, Job, read_place, wait_for_scheduler
 
 _VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR")
-_STORE: list[Any] = []  # kept open, since some versions of PyTorch host it in rank 0
+_STORE: list[Any] = []  # The store is kept open, since some versions of PyTorch host it in rank 0.
 
 
 class Torchrun:
-    """See `Adapter`."""
+    """The `Adapter` for torchrun's workers, which agree on the job through torchrun's store."""
 
     MARK = "TORCHELASTIC_RUN_ID"
     """The variable by which a worker of torchrun is recognized."""
@@ -27,16 +27,23 @@ class Torchrun:
         self.place = read_place(environment, _VARIABLES)
 
     def new_job(self, config: Config) -> Job:
+        """Return the settings of a new job from `random_job`."""
         return random_job(config)
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
-        public = job | {"secret": ""} if config.secret else job  # anyone who reaches the store can read it
+        """Write `job` to torchrun's store for the other ranks, without the secret if the user has set one."""
+        public = job | {"secret": ""} if config.secret else job  # Anyone who reaches the store can read it.
         open_store(timeout).set("job", json.dumps(public))
 
     def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
+        """Wait until rank 0 has published the job in the store and its scheduler listens, and return the job.
+
+        Raises `JoinError` if either takes more than `timeout` seconds.
+        """
         store = open_store(timeout)
 
         def read_job() -> Job:
+            """Return the shared settings of the job in the store, blocking until rank 0 has published it."""
             try:
                 job = json.loads(store.get("job"))
             except RuntimeError as error:
@@ -49,17 +56,24 @@ class Torchrun:
         return wait_for_scheduler(read_job, timeout)
 
     def is_first_on_machine(self, job: Job, timeout: float) -> bool:
+        """Return whether this worker has local rank 0, and is the first on its machine to claim that in the store."""
         # Under `torchrun --virtual-local-rank` every worker has local rank 0.
         return self.place.local_rank == 0 and open_store(timeout).add(f"{job['job']}/{self.place.host}", 1) == 1
 
 
 def random_job(config: Config) -> Job:
-    """Implement `Adapter.new_job` for an adapter that can send the other ranks what rank 0 chose."""
+    """Return a random job id and secret, and the configured port, as `Adapter.new_job` does.
+
+    This serves the adapters that can send rank 0's choices to the other ranks.
+    """
     return {"job": secrets.token_hex(8), "secret": secrets.token_hex(16), "root_port": config.root_port}
 
 
 def open_store(timeout: float) -> Any:
-    """Return this attempt's part of torchrun's store. Raises JoinError if it, or rank 0, does not answer."""
+    """Return this attempt's part of torchrun's store, connecting on the first call.
+
+    Raises `JoinError` if the store or rank 0 does not answer within `timeout` seconds.
+    """
     from torch.distributed import PrefixStore, rendezvous
 
     if not _STORE:

@@ -132,7 +132,7 @@ class History:
         self._samples: deque[_Sample] = deque()
 
     def add(self, status: Status, now: float) -> None:
-        """Record the scheduler's `status` at time `now`, and update the logged values, curves and round counts."""
+        """Record the scheduler's `status` at time `now`, and update the logged values, curves and rounds."""
         if self.status is NO_STATUS:
             self.began = now
         self.status = status
@@ -149,7 +149,7 @@ class History:
         self._count_rounds(max((report.round for report in self.reports.values()), default=0))
 
     def _log(self, fresh: Mapping[int, Report]) -> None:
-        """Store the values that workers have logged in their `fresh` reports, and add them to the curve of each name."""
+        """Store the values that workers have logged in their `fresh` reports, and add them to each name's curve."""
         logged: dict[str, list[float]] = {}
         for rank, report in fresh.items():
             self.logged.setdefault(rank, {}).update(report.logged)

@@ -1,4 +1,4 @@
-"""Asks the processes of a job what they do, and finds out why one does not answer."""
+"""Asks a job's processes for their status, and diagnoses why one does not answer."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvstore.shared_types import Role
 
 T = TypeVar("T")
 GONE = ("left", "lost", "vacant")
-"""States of a process that answers no more."""
+"""The states of a process that no longer answers."""
 NEEDS_SECRET = (
     "if `gradkv launch` has printed a token, run `gradkv join TOKEN -- gradkv status`. Otherwise give this command the "
     "same KVSTORE_SECRET or KVSTORE_INSECURE as the job"
@@ -29,7 +29,7 @@ NEEDS_SECRET = (
 
 @dataclass(frozen=True)
 class JobStatus:
-    """The scheduler's answer, and for each server its answer or the error that came instead."""
+    """The scheduler's status of a job, and for each server's rank its status or the error of asking it."""
 
     scheduler: Status
     servers: dict[int, Status | KVStoreError]
@@ -53,13 +53,18 @@ class Finding:
 
 @dataclass
 class _Check:
-    """The check of one process, which runs in a thread. `resolving` is the host name that it is waiting for."""
+    """The state of checking one process on a thread of its own.
+
+    Attributes:
+        deadline: The monotonic time by which the check should end.
+        resolving: The host name that it is resolving, or "".
+    """
 
     deadline: float
     resolving: str = ""
 
     def explain(self, result: T | KVStoreError) -> T | KVStoreError:
-        """Name the cause if `within` has cut the check off during name resolution."""
+        """Return `result`, but replace a timeout that struck during name resolution by an error that blames DNS."""
         if isinstance(result, OperationTimeoutError) and (host := self.resolving):
             hint = "DNS is slow or does not respond; raise --timeout, or use an IP address instead of the name"
             return KVStoreError(f"the name {host!r} was not resolved in time", hint=hint)
@@ -67,11 +72,13 @@ class _Check:
 
 
 def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, config: Config | None = None) -> Status:
-    """Ask the process at an advertised endpoint what it does; needs no job id. `keys`: about every key of a server too.
+    """Ask the process at `endpoint` for its status, and wait up to `timeout` seconds for the answer.
+
+    This needs no job id. With `keys`, a server also reports on each of its keys.
 
     Raises:
-        JoinError: the process does not let us in: most likely it has another secret.
-        KVStoreError: no answer in time, none that can be read, or whatever the process answered instead.
+        JoinError: The process cannot be reached, or refuses the connection, most likely because it has another secret.
+        KVStoreError: There was no readable answer in time, or the process answered with this error.
     """
     from kvstore.network.security import why_refused
     from kvstore.network.zmq import ZmqTransport
@@ -81,6 +88,7 @@ def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, confi
     deadline = time.monotonic() + timeout
     if refused := why_refused(endpoint, config, timeout):
         raise JoinError(f"{refused[0]}: {NEEDS_SECRET}", address=endpoint)
+
     transport = ZmqTransport(config)
     try:
         transport.connect("peer", endpoint)
@@ -103,9 +111,14 @@ def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, confi
 
 
 def ask_job(config: Config, timeout: float = 5.0, *, keys: bool = False) -> JobStatus:
-    """Ask the scheduler, then all servers that it lists, at once. Raises as `ask_status` if the scheduler is silent."""
+    """Ask the scheduler for its status, and then all the live servers that it lists, in parallel.
+
+    If the scheduler does not answer, this raises as `ask_status` does. A server's error is stored in the result
+    instead.
+    """
     deadline = time.monotonic() + timeout
     scheduler = ask_status(scheduler_endpoint(config), timeout, config=config)
+
     servers = [process for process in scheduler.processes if process.role is Role.SERVER and process.state not in GONE]
     left = max(deadline - time.monotonic(), 0.5)
     calls = [partial(ask_status, server.endpoint, left, keys=keys, config=config) for server in servers]
@@ -114,11 +127,18 @@ def ask_job(config: Config, timeout: float = 5.0, *, keys: bool = False) -> JobS
 
 
 def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
-    """Reach the scheduler and every process that should be in its job; one finding each, within `timeout` seconds."""
-    import kvstore.network.zmq  # noqa: F401  # on a busy machine, this import would use up the time for the answers
+    """Check the scheduler and every process that should be in its job, and return one finding for each.
+
+    The checks run in parallel, and end within `timeout` seconds. If the scheduler cannot be reached, its finding is the
+    only one.
+    """
+    # Import this before the clock starts: on a busy machine, it would use up the time for the answers.
+    import kvstore.network.zmq  # noqa: F401
 
     end = time.monotonic() + timeout
-    deadline = end - timeout / 10  # a check that times out by itself can say why; one that is cut off cannot
+
+    # Leave some slack, because a check that times out on its own can say why, unlike one that is cut off.
+    deadline = end - timeout / 10
     where = f"{ENVIRONMENT['root_uri']} {config.root_uri!r}, {ENVIRONMENT['root_port']} {config.root_port}"
     first = _Check(deadline)
     job: Status | KVStoreError = first.explain(within(timeout, [partial(_reach, None, first, config)])[0])
@@ -127,6 +147,7 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
     if job.role is not Role.SCHEDULER:
         text = f"{config.root_uri}:{config.root_port} is {name(job.role, job.rank)} of job {job.job!r}"
         return [Finding(Role.SCHEDULER, 0, False, text, f"set {where} to the scheduler's address")]
+
     checks = [(process, _Check(deadline)) for process in job.processes]
     calls = [partial(_check_process, process, job, check, config) for process, check in checks]
     results = zip(checks, within(end - time.monotonic(), calls), strict=True)
@@ -136,14 +157,16 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
 
 
 def within(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStoreError]:
-    """Run all calls at once; return for each its result, its error, or a timeout error if it is not done in time.
+    """Run all `calls` on parallel threads for up to `seconds`, and return their results in order.
 
-    Name resolution cannot be given a deadline; a thread that hangs in it is left behind and ends with the process.
+    A call that raises a `KVStoreError` gives that error, and an unfinished one gives an `OperationTimeoutError`. Name
+    resolution cannot be given a deadline, so a thread that hangs in it is left behind, and ends with the process.
     """
     hint = "the time ran out before a cause was found; raise --timeout"
     results: list[T | KVStoreError] = [OperationTimeoutError("no answer in time (--timeout)", hint=hint)] * len(calls)
 
     def run(position: int, call: Callable[[], T]) -> None:
+        """Store the result of `call`, or its `KVStoreError`, at `position` in the results."""
         try:
             results[position] = call()
         except KVStoreError as error:
@@ -159,13 +182,16 @@ def within(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStore
 
 
 def _finding(role: Role, rank: int, result: str | KVStoreError) -> Finding:
-    """Make a finding of a text that says how the process does, or of an error whose fact `hint` says what to do."""
+    """Return a successful `Finding` if `result` is a text, and a failed one with the error's `hint` otherwise."""
     hint = result.facts.get("hint", "") if isinstance(result, KVStoreError) else ""
     return Finding(role, rank, isinstance(result, str), str(result), str(hint))
 
 
 def _reach(advertised: str | None, check: _Check, config: Config) -> Status:
-    """Ask a process for its status. Raises KVStoreError with a `hint`."""
+    """Test the connection to the process at `advertised` (None for the scheduler), and return its status.
+
+    Any failure is raised as a `KVStoreError` with a `hint`.
+    """
     endpoint = _connect(advertised, check, config)
     try:
         return ask_status(endpoint, max(check.deadline - time.monotonic(), 0.1), config=config)
@@ -181,9 +207,10 @@ def _reach(advertised: str | None, check: _Check, config: Config) -> Status:
 
 
 def _connect(advertised: str | None, check: _Check, config: Config) -> str:
-    """Resolve an address, and open and close a plain connection, because ZeroMQ itself never says why one fails.
+    """Resolve the address `advertised`, test it with a plain connection, and return the endpoint.
 
-    None stands for the scheduler. Returns the endpoint. Raises KVStoreError with a `hint`.
+    None means the scheduler. The plain connection is needed because ZeroMQ never says why one fails. Any failure is
+    raised as a `KVStoreError` with a `hint`.
     """
     check.resolving = host_name(join_tcp(config.root_uri, str(config.root_port)) if advertised is None else advertised)
     try:
@@ -192,9 +219,11 @@ def _connect(advertised: str | None, check: _Check, config: Config) -> str:
         hint = "use an IP address, or add the name to DNS or /etc/hosts"
         raise KVStoreError(str(error).removeprefix(f"{config.role}: "), hint=hint) from error
     check.resolving = ""
-    if endpoint.startswith(GATEWAY):  # a tunnel does say why
+
+    if endpoint.startswith(GATEWAY):  # A tunnel does report why it fails.
         return endpoint
-    left = max(check.deadline - time.monotonic(), 0.1) * 0.8  # some time must remain for the answer
+
+    left = max(check.deadline - time.monotonic(), 0.1) * 0.8  # Some time must remain for the answer.
     try:
         if endpoint.startswith("ipc://"):
             with socket.socket(socket.AF_UNIX) as unix:
@@ -217,9 +246,14 @@ def _connect(advertised: str | None, check: _Check, config: Config) -> str:
 
 
 def _check_process(process: ProcessStatus, job: Status, check: _Check, config: Config) -> str:
-    """Say how a process of the job does. Raises KVStoreError with a `hint` if not well."""
+    """Check one process that the scheduler lists, and return a text that describes its state.
+
+    A live server is asked for its status, and a gossip worker's port is tested. Raises `KVStoreError` with a `hint` if
+    the process is lost, is unreachable, or belongs to another job.
+    """
     if process.state == "vacant":
         return "vacant: a worker may join"
+
     where = f"pid {process.pid} on {process.host or 'an unknown host'}, last seen {process.age:.1f} s ago"
     if process.state == "lost":
         others = (
@@ -228,6 +262,7 @@ def _check_process(process: ProcessStatus, job: Status, check: _Check, config: C
             else "a job continues only with --max-restarts or --min-workers"
         )
         raise KVStoreError(f"lost: {where}", hint=f"see its log; {others}")
+
     if process.role is Role.SERVER and process.state not in GONE:
         try:
             answer = _reach(process.endpoint, check, config)
@@ -237,12 +272,14 @@ def _check_process(process: ProcessStatus, job: Status, check: _Check, config: C
             text = f"{process.endpoint} is {name(answer.role, answer.rank)} of another job, {answer.job!r}"
             raise KVStoreError(text, hint="a leftover process holds this server's port; stop it")
         return f"{process.state}, reachable: {where}"
-    if process.endpoint and process.state not in GONE:  # a gossip worker, which others have to reach
+
+    if process.endpoint and process.state not in GONE:  # It is a gossip worker, which others have to reach.
         _connect(process.endpoint, check, config)
     return f"{process.state}: {where}"
 
 
 def _missing(job: Status, config: Config) -> list[Finding]:
+    """Return a failed finding for each expected server or worker that has not registered with the scheduler."""
     known = {(process.role, process.rank) for process in job.processes}
     expected = [(Role.SERVER, rank) for rank in range(job.num_servers)]
     expected += [(Role.WORKER, rank) for rank in range(job.num_workers)]

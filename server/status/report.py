@@ -1,4 +1,4 @@
-"""Tables of `kvstore-server`: who is in a job, what its servers hold, what a check found, which codecs there are."""
+"""Prints the tables of `gradkv status`, `check` and `codecs`: a job's processes and keys, findings, and codecs."""
 
 from __future__ import annotations
 
@@ -31,21 +31,26 @@ from kvstore.shared_types import Role
 from kvstore.validation import allowed_values, fields_of
 
 _SHOWN = 32
-"""Up to this number of workers, every link is shown by a character; above it, fast links are counted."""
+"""Up to this number of workers, every gossip link is shown as a character. Above it, fast links are counted."""
 _SELF, _UNKNOWN, _UNREACHABLE, _SLOW, _FAST = "-?x.#"
 
 
 def print_status(job: JobStatus, *, keys: bool) -> None:
-    """Print tables of the job's processes, of its servers and, if asked for, of every key."""
+    """Print tables of the job's processes, servers and settings, and with `keys` also of every key.
+
+    A gossip job gets a table of its workers and links instead.
+    """
     to = console()
     if job.scheduler.gossip is not None:
         to.print(_gossip_workers(job.scheduler, job.scheduler.gossip))
         to.print("\n".join(_gossip_summary(job.scheduler.gossip)))
         return
+
     to.print(_processes(job.scheduler))
     for process in sorted(job.scheduler.processes, key=lambda process: process.rank):
         if process.report and process.report.left_out:
             to.print(f"warning: {process.report.left_out.describe(process.rank)}")
+
     if not job.servers:
         return
     to.print("")
@@ -60,7 +65,10 @@ def print_status(job: JobStatus, *, keys: bool) -> None:
 
 
 def status_json(job: JobStatus) -> str:
-    """The same as one JSON object: `scheduler`, and `servers` by rank; an unreachable server is its `error`."""
+    """Return the job's status as one JSON object, with `scheduler`, and `servers` by rank.
+
+    A server that did not answer is an object with only an `error`.
+    """
     servers = {
         str(rank): answer if isinstance(answer, Status) else {"error": to_wire(answer)[1]}
         for rank, answer in job.servers.items()
@@ -69,7 +77,10 @@ def status_json(job: JobStatus) -> str:
 
 
 def _named(value: Any) -> Any:
-    """Return messages as dictionaries with field names, which some messages leave out on the wire."""
+    """Recursively convert messages in `value` into dictionaries with field names, which some omit on the wire.
+
+    The per-key columns of a `Status` become a list of rows under "keys".
+    """
     if isinstance(value, Status):
         value = msgspec.structs.asdict(value) | {"keys": _key_rows(value)}
         del value["per_key"]
@@ -81,7 +92,7 @@ def _named(value: Any) -> Any:
 
 
 def print_findings(findings: Sequence[Finding]) -> None:
-    """Print a line for each process, and what to do about those that cannot be reached."""
+    """Print an "ok" or "FAIL" line for each finding, followed by its hint if it has one."""
     to = console()
     for finding in findings:
         mark = "[green]ok  [/]" if finding.ok else "[red]FAIL[/]"
@@ -92,13 +103,15 @@ def print_findings(findings: Sequence[Finding]) -> None:
 
 
 def print_codecs() -> None:
-    """Print what every codec does, then the parameters; those that all codecs share are printed once."""
+    """Print tables of all registered codecs, of their own parameters, and of the parameters that all share."""
     codecs = table("Codecs, with their maximum bits per element", ("type", "bits", "description"))
     special = table("Codec-specific parameters", ("type", "parameter", "default", "allowed"))
     common = table("Common parameters", ("parameter", "default", "allowed"))
+
     shared = _parameters(codec_named("none").params)
     for row in shared:
         common.add_row(*row)
+
     for codec_name in known_names():
         codec = codec_named(codec_name)
         bits = 8 * codec.key_bytes((1024, 1024), np.dtype(np.float32)) / 1024**2
@@ -106,6 +119,7 @@ def print_codecs() -> None:
         codecs.add_row(codec_name, f"{bits:.2f}", f"{plain(summary)} ({_properties(codec)})")
         for number, row in enumerate(row for row in _parameters(codec.params) if row not in shared):
             special.add_row("" if number else codec_name, *map(plain, row))
+
     console().print(
         "auto is balanced with 2 bits for both pushes and pulls. A store compresses nothing until you set a codec.\n"
     )
@@ -121,7 +135,7 @@ def _parameters(defaults: Params) -> list[tuple[str, str, str]]:
 
 
 def _properties(codec: Codec) -> str:
-    """Return properties of the decoded values, and what the codec keeps from one push to the next."""
+    """Return the codec's properties as a comma-separated text, such as "biased, error feedback"."""
     named = {
         "unbiased": codec.unbiased,
         "biased": not codec.unbiased,
@@ -135,18 +149,21 @@ def _properties(codec: Codec) -> str:
 
 
 def _processes(status: Status) -> Table:
+    """Return the table of the job's processes, with a row that counts the missing ones of each role."""
     processes = [process for process in status.processes if process.state != SlotState.VACANT]
     vacant = len(status.processes) - len(processes)
     counts = {Role.SERVER: status.num_servers, Role.WORKER: status.num_workers - vacant}
     title = f"Job {plain(status.job)}: {', '.join(counted(count, role) for role, count in reversed(counts.items()))}"
     if vacant:
         title += f", {counted(vacant, 'vacant slot')}"
+
     shown = table(title, ("process", "state", "last seen", "host", "pid", "address"))
     for process in sorted(processes, key=lambda process: (process.role, process.rank)):
         seen = f"{process.age:.1f} s ago"
         pid = str(process.pid)
         endpoint = process.endpoint.partition("|")[0]  # what follows is a socket for processes of the same host
         shown.add_row(name(process.role, process.rank), *map(plain, (process.state, seen, process.host, pid, endpoint)))
+
     for role, count in counts.items():
         if missing := count - sum(process.role == role for process in processes):
             shown.add_row(counted(missing, role), "missing")
@@ -154,6 +171,7 @@ def _processes(status: Status) -> Table:
 
 
 def _servers(job: JobStatus) -> Table:
+    """Return the table of the servers that answered, with each one's keys, rounds, traffic and compression ratio."""
     columns = ("keys", "elements", "rounds", "original", "received", "ratio", "nonzero", "pulled")
     shown = table("Servers", ("server",), columns)
     for rank, answer in job.answers.items():
@@ -167,7 +185,7 @@ def _servers(job: JobStatus) -> Table:
 
 
 def _remarks(job: JobStatus) -> list[str]:
-    """Say which servers did not answer, and how evenly the work is spread."""
+    """Return lines that name the servers that did not answer, and say how evenly the traffic is spread."""
     silent = sorted(job.servers.keys() - job.answers.keys())
     remarks = [plain(f"server {rank}: {job.servers[rank]}") for rank in silent]
     received = [answer.totals.get("received_bytes", 0) for answer in job.answers.values()]
@@ -179,12 +197,15 @@ def _remarks(job: JobStatus) -> list[str]:
 
 
 def _settings(job: JobStatus) -> list[str]:
-    """Return a line per setting; where servers differ, a line for each value."""
+    """Return a line each for the servers' optimizer and compression settings.
+
+    If the servers differ, there is a line for each value, which lists the servers that have it.
+    """
     servers: dict[str, list[int]] = {}
     for rank, answer in job.answers.items():
         servers.setdefault(f"optimizer: {optimizer_summary(answer.optimizer)}", []).append(rank)
         servers.setdefault(f"compression: {compression_summary(answer.compression)}", []).append(rank)
-    is_uniform = len(servers) <= 2  # one optimizer and one compression setting
+    is_uniform = len(servers) <= 2  # That is one optimizer and one compression setting.
     return [
         plain(text if is_uniform else f"{text} (server {', '.join(map(str, ranks))})")
         for text, ranks in servers.items()
@@ -192,11 +213,15 @@ def _settings(job: JobStatus) -> list[str]:
 
 
 def _staleness(job: JobStatus) -> Table:
-    """Count asynchronous pushes by age in updates, in bins that end at powers of two: 0, 1, 2, 3 to 4, 5 to 8, ..."""
+    """Return a table that counts asynchronous pushes by their age in updates.
+
+    The bins end at powers of two: 0, 1, 2, 3 to 4, 5 to 8, and so on.
+    """
     shown = table("Staleness of asynchronous pushes", ("age in updates",), ("pushes", "share"))
     counts: Counter[int] = Counter()
     for old, pushes in (pair for answer in job.answers.values() for pair in answer.staleness):
         counts[1 << (old - 1).bit_length() if old else 0] += pushes
+
     total = counts.total()
     for bound, pushes in sorted(counts.items()):
         label = str(bound) if bound < 3 else f"{bound // 2 + 1} to {bound}"
@@ -205,12 +230,13 @@ def _staleness(job: JobStatus) -> Table:
 
 
 def _key_rows(status: Status) -> list[dict[str, Any]]:
-    """Return the name and the numbers of each key, which are sent as columns."""
+    """Return a dictionary for each of a server's keys, with its name and figures, which `status` has as columns."""
     columns = {"key": status.keys, **status.per_key}
     return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=False)]
 
 
 def _keys(job: JobStatus) -> Table:
+    """Return the table with a row for each key on each server: its size, rounds, traffic and compression ratio."""
     shown = table("Keys", ("key",), ("server", "elements", "rounds", "received", "ratio", "nonzero"))
     rows = [(key, rank) for rank, answer in job.answers.items() for key in _key_rows(answer)]
     for key, rank in sorted(rows, key=lambda row: (str(row[0]["key"]), row[1])):
@@ -221,12 +247,16 @@ def _keys(job: JobStatus) -> Table:
 
 
 def _gossip_workers(status: Status, gossip: GossipStatus) -> Table:
-    """Show who is in the job, and who exchanges with whom. Fits 80 columns up to 32 workers."""
+    """Return the table of a gossip job's workers, with each one's state, current peer and link speeds.
+
+    It fits into 80 columns for up to 32 workers.
+    """
     links = "links" if len(gossip.ranks) <= _SHOWN else "fast links"
     shown = table(f"Gossip job {plain(status.job)}", ("worker", "state", "last seen", "peer", "MB/s", links))
     peers = {rank: peer for pair in gossip.pairs for rank, peer in (pair, pair[::-1])}
-    rows = zip(gossip.ranks, gossip.speeds, strict=False)  # large jobs have no speeds
+    rows = zip(gossip.ranks, gossip.speeds, strict=False)  # The status of a large job has no speeds.
     speeds = {rank: dict(zip(gossip.ranks, row, strict=True)) for rank, row in rows}
+
     for process in sorted(status.processes, key=lambda process: process.rank):
         rank = process.rank
         peer = peers.get(process.rank, -1)
@@ -237,6 +267,7 @@ def _gossip_workers(status: Status, gossip: GossipStatus) -> Table:
             shown_links = "".join(signs)
         else:
             shown_links = str(sum(speed > gossip.threshold for speed in to_others.values()))
+
         seen = f"{process.age:.1f} s ago"
         met = "" if peer < 0 else str(peer)
         shown.add_row(str(rank), process.state, seen, met, to_peer, shown_links)
@@ -244,7 +275,7 @@ def _gossip_workers(status: Status, gossip: GossipStatus) -> Table:
 
 
 def _gossip_summary(gossip: GossipStatus) -> list[str]:
-    """Explain the signs of the table, and say how the rounds go."""
+    """Return the lines below the gossip table: its legend, failed exchanges, model distance and any partition."""
     lines = [
         f"Links, in rank order: {_FAST} faster than {gossip.threshold / 1e6:.3g} MB/s, {_SLOW} slower, "
         f"{_UNREACHABLE} unreachable, {_UNKNOWN} not measured.",
@@ -259,19 +290,24 @@ def _gossip_summary(gossip: GossipStatus) -> list[str]:
 
 
 def _mark(speed: float, threshold: float) -> str:
+    """Return the character for a link: unknown if `speed` is negative, unreachable if 0, else fast or slow."""
     if speed <= 0:
         return _UNREACHABLE if speed == 0 else _UNKNOWN
     return _FAST if speed > threshold else _SLOW
 
 
 def optimizer_summary(setting: str | None) -> str:
-    """An optimizer as servers keep it (JSON), in short: its name, its parameters, and what else it was given."""
+    """Summarize a server's optimizer setting, given as JSON, in one line: name, parameters and schedule.
+
+    Return "none" if there is no optimizer, and the JSON itself if it cannot be parsed.
+    """
     if not setting:
         return "none"
     try:
         spec = spec_from_json(setting)
-    except ConfigError:  # an older or newer release: shown as it came
+    except ConfigError:  # It may come from an older or newer release.
         return setting
+
     factors = {"lr_mult": spec.lr_mult, "wd_mult": spec.wd_mult}
     parts = [spec.name, *(f"{field}={value}" for field, value in spec.params.items())]
     parts += [f"{field}={msgspec.json.encode(values).decode()}" for field, values in factors.items() if values]
@@ -279,13 +315,17 @@ def optimizer_summary(setting: str | None) -> str:
 
 
 def compression_summary(setting: str | None) -> str:
-    """A compression setting as servers keep it (JSON), in short: type, what is not default, number of key patterns."""
+    """Summarize a server's compression setting, given as JSON: the codec's label, and the number of key patterns.
+
+    The label has the type and the parameters that are not defaults. Return "none" if there is no setting, and the JSON
+    itself if it cannot be parsed.
+    """
     if setting in (None, "", "null"):
         return "none"
     try:
         decoded = msgspec.json.decode(setting, type=dict[str, Any])
         params = parse_params(decoded["params"], top_level=False)
-    except (msgspec.DecodeError, KeyError, ConfigError):  # an older or newer release: shown as it came
+    except (msgspec.DecodeError, KeyError, ConfigError):  # It may come from an older or newer release.
         return setting
     patterns = len(decoded.get("per_key") or ())
     return f"{label(params)} ({patterns} key patterns)" if patterns else label(params)
