@@ -211,6 +211,7 @@ class StateMachineThread(Generic[M]):
             self._transport.wake()
 
     def _run(self) -> None:
+        """Run the thread: open the transport, serve until the end, and clean up. `_failure` keeps an exception."""
         try:
             avoid_preempting()
             transport = self.open()
@@ -263,6 +264,7 @@ class StateMachineThread(Generic[M]):
             task, on_failure, lingered = self._tasks.popleft()
             handlers = [on_failure]
             now = time.monotonic()
+
             try:
                 actions = list(task(now))
                 while lingered and self._tasks and self._tasks[0][2]:
@@ -290,6 +292,7 @@ class StateMachineThread(Generic[M]):
                 self._transport.close(FLUSH if flushes else 0.0, to=SCHEDULER)
         finally:
             self.state_machine.end(error)
+
             while not self._ended:  # Tasks that are posted meanwhile fail here too, one after the other.
                 if self._tasks:
                     _, on_failure, _ = self._tasks.popleft()

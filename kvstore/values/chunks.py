@@ -1,7 +1,7 @@
-"""Which elements form a chunk, and which server holds it, in a job with S servers.
+"""Cuts keys into chunks, and places the chunks on the S servers of a job.
 
-Chunk i of a key lies on server (first + i) mod S. Rank 0 chooses `first` by the bytes that each server holds already;
-the other ranks ask for it. Chunks do not depend on S: results are equal for any number of servers.
+Chunk i of a key is on server (first + i) mod S. Rank 0 chooses `first` by the bytes that each server already holds, and
+the other ranks ask for it. Chunk boundaries do not depend on S, so results are equal for any number of servers.
 """
 
 from __future__ import annotations
@@ -22,19 +22,23 @@ def chunk_count(elements: int, chunk_elements: int) -> int:
 
 
 def chunk_range(chunk: int, elements: int, chunk_elements: int) -> tuple[int, int]:
-    """Return the first element of the chunk and the one after its last."""
+    """Return the start and stop of a chunk's elements in a flat key of `elements` elements."""
     length = chunk_length(elements, chunk_elements)
     return chunk * length, min((chunk + 1) * length, elements)
 
 
 def group_by_size(items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> Iterator[list[T]]:
-    """Group triples of an item, its kind and its bytes by kind. An item is alone if it is large, or of kind None."""
+    """Group (item, kind, bytes) triples into lists of items of one kind, with up to `max_bytes` each.
+
+    Each list is yielded as soon as it is full. An item is alone if it has `max_bytes` or more, or if its kind is None.
+    """
     filling: dict[Hashable, list[T]] = {}
     sizes: Counter[Hashable] = Counter()
     for item, kind, size in items:
         if kind is None or size >= max_bytes:
             yield [item]
             continue
+
         if sizes[kind] + size > max_bytes:
             yield filling.pop(kind)
             sizes[kind] = 0
@@ -44,23 +48,27 @@ def group_by_size(items: Iterable[tuple[T, Hashable, int]], max_bytes: int) -> I
 
 
 class Placement:
-    """Where each key has its first chunk. That never changes, even if a broadcast redefines the key."""
+    """Records the server of each key's first chunk, and chooses it for new keys so as to balance the servers.
+
+    A key's placement never changes, even if a broadcast redefines the key.
+    """
 
     def __init__(self, num_servers: int) -> None:
         self.first: dict[Key, int] = {}
         self.load = [0] * num_servers
-        """Bytes by server."""
+        """The bytes that each server holds."""
 
     def place(self, key: Key, sizes: Sequence[int]) -> int:
-        """Return the server of a key's first chunk. `sizes`: the bytes of its chunks, which are dealt round-robin.
+        """Return the server of a key's first chunk, and choose it if the key is new.
 
-        If they do not divide evenly, a run of servers from the first on gets one extra chunk each. The run whose
-        fullest server holds least is chosen. Place large keys first where possible: small ones then fill the gaps.
+        `sizes` has the bytes of the key's chunks, which are dealt round-robin. If they do not divide evenly, a run of
+        servers from the first on gets one extra chunk each. The run whose fullest server holds least is chosen. Place
+        large keys first where possible, so that small ones fill the gaps.
         """
         if key not in self.first:
             servers = len(self.load)
             more = len(sizes) % len(self.load)
-            loads = self.load * 2  # the list twice, so that a slice can wrap around
+            loads = self.load * 2  # The list is doubled, so that a slice can wrap around.
             first = self.first[key] = min(range(servers), key=lambda first: max(loads[first : first + more], default=0))
             for chunk, size in enumerate(sizes):
                 self.load[(first + chunk) % servers] += size

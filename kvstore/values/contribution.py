@@ -1,4 +1,4 @@
-"""A worker's part in one round of local steps, which servers leave out if it is faulty (`server/shard/quorum`)."""
+"""A worker's pseudo-gradients for one round, which servers leave out if they are faulty (`server/shard/quorum`)."""
 
 from __future__ import annotations
 
@@ -20,21 +20,25 @@ from kvstore.values.work import Work
 
 @dataclass(eq=False)
 class Contribution:
-    """The keys of one `pushpull`, unless their value is `Exempt`.
+    """The pseudo-gradients of one `pushpull`, which the servers accept or leave out together.
 
-    Each of their chunks carries `magnitude`, so all servers reach the same verdict.
+    It covers all keys of the call, except those whose value is `Exempt`. Each of their chunks carries `magnitude`, so
+    all servers reach the same verdict.
     """
 
     magnitude: Magnitude
     error: NonFiniteError | None = None
-    """If it is not finite: what all ranks raise, should the round be unable to do without it. No payload is sent."""
+    """Set if the contribution is not finite, so that no payload is sent. All ranks raise it if the round needs it."""
     left_out: bool = False
-    """Set by the pull."""
+    """Whether the servers have left this contribution out of its round. The pull sets it."""
     on_discard: Callable[[], None] | None = None
-    """Set by the store."""
+    """The store's callback for `discard`, which clears the keys' residuals."""
 
     def discard(self) -> None:
-        """Let the store forget a contribution that was left out. Call it in the pushing thread, after the pull."""
+        """Call `on_discard` once, so that the store forgets a contribution that was left out.
+
+        Call this in the pushing thread, after the pull.
+        """
         if self.on_discard is not None:
             self.on_discard()
         self.on_discard = None
@@ -45,10 +49,10 @@ class Exempt(np.ndarray):
 
 
 class PseudoGradient(LazyDifference):
-    """A pushed value that makes its call a `contribution`.
+    """A pushed value that is the difference `first - second` of two host arrays, and part of a `Contribution`.
 
-    `is_snapshot` promises that the caller changes no value of the call until its handle is done. The store may then
-    encode them after the call has returned.
+    The difference is computed only as it is encoded. `is_snapshot` promises that the caller changes no value of the
+    call until its handle is done. The store may then encode them after the call has returned.
     """
 
     def __init__(
@@ -59,25 +63,32 @@ class PseudoGradient(LazyDifference):
         self.contribution: Contribution | None = None
         self.work: Work | None = None
         self.bits: int | None = None
-        """Replaces the bits of the store's codec, in this push and in the result."""
+        """Replaces the bit width of the store's codec, in this push and in its result."""
+
         length = chunk_length(self.size, chunk_elements)
         chunks = (slice(start, start + length) for start in range(0, max(self.size, 1), length))
         self.chunk_norms = [LazyDifference(self._first[chunk], self._second[chunk]).norm for chunk in chunks]
-        """For the outer step. The servers see only decoded pushes, which a codec's noise has lengthened."""
+        """The L2 norm of each chunk, for the outer step.
+
+        The servers see only decoded pushes, which a codec's noise has lengthened.
+        """
 
     @cached_property
     def norm(self) -> float:
         return math.hypot(*self.chunk_norms)
 
     def elements(self, part: slice) -> NDArray:
-        """Return a slice of the flat difference, which may have a step."""
+        """Return a slice of the flat difference in float64. The slice may have a step."""
         difference: NDArray = self._first[part].astype(np.float64) - self._second[part].astype(np.float64)
         return difference
 
 
 @dataclass(eq=False)
 class DevicePseudoGradient:
-    """The same for weights on a GPU. `array` is the difference, a PyTorch tensor that the store encodes there."""
+    """A pseudo-gradient on a GPU. `array` is the difference, a PyTorch tensor that the store encodes there.
+
+    The other fields are those of `PseudoGradient`.
+    """
 
     array: Any
     chunk_norms: list[float]
@@ -94,4 +105,5 @@ class DevicePseudoGradient:
         return int(self.array.numel())
 
     def elements(self, part: slice) -> Any:
+        """Return a slice of the flat difference, as a tensor on its device."""
         return self.array.reshape(-1)[part]

@@ -1,4 +1,4 @@
-"""What a store counts of each key, and what `KVStore.stats` returns of it."""
+"""The statistics that a store keeps for each key, and their form in `KVStore.stats`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore.shared_types import Key
 
 @dataclass(slots=True)
 class Counters:
-    """What was counted of one key since `create`. The names are those of `KVStore.stats`."""
+    """The statistics of one key since the store was created. The names are those of `KVStore.stats`."""
 
     pushes: int = 0
     pulls: int = 0
@@ -25,14 +25,18 @@ class Counters:
 
 
 def stats_of(keys: Iterable[tuple[Key, Counters, Sequence[SentShare]]]) -> dict[str, Any]:
-    """Return the counters of each key and their totals, without those of servers."""
+    """Return the result of `KVStore.stats` for these keys: each key's counters, and their totals.
+
+    The entry "servers" is left empty.
+    """
     by_key: dict[Key, dict[str, Any]] = {}
     total: dict[str, Any] = asdict(Counters())
     shares: list[SentShare] = []
     for key, counters, sent in keys:
-        row = {name: getattr(counters, name) for name in total}  # `asdict` is far slower
+        row = {name: getattr(counters, name) for name in total}  # `asdict` is far slower.
         for name, count in row.items():
             total[name] += count
         by_key[key] = row | {"sent_share": share_of(sent)}
         shares += sent
+
     return {"keys": by_key, "servers": {}, "total": total | {"sent_share": share_of(shares)}}

@@ -1,4 +1,4 @@
-"""Reads, adds and writes the CuPy arrays of a call together, so that launches and waits do not grow with its keys.
+"""Reads, adds and writes a call's CuPy arrays in batches, so that kernel launches and waits do not grow per key.
 
 Nothing here loads CuPy unless it is given one of its arrays.
 """
@@ -16,7 +16,7 @@ from kvstore.values.dtypes import DType
 
 
 def on_one_or_more_gpus(arrays: Sequence[Any]) -> bool:
-    """Return whether all arrays are CuPy's, and not empty."""
+    """Return whether all `arrays` are non-empty CuPy arrays."""
     return all(is_cupy(array) and array.size for array in arrays)
 
 
@@ -28,7 +28,7 @@ def can_compute(array: Any) -> bool:
 
 
 def downloaded(lists: Sequence[Sequence[Any]]) -> list[list[Any]]:
-    """Return the lists with a NumPy array in place of each one of CuPy."""
+    """Return copies of `lists` in which each CuPy array is replaced by a NumPy one, all downloaded in one batch."""
     arrays = [array for own in lists for array in own if is_cupy(array)]
     if not arrays:
         return [list(own) for own in lists]
@@ -41,13 +41,15 @@ def downloaded(lists: Sequence[Sequence[Any]]) -> list[list[Any]]:
 def summed(lists: Sequence[Sequence[Any]], dtypes: Sequence[DType]) -> list[Any]:
     """Return the sum of each list of flat floating-point CuPy arrays, as a new array of its entry of `dtypes`.
 
-    It is taken as by `sum_in_order`, and lies on the device of the list's first array.
+    The terms are added as in `sum_in_order`, on the device of the list's first array.
     """
     from kvstore.compression.kernels.cuda import device, spans, transfers
 
+    # Lists with the same device, length and dtypes are summed by the same kernel launches.
     alike = defaultdict(list)
     for index, (terms, dtype) in enumerate(zip(lists, dtypes, strict=True)):
         alike[terms[0].device.id, len(terms), terms[0].dtype, dtype].append(index)
+
     sums = [device.empty(terms[0].size, dtype, terms[0].device.id) for terms, dtype in zip(lists, dtypes, strict=True)]
     for (number, count, _, _), indices in alike.items():
         for bucket in transfers.in_buckets(indices, [lists[index][0].nbytes for index in indices]):
@@ -57,7 +59,7 @@ def summed(lists: Sequence[Sequence[Any]], dtypes: Sequence[DType]) -> list[Any]
 
 
 def converted(flats: Sequence[Any], dtypes: Sequence[DType]) -> list[Any]:
-    """Return flat floating-point CuPy arrays in these dtypes. Those that have theirs are not copied."""
+    """Return each flat floating-point CuPy array in its entry of `dtypes`. Arrays that have it are not copied."""
     others = [index for index, (flat, dtype) in enumerate(zip(flats, dtypes, strict=True)) if flat.dtype != dtype]
     copies = summed([[flats[index]] for index in others], [dtypes[index] for index in others]) if others else []
     by_index = dict(zip(others, copies, strict=True))
@@ -65,20 +67,20 @@ def converted(flats: Sequence[Any], dtypes: Sequence[DType]) -> list[Any]:
 
 
 class Writes:
-    """Writes values into a call's arrays. Where CuPy's are involved, that is put off until `flush`."""
+    """Writes values into a call's output arrays. Writes that involve CuPy are batched until `flush`."""
 
     def __init__(self) -> None:
         self._by_device: defaultdict[int | None, list[tuple[Any, Any, Key]]] = defaultdict(list)
 
     def write(self, out: Any, values: Any, key: Key) -> None:
-        """As `write_into`, for flat, contiguous `values` of the dtype of `out`."""
+        """Copy the flat, contiguous `values` of the same dtype into `out`: at `flush` for CuPy, and otherwise now."""
         if values.size and (is_cupy(out) or is_cupy(values)):
             self._by_device[out.device.id if is_cupy(out) else None].append((out, values, key))
         else:
             write_into(out, values, key)
 
     def like(self, template: Template, values: Any, key: Key) -> Any:
-        """As the function `like`. The result may be read after `flush`."""
+        """Return a copy of `values` in the form of `template`. A CuPy result may be read only after `flush`."""
         if template.kind != "cupy":
             return like(template, values)
         from kvstore.compression.kernels.cuda.device import empty
@@ -88,11 +90,16 @@ class Writes:
         return out
 
     def flush(self) -> None:
+        """Carry out all deferred writes, in one batch for each target device."""
         while self._by_device:
             _write_together(*self._by_device.popitem())
 
 
 def _write_together(number: int | None, writes: Sequence[tuple[Any, Any, Key]]) -> None:
+    """Move the values of (out, values, key) triples to GPU `number` in buckets, and write them to their outs.
+
+    `number` is None for the host. Contiguous GPU outputs share one kernel launch for each bucket.
+    """
     from kvstore.compression.kernels.cuda import device, spans, transfers
 
     has_kernels = number is not None and len(writes) > 1 and not device.why_no_kernels(number)
@@ -109,4 +116,5 @@ def _write_together(number: int | None, writes: Sequence[tuple[Any, Any, Key]]) 
 
 
 def _flat(array: Any) -> Any:
+    """Return a CuPy array as a flat, contiguous array on its own device."""
     return flattened(array, "", array.dtype, on_device=True)

@@ -13,16 +13,16 @@ ZEROS = "zeros"
 
 
 def is_zero(chunk: NDArray) -> bool:
-    """Return whether all bytes of a flat, contiguous array are zero. Those of -0.0 are not."""
+    """Return whether all bytes of a flat, contiguous array are zero. The bytes of -0.0 are not."""
     data = chunk.view(np.uint8)
     return not (data[:64].any() or data.max(initial=0))
 
 
 def digest_of(chunk: NDArray) -> str:
-    """Return the SHA-256 of a flat, contiguous array's bytes, or `ZEROS`."""
+    """Return the hex SHA-256 of a flat, contiguous array's bytes, or `ZEROS` if they are all zero."""
     return ZEROS if is_zero(chunk) else hashlib.sha256(as_bytes_view(chunk)).hexdigest()
 
 
 def combined(digests: list[str]) -> str:
-    """Return the digest of a key from those of its chunks."""
+    """Return the digest of a whole key, from the digests of its chunks."""
     return hashlib.sha256(" ".join(digests).encode()).hexdigest()

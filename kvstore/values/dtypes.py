@@ -1,4 +1,4 @@
-"""The element types a store holds: their names, their accumulators, their bytes on the wire."""
+"""The dtypes that a store can hold: their names, their accumulator types, and their bytes on the wire."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ DTYPES: Mapping[str, DType] = {
     "bfloat16": np.dtype(ml_dtypes.bfloat16),
     **{name: np.dtype(name) for name in _NAMES},
 }
-"""Every supported element type by name; 'bfloat16' is that of ml_dtypes."""
+"""Every supported dtype by name. 'bfloat16' comes from ml_dtypes."""
 
 _WIDE: Mapping[DType, DType] = {DTYPES[name]: DTYPES["float32"] for name in ("float16", "bfloat16")}
 _FLOAT = frozenset((*_WIDE, DTYPES["float32"], DTYPES["float64"]))
 
 
 def named_dtype(name: str, key: Key) -> DType:
-    """Return the element type of that name, in native byte order. Raises ArrayError: it cannot be stored."""
+    """Return the supported dtype with this name, in native byte order, or raise ArrayError that names `key`."""
     if name not in DTYPES:
         allowed = ", ".join(sorted(DTYPES))
         text = f"the array for key {key!r} has dtype {name}, which cannot be stored; supported dtypes: {allowed}"
@@ -42,12 +42,13 @@ _KNOWN: Mapping[DType, DType] = {dtype: dtype for dtype in DTYPES.values()}
 
 
 def stored_dtype(dtype: DType, key: Key) -> DType:
-    """Return `dtype` in native byte order; raises as `named_dtype`. `_KNOWN` avoids the slow `dtype.name`."""
+    """Return `dtype` in native byte order, or raise ArrayError if the store does not support it."""
+    # `_KNOWN` avoids the slow `dtype.name`.
     return _KNOWN.get(dtype) or named_dtype(dtype.name, key)
 
 
 def is_float(dtype: DType) -> bool:
-    """Is this a floating point type (bfloat16 included)? Only those can be compressed."""
+    """Return whether `dtype` is a floating-point type, including bfloat16. Only these can be compressed."""
     return dtype in _FLOAT
 
 
@@ -57,7 +58,10 @@ def accumulator(dtype: DType) -> DType:
 
 
 def rounded(array: NDArray, dtype: DType) -> NDArray:
-    """Return a floating-point array in this dtype, without a copy if it has it already."""
+    """Return a floating-point array converted to `dtype`, or the array itself if it already has that dtype.
+
+    Half precision is reached through float32. Overflow gives infinity, without a warning.
+    """
     if array.dtype == dtype:
         return array
     with np.errstate(over="ignore"):
@@ -68,14 +72,16 @@ def as_bytes_view(flat: NDArray) -> memoryview:
     """Return the raw little-endian bytes of a contiguous array, shape (nbytes,), sharing its memory where possible."""
     if sys.byteorder == "big":
         flat = flat.byteswap()
-    # Through uint8: the buffer protocol knows no bfloat16, and memoryview.cast no empty arrays.
+
+    # View through uint8, because the buffer protocol has no bfloat16, and `memoryview.cast` refuses empty arrays.
     return flat.reshape(-1).view(np.uint8).data
 
 
 def from_bytes(frame: Frame, dtype: DType) -> NDArray:
-    """Return the flat array whose `as_bytes_view` is `frame`; read-only if the frame is, sharing its memory.
+    """Return the flat array of `dtype` whose little-endian bytes are `frame`.
 
-    Raises PayloadError: the length is no multiple of the element size.
+    It shares the frame's memory, and is read-only if the frame is. Raise PayloadError if the length is not a multiple
+    of the element size.
     """
     size = len(frame) if not isinstance(frame, memoryview) else frame.nbytes
     if size % dtype.itemsize:

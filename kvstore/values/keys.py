@@ -1,7 +1,7 @@
-"""The forms of the arguments `key`, `value` and `out`: one key, a list or a mapping; one array or one per device.
+"""Parses the arguments `key`, `value` and `out`: one key, a list or a mapping, and one array or one per device.
 
-Mappings may be nested, as the parameters of a JAX model are: {'dense': {'bias': b}} names the key 'dense/bias'.
-Everything here checks; nothing changes. A call is normalised whole before any of it takes effect.
+Mappings may be nested, as the parameters of a JAX model are: {'dense': {'bias': b}} names the key 'dense/bias'. These
+functions only validate, and change no state. A call is normalized completely before any of it takes effect.
 """
 
 from __future__ import annotations
@@ -23,50 +23,58 @@ T = TypeVar("T")
 LONGEST = 2048
 """The maximum length of a key, in bytes of UTF-8."""
 SHOWN = 60
-"""An error shows so many characters of something that is no key, such as an array."""
+"""The most characters that an error shows of an invalid key, such as an array."""
 MOST_GROUPS = 12
 """Reports and traces show a model's keys in at most this many groups."""
 NAME_THEM = "give each mapping in a list a name, for example with dict(enumerate(parameters))"
+"""The advice in errors about a list of mappings."""
 _PLAIN_KEYS = frozenset({int, str})
 _LEAST = -(2**63)
 _GREATEST = 2**63 - 1
 
 
 def check_key(key: object) -> Key:
-    """Return the key as a plain int or str; NumPy integers become int. 3 and '3' are different keys.
+    """Validate a key, and return it as a plain int or str. 3 and '3' are different keys.
 
-    Raises ParameterError: neither, a bool, outside int64, or text that is no valid Unicode.
+    NumPy integers become int. Raise ParameterError for any other type, a bool, an integer outside int64, or a string
+    that is too long or not valid Unicode.
     """
     if isinstance(key, str):
         try:
             size = len(key.encode())
         except UnicodeEncodeError:
             raise _refused(key, "a string that UTF-8 can encode (no lone surrogates)") from None
-        if size > LONGEST:  # a message of 1024 keys has to stay within the limit of headers
+        if size > LONGEST:  # A message of 1024 keys has to stay within the limit of headers.
             raise _refused(key, f"at most {LONGEST} bytes of UTF-8, not {size} bytes")
         return str(key)
+
     if (isinstance(key, int) and not isinstance(key, bool)) or isinstance(key, np.integer):
         number = int(key)
         if not _LEAST <= number <= _GREATEST:
             raise _refused(key, f"an integer from {_LEAST} to {_GREATEST} (-2**63 to 2**63 - 1)")
         return number
+
     advice = NAME_THEM if isinstance(key, Mapping) else "pass several keys as a list"
     raise _refused(key, f"a str or an int, not {type(key).__name__}; {advice}")
 
 
 def check_priority(priority: object) -> int:
-    """Return the priority as an int. Raises ParameterError for all else."""
+    """Return `priority` as an int, or raise ParameterError if it is not an integer."""
     if isinstance(priority, int | np.integer):
         return int(priority)
     raise wrong_parameter("push and pull", "priority", priority, "an integer; higher priorities are sent first")
 
 
 def keys_of(key: object) -> list[Key]:
-    """Return the keys that a `key` argument names, in order. Raises ParameterError if one is no key, or there twice."""
+    """Return the validated keys that a `key` argument names, in order.
+
+    Raise ParameterError if one is not a valid key, or occurs twice.
+    """
     if isinstance(key, Mapping):
         keys = [name for name, _ in _leaves(key)]
     else:
         keys = [check_key(name) for name in cast(Iterable[object], key)] if _is_several(key) else [check_key(key)]
+
     if len(set(keys)) < len(keys):
         twice = next(name for name in keys if keys.count(name) > 1)
         text = (
@@ -77,7 +85,10 @@ def keys_of(key: object) -> list[Key]:
 
 
 def names_of(key: Any) -> tuple[Key, ...]:
-    """Return the keys that a `key` argument names, quickly. Plain integers and strings are not checked."""
+    """Return the keys that a `key` argument names, as a tuple. Plain integers and strings are not validated.
+
+    This is the fast path of `keys_of`.
+    """
     if type(key) in _PLAIN_KEYS:
         return (key,)
     is_plain = isinstance(key, list | tuple | range | KeysView) and _PLAIN_KEYS.issuperset(map(type, key))
@@ -85,7 +96,11 @@ def names_of(key: Any) -> tuple[Key, ...]:
 
 
 def values_of(key: object, keys: Sequence[Key], value: Any, what: str) -> Sequence[Any]:
-    """Return the value of each of the `keys` that `key` names, as the user gave it. Raises ArrayError."""
+    """Return the value of each of the `keys` that `key` names, as the user gave it.
+
+    The values come from `key` if that is a mapping, and otherwise from `value`. Raise ArrayError if their number is
+    wrong, or if both have values.
+    """
     if not isinstance(key, Mapping):
         return _one_per_key(key, keys, value, what)
     if value is not None:
@@ -96,7 +111,10 @@ def values_of(key: object, keys: Sequence[Key], value: Any, what: str) -> Sequen
 
 
 def outs_of(key: object, keys: Sequence[Key], out: Any, what: str) -> Sequence[Any]:
-    """Return the `out` of each of the `keys` that `key` names. It is given like values, or as a mapping."""
+    """Return the output of each of the `keys` that `key` names, from an `out` given like values or as a mapping.
+
+    Raise ArrayError if `out` does not match the keys.
+    """
     if not isinstance(out, Mapping):
         return _one_per_key(key, keys, out, what)
     is_flat = _is_flat(out)
@@ -107,9 +125,9 @@ def outs_of(key: object, keys: Sequence[Key], out: Any, what: str) -> Sequence[A
 
 
 def pair_values(key: object, value: Any, what: str) -> list[tuple[Key, list[Any]]]:
-    """Return (key, arrays, one per device) for each key, from `key` and `value` as the user gave them.
+    """Return each key with its list of arrays, one per device, from `key` and `value` as the user gave them.
 
-    `what` is the call, for messages. Raises ParameterError about a key, and ArrayError about its values.
+    `what` names the call in errors. Raise ParameterError for an invalid key, and ArrayError for invalid values.
     """
     keys = keys_of(key)
     values = values_of(key, keys, value, what)
@@ -117,7 +135,7 @@ def pair_values(key: object, value: Any, what: str) -> list[tuple[Key, list[Any]
 
 
 def single_values(key: object, value: Any, what: str) -> list[tuple[Key, Any]]:
-    """Match keys with one array each; errors as `pair_values`, and ArrayError for a list of several."""
+    """Return each key with its single array. Raise as `pair_values` does, and ArrayError for several arrays."""
     pairs = pair_values(key, value, what)
     for name, arrays in pairs:
         if len(arrays) != 1:
@@ -126,7 +144,7 @@ def single_values(key: object, value: Any, what: str) -> list[tuple[Key, Any]]:
 
 
 def pair_outs(key: object, out: Any, what: str) -> list[tuple[Key, list[Any]]]:
-    """Return (key, arrays to write into) for each key; no arrays where the call is to make a new one.
+    """Return each key with its list of output arrays. The lists are empty if `out` is None.
 
     `out` is given like the values of `pair_values`, or as a mapping with the same keys.
     """
@@ -138,14 +156,17 @@ def pair_outs(key: object, out: Any, what: str) -> list[tuple[Key, list[Any]]]:
 
 
 def outs_in(key: object, out: Any) -> Any:
-    """Return what a `pull` writes into: `out`, or the arrays of a mapping of keys, unless they are immutable (jax)."""
+    """Return the effective `out` of a `pull`: `out` itself, or else `key` if that is a mapping of arrays.
+
+    None means that the pull makes new arrays, as it does for a mapping of immutable JAX arrays.
+    """
     if out is not None or not isinstance(key, Mapping):
         return out
     return None if all(is_immutable(leaf) for _, leaf in _leaves(key)) else key
 
 
 def mirrored(key: object, results: Sequence[Any]) -> Any:
-    """Give results, one per key, the form of `key`: one, a list, or a dict, nested where `key` is."""
+    """Arrange `results`, one for each key, in the form of `key`: a single value, a list, or a nested dict."""
     if isinstance(key, Mapping):
         return _nested(key, iter(results))
     return list(results) if _is_several(key) else results[0]
@@ -159,14 +180,17 @@ def _is_several(key: object) -> bool:
 
 
 def _is_flat(tree: object) -> bool:
-    """Return whether this is a mapping of plain keys that holds no other mapping."""
+    """Return whether `tree` is a mapping with plain int or str keys that holds no other mapping."""
     if not isinstance(tree, Mapping) or not _PLAIN_KEYS.issuperset(map(type, tree)):
         return False
     return not any(issubclass(kind, Mapping) for kind in set(map(type, tree.values())))
 
 
 def _leaves(tree: Mapping[Any, Any], path: str = "") -> Iterator[tuple[Key, Any]]:
-    """Names and values of a mapping in order; in an inner one the name is the path, 'layer/weight'."""
+    """Yield the validated key and the value of each leaf of a nested mapping, in order.
+
+    The key of an inner leaf is its path, such as 'layer/weight'.
+    """
     for name, value in tree.items():
         key = check_key(f"{path}{check_key(name)}") if path else check_key(name)
         if isinstance(value, Mapping):
@@ -176,6 +200,7 @@ def _leaves(tree: Mapping[Any, Any], path: str = "") -> Iterator[tuple[Key, Any]
 
 
 def _nested(tree: Mapping[Any, Any], results: Iterator[Any]) -> dict[Any, Any]:
+    """Return a dict with the structure of `tree`, whose leaves are the next items of `results`."""
     return {
         check_key(name): _nested(value, results) if isinstance(value, Mapping) else next(results)
         for name, value in tree.items()
@@ -183,6 +208,10 @@ def _nested(tree: Mapping[Any, Any], results: Iterator[Any]) -> dict[Any, Any]:
 
 
 def _one_per_key(key: object, keys: Sequence[Key], value: Any, what: str) -> Sequence[Any]:
+    """Return `value` as one item for each key: wrapped in a list for a single key, and else as it is.
+
+    Raise ArrayError if several keys do not have a list or tuple of the same length.
+    """
     if type(key) in _PLAIN_KEYS or not (_is_several(key) or isinstance(key, Mapping)):
         return [value]
     if not isinstance(value, list | tuple):
@@ -193,15 +222,21 @@ def _one_per_key(key: object, keys: Sequence[Key], value: Any, what: str) -> Seq
 
 
 def per_device(key: Key, value: Any, what: str) -> list[Any]:
-    """A list of arrays is one array per device; a list of numbers is one array."""
+    """Return the value of one key as a list of arrays, one for each device.
+
+    A list of arrays is taken as that list, while a list of numbers is one array. Raise ArrayError for None, an empty
+    list, a list of mappings, or a list that mixes arrays with other objects.
+    """
     if value is None:
         raise ArrayError(f"{what}: no value was given for key {key!r}", key=key)
     if type(value) is np.ndarray or not isinstance(value, list | tuple):
         return [value]
+
     if not value:
         raise ArrayError(f"{what}: the list of arrays for key {key!r} is empty", key=key)
     if any(isinstance(item, Mapping) for item in value):
         raise ArrayError(f"{what}: key {key!r} has a list of mappings; {NAME_THEM}", key=key)
+
     arrays = [is_array(item) for item in value]
     if any(arrays) and not all(arrays):
         raise ArrayError(f"{what}: the list for key {key!r} mixes arrays with other objects", key=key)
@@ -209,12 +244,16 @@ def per_device(key: Key, value: Any, what: str) -> list[Any]:
 
 
 def _refused(key: object, allowed: str) -> ParameterError:
+    """Return the ParameterError for an invalid `key`. `allowed` says what was expected."""
     shown = repr(key) if len(repr(key)) <= SHOWN else f"{repr(key)[:SHOWN]}..."
     return ParameterError(f"{shown} cannot be a key: expected {allowed}", parameter="key", given=shown, allowed=allowed)
 
 
 def known(keys: Mapping[Key, T], wanted: Iterable[Key], what: str, rank: int) -> list[T]:
-    """Return what a worker has of the `wanted` keys. Raises KeyNotInitializedError if one is missing."""
+    """Return the entries of `keys` for the `wanted` names, or raise KeyNotInitializedError if one is missing.
+
+    The error has a hint if the key exists with the other type, as '3' for 3.
+    """
     found = []
     for key in wanted:
         if key not in keys:
@@ -234,6 +273,8 @@ def returns_rows(template: Template, values: Sequence[Any], outs: Sequence[Any])
 
 
 class _Described(Protocol):
+    """Any record of a key that has a `template`."""
+
     template: Template
 
 
@@ -241,13 +282,16 @@ K = TypeVar("K", bound=_Described)
 
 
 class KeyTable(dict[Key, K]):
-    """The keys of a store by their names. It checks the arguments of a call against them; `what` names that call."""
+    """A store's keys by name, with methods that validate a call's arguments against them.
+
+    The argument `what` names the call in errors.
+    """
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
 
     def new_values(self, key: object, value: Any) -> list[tuple[Key, Any]]:
-        """Return the names and arrays of an `init`. Raises KeyExistsError."""
+        """Return the (name, array) pairs of an `init`, or raise KeyExistsError if a key already exists."""
         pairs = single_values(key, value, "init")
         for name, _ in pairs:
             if name in self:
@@ -257,7 +301,10 @@ class KeyTable(dict[Key, K]):
         return pairs
 
     def with_values(self, pairs: Sequence[tuple[Key, list[Any]]]) -> list[tuple[K, list[Any]]]:
-        """Return the keys of a `set_value` with their arrays. Raises unless these have the keys' shapes and types."""
+        """Return the keys of a `set_value` with their arrays.
+
+        Raise an error if a key is unknown, or if an array lacks its key's shape and dtype.
+        """
         known(self, dict(pairs), "set_value", self._rank)
         for name, arrays in pairs:
             for array in arrays:
@@ -265,13 +312,17 @@ class KeyTable(dict[Key, K]):
         return [(self[name], arrays) for name, arrays in pairs]
 
     def with_gradients(self, pairs: Sequence[tuple[Key, list[Any]]], what: str) -> list[tuple[K, list[Any]]]:
-        """`with_values` for a push. A row-sparse key gets its `Rows`, and a dense key gets sparse values as dense."""
+        """Validate the arrays of a push against their keys, and return each key's entry with its arrays.
+
+        The values of a row-sparse key become one `Rows`. Sparse values of a dense key are made dense.
+        """
         found: list[tuple[K, list[Any]]] = []
         for entry, (name, arrays) in zip(known(self, dict(pairs), what, self._rank), pairs, strict=True):
             template = entry.template
             if template.row_sparse:
                 found.append((entry, [rows_of(template, arrays, name, what)]))
                 continue
+
             dense = arrays
             if any(map(is_row_sparse, arrays)):
                 dense = [
@@ -284,7 +335,7 @@ class KeyTable(dict[Key, K]):
         return found
 
     def row_sparse(self, key: object, what: str) -> list[K]:
-        """Return the keys that `key` names. Raises NotSupportedError if one is dense."""
+        """Return the entries of the keys that `key` names, or raise NotSupportedError if one is dense."""
         names = keys_of(key)
         entries = known(self, names, what, self._rank)
         for name, entry in zip(names, entries, strict=True):
@@ -297,10 +348,11 @@ class KeyTable(dict[Key, K]):
         return entries
 
     def with_row_ids(self, key: object, out: Any, row_ids: Any) -> list[tuple[K, list[Any], NDArray]]:
-        """Return the keys of a `row_sparse_pull`, each with its outs and its distinct row ids, ascending."""
+        """Return the keys of a `row_sparse_pull`, each with its outs and its distinct row ids in ascending order."""
         what = "row_sparse_pull"
         names = keys_of(key)
         self.row_sparse(key, what)
+
         if isinstance(row_ids, Mapping):
             if set(keys_of(row_ids)) != set(names):
                 raise ArrayError(f"{what}: row_ids has the keys {keys_of(row_ids)!r}, but the call has {names!r}")
@@ -308,13 +360,14 @@ class KeyTable(dict[Key, K]):
             given: Sequence[Any] = [by_name[name] for name in names]
         else:
             given = _one_per_key(key, names, row_ids, f"row_ids of {what}")
+
         return [
             (entry, outs, distinct(checked_ids(ids, entry.template.shape[0], name, what)))
             for name, ids, (entry, outs) in zip(names, given, self.with_outs(key, out, what), strict=True)
         ]
 
     def with_outs(self, key: object, out: Any, what: str) -> list[tuple[K, list[Any]]]:
-        """Return the keys with the arrays to write into. Raises unless these fit and are writable."""
+        """Return each key's entry with its output arrays. Raise an error unless these fit the key and are writable."""
         outs = pair_outs(key, out, what)
         known(self, dict(outs), what, self._rank)
         check_outs(outs, {name: self[name].template for name, _ in outs})
@@ -322,17 +375,20 @@ class KeyTable(dict[Key, K]):
 
 
 def group_names(keys: Sequence[Key]) -> list[str]:
-    """Return for each key the name of its group; there are at most `MOST_GROUPS` groups.
+    """Return the name of each key's group, for reports and traces. There are at most `MOST_GROUPS` groups.
 
-    Keys with a common prefix are a group, like those of a layer of a model. Where that makes no small number of groups,
-    as with numbers for names, groups are stretches of keys in the order given.
+    Keys with a common prefix form a group, like the keys of a model's layer. If that gives too many groups, as with
+    numbers for names, each group is a stretch of keys in the given order.
     """
     names = [str(key) for key in keys]
     parts = [re.split(r"(?=[./])", name) for name in names]
+
+    # Use the longest prefixes that give few enough groups.
     for depth in range(max(map(len, parts), default=0), 0, -1):
         groups = ["".join(path[:depth]) for path in parts]
         if len(set(groups)) <= MOST_GROUPS:
             return groups
+
     length = max(-(-len(names) // MOST_GROUPS), 1)
     firsts = [place - place % length for place in range(len(names))]
     return [f"{names[first]} to {names[min(first + length, len(names)) - 1]}" for first in firsts]

@@ -1,4 +1,4 @@
-"""What messages say about faulty pseudo-gradients. The scheduler imports this, so it does without NumPy."""
+"""The message entries that describe faulty pseudo-gradients. The scheduler imports this, so it avoids NumPy."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ import math
 from kvstore.shared_types import Count, Entry
 
 MIN_WORKERS = 3
-"""With fewer workers, no majority can decide which one is faulty."""
+"""The fewest workers among which a majority can decide which one is faulty."""
 
 
 class Magnitude(Entry, frozen=True):
-    """The `norm` of a whole pseudo-gradient, the local `steps` that made it, and the job's `outlier_factor`."""
+    """The size of one worker's whole pseudo-gradient, by which the servers detect outliers.
+
+    `norm` is its L2 norm, `steps` the number of local steps that made it, and `factor` the job's `outlier_factor`.
+    """
 
     norm: float
     steps: Count
@@ -22,24 +25,25 @@ class Magnitude(Entry, frozen=True):
         return math.isfinite(self.norm)
 
     def dwarfs(self, other: Magnitude) -> bool:
-        """Whether this norm is `factor` times the other, both in total and per step."""
+        """Return whether this norm is more than `factor` times the other's, both in total and per step."""
         return self.norm > self.factor * other.norm * max(1.0, self.steps / max(other.steps, 1))
 
 
 class LeftOut(Entry, frozen=True):
-    """How many `times` a worker was left out of a round; the latest such `round`, and the `norm` that it had there."""
+    """A record of how many `times` a worker was left out of a round, with the latest `round` and its `norm` there."""
 
     times: Count
     round: Count
     norm: float
 
     def describe(self, rank: int) -> str:
+        """Return a sentence that says of which rounds worker `rank` was left out, and why."""
         rounds = f"round {self.round}" if self.times == 1 else f"{self.times} rounds, last of round {self.round}"
         return f"worker {rank} was left out of {rounds}: {reason_for(self.norm)}"
 
 
 def reason_for(norm: float) -> str:
-    """Say why a pseudo-gradient of this norm was left out."""
+    """Return a clause that says why a pseudo-gradient of this norm was left out: too large, or not finite."""
     if math.isfinite(norm):
         return f"its pseudo-gradient (norm {norm:.3g}) was far larger than the others'"
     return "its pseudo-gradient was NaN or infinite"

@@ -11,39 +11,43 @@ from kvstore.values.throughput import Throughput
 
 
 class Entered(NamedTuple):
-    """The step at which a worker takes part again. `final`: all workers have the same weights there."""
+    """The `step` at which a worker takes part again. `final` means that all workers have the same weights there."""
 
     step: int
     final: bool
 
 
 class Participation:
-    """`KVStore.participation`. This base class is that of a store with one worker, which misses no round."""
+    """A store's interface for catching up with missed rounds, and the training state that its heartbeats report.
+
+    This is `KVStore.participation`. The base class serves a store with one worker, which misses no round. Local steps
+    set the attributes, and the worker's heartbeats and reports carry them to the scheduler.
+    """
 
     step: int | None = None
-    """The step count that this worker's heartbeats carry; see `kvstore.local_steps.loop_engine`."""
+    """The step count that this worker's heartbeats carry. See `kvstore.local_steps.loop_engine`."""
     takes_fewer_steps = False
-    """Whether `balance` has given it fewer steps than the fastest worker. Its reports say so."""
+    """Whether `balance` has given this worker fewer steps than the fastest one."""
     straggler_seconds = 0.0
-    """How long its local steps have waited for other workers in the current training run; see `TimeSplit`."""
+    """The time that its local steps have waited for other workers in the current training run. See `TimeSplit`."""
     server_link_suffices = False
-    """Whether its local steps would gain little from a faster link at the servers. Its reports say so."""
+    """Whether its local steps would gain little from a faster link at the servers."""
     samples = 0
-    """How many samples of shared data it has trained on, or batches if those are shared whole. Its reports say so."""
+    """The number of samples of shared data that it has trained on, or of batches if those are shared whole."""
     tally: Tally | None = None
-    """The job's, as of the last round, if it shares its data. Its reports say so."""
+    """The job's `Tally` as of the last round, if the job shares its data."""
     throughput: Throughput | None = None
-    """As of the last round, if the job shares its data and knows its end. Its reports say so."""
+    """This worker's `Throughput` as of the last round, if the job shares its data and knows its end."""
     overhead_seconds = 0.0
-    """How long the CPU work of rounds has blocked its local steps, encoding included. Its reports say so."""
+    """The time for which the CPU work of rounds, including encoding, has blocked its local steps."""
     has_finished = False
-    """Whether its local steps have called `finish`, and taken no step since. Its reports say so."""
+    """Whether its local steps have called `finish`, and have taken no step since."""
     shortfall = ""
-    """Why the model of its last finished run may be worse than one machine's, and the remedy. Its reports say so."""
+    """Why the model of its last finished run may be worse than one machine's, and the remedy."""
     raised_at: float | None = None
     """The monotonic time at which an exception ended its training loop, unless it has trained or finished since."""
     first_step: int | None = None
-    """The step at which it began to train, if it has joined a running job. Its reports say so."""
+    """The step at which it began to train, if it has joined a running job."""
 
     @property
     def job_step(self) -> int | None:
@@ -63,16 +67,22 @@ class Participation:
         return False
 
     def missed_finish(self, key: Key) -> int | None:
-        """Ask the servers for the step at which other workers have finished since this one's last position, if any."""
+        """Return the step at which the other workers have finished since this one's last position, or None.
+
+        A distributed store asks the servers.
+        """
         return None
 
     def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
-        """Pull the keys until they are up to date, and take part in their rounds from the start of the next one.
+        """Pull the keys into `outs` until they are up to date, and take part in their rounds from the next one on.
 
-        Returns None if no worker has taken a step yet. `rounds_adapt`: the rounds will become as long as this
-        worker's link needs, so it enters even if it cannot keep up with the current ones.
+        With `rounds_adapt`, the rounds will become as long as this worker's link needs, so it enters even if it cannot
+        keep up with the current ones.
+
+        Returns:
+            The step at which this worker has entered, or None if no worker has taken a step yet.
 
         Raises:
-            JoinError: this worker joins a job with `max_workers`, and its link is too slow to catch up.
+            JoinError: This worker joins a job with `max_workers`, and its link is too slow to catch up.
         """
         return None

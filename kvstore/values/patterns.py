@@ -14,8 +14,9 @@ from kvstore.shared_types import Key
 log = logging.getLogger("kvstore")
 
 MAX_WARNINGS = 5
-"""So many patterns of one argument get a warning of their own. The search for similar names is slow for many keys."""
+"""The most patterns of one argument that get their own warning. Finding similar names is slow for many keys."""
 _NAMES_SHOWN = 3
+"""The number of similar keys that a warning lists."""
 _WILDCARD = re.compile(r"[*?\[]")
 _INTEGER = re.compile(r"-?\d+")
 
@@ -25,24 +26,28 @@ class GeneratedPatterns(dict[str, Any]):
 
 
 class PatternCheck:
-    """The patterns of one store that have yet to be compared with its keys. Callers hold the store's lock.
+    """Collects the key patterns of a store's settings, and later warns of those that match no key.
 
     Scripts create keys after the setting, and some create each key just before its first push. So the patterns are
-    compared when a key is pushed for the second time, which shows that a whole step has passed.
+    compared when a key is pushed for the second time, which shows that a whole step has passed. Callers hold the
+    store's lock.
     """
 
     def __init__(self, keys: Collection[Key], enabled: bool) -> None:
         """`keys` is a live view of the store's keys. Only rank 0 is `enabled`: other ranks may know only some keys."""
         self.pending: dict[tuple[str, bool], list[str]] = {}
-        """The patterns by argument, and by whether that was for the own optimizer of row-sparse keys."""
+        """The unchecked patterns, by argument and by whether the setting was for row-sparse keys' own optimizers."""
         self._keys = keys
         self._enabled = enabled
         self._pushed: set[Key] = set()
         self._checked: set[tuple[str, str]] = set()
-        """Arguments with their patterns. A script may repeat a setting in every step, and gets one warning."""
+        """The (argument, pattern) pairs that were checked. A script that repeats a setting gets only one warning."""
 
     def expect(self, argument: str, patterns: Iterable[str] | None, of_tables: bool = False) -> None:
-        """Note the patterns of a setting that has taken effect. They replace earlier ones of the same argument."""
+        """Record the patterns of a setting for a later check, in place of earlier ones of the same argument.
+
+        New patterns restart the wait for a whole step.
+        """
         if not self._enabled or isinstance(patterns, GeneratedPatterns):
             patterns = None
         unchecked = [pattern for pattern in patterns or () if (argument, pattern) not in self._checked]
@@ -53,24 +58,24 @@ class PatternCheck:
             self._pushed.clear()
 
     def expect_optimizer(self, lr_mult: Mapping[str, float], wd_mult: Mapping[str, float], of_tables: bool) -> None:
-        """Note the multipliers of a new optimizer."""
+        """Record the patterns of a new optimizer's `lr_mult` and `wd_mult` for a later check."""
         self.expect("lr_mult", lr_mult, of_tables)
         self.expect("wd_mult", _without_idx2name(wd_mult), of_tables)
 
     def expect_multipliers(self, multipliers: Mapping[Any, Any] | None, of_tables: bool) -> None:
-        """Note the argument of `set_learning_rate`, where None leaves the multipliers as they are."""
+        """Record the patterns of `set_learning_rate` for a later check. None leaves the earlier ones pending."""
         if multipliers is not None:
             self.expect("multipliers", map(str, multipliers), of_tables)
 
     def before_push(self, pushed: Collection[Key]) -> None:
-        """Note the keys of a push, and warn if it begins the second step. It is needed only while `pending`."""
+        """Record the keys of a push, and run the check if one is pushed again. This is needed only while `pending`."""
         if self._pushed.isdisjoint(pushed):
             self._pushed.update(pushed)
         else:
             self.finish()
 
     def finish(self) -> None:
-        """Warn of the pending patterns that match no key, unless nothing was pushed under them."""
+        """Warn of the pending patterns that match no key, unless nothing has been pushed since they were set."""
         if not (self.pending and self._pushed):
             return
         pending = self.pending
@@ -84,6 +89,7 @@ class PatternCheck:
 
 
 def _matches(argument: str, pattern: str, names: Collection[str]) -> bool:
+    """Return whether a glob `pattern` of the setting `argument` matches any of the key `names`."""
     if not _WILDCARD.search(pattern):
         return pattern in names
     # Multipliers also take a name such as 'w[0]' literally, but `per_key` does not.
@@ -92,6 +98,7 @@ def _matches(argument: str, pattern: str, names: Collection[str]) -> bool:
 
 
 def _warn(argument: str, unmatched: list[str], names: Collection[str]) -> None:
+    """Log a warning with similar keys for each of the first `MAX_WARNINGS` patterns, and one for all others."""
     for pattern in unmatched[:MAX_WARNINGS]:
         similar = ", ".join(map(repr, nearest_first(pattern, names)[:_NAMES_SHOWN]))
         log.warning(

@@ -1,4 +1,4 @@
-"""What a script reports of its progress: numbers such as a loss, and where the training is."""
+"""A script's reports of its progress: logged numbers such as a loss, and the user state that checkpoints keep."""
 
 from __future__ import annotations
 
@@ -15,27 +15,32 @@ from kvstore.errors import ParameterError
 from kvstore.validation import wrong_parameter
 
 MOST_NAMES = 32
-"""Names that one worker may log."""
+"""The maximum number of different names that one worker may log."""
 
 
 class Logged:
-    """The numbers that a script logs, by name. `latest` has the last one of each. Any thread may use it."""
+    """Accumulates the numbers that a script logs, by name, for the next report. Any thread may use it.
+
+    `latest` has the last value of each name.
+    """
 
     def __init__(self) -> None:
         self.latest: dict[str, float] = {}
-        self.non_finite: dict[str, int] = {}  # how many values were NaN or infinite; replaced, never modified
-        self._untold: dict[str, list[float]] = {}  # by name: [sum, count] of the values since the last `take`
+        self.non_finite: dict[str, int] = {}  # Counts of NaN and infinite values. Replaced, never modified.
+        self._untold: dict[str, list[float]] = {}  # By name, [sum, count] of the values since the last `take`.
         self._guard = threading.Lock()
 
     def add(self, values: Mapping[str, SupportsFloat]) -> None:
-        """Keep one value for each name.
+        """Record one value for each name.
 
-        Raises ParameterError: a value is no number, or there are more than `MOST_NAMES` names; nothing is kept.
+        Raises:
+            ParameterError: A value is not a number, or there are more than `MOST_NAMES` names. Nothing is recorded.
         """
         numbers = {name: _number(name, value) for name, value in values.items()}
         with self._guard:
             if len(self.latest.keys() | numbers.keys()) > MOST_NAMES:
                 raise wrong_parameter("log", "values", list(numbers), f"at most {MOST_NAMES} names per worker")
+
             for name, number in numbers.items():
                 untold = self._untold.setdefault(name, [0.0, 0.0])
                 untold[0] += number
@@ -45,7 +50,7 @@ class Logged:
             self.latest |= numbers
 
     def take(self) -> dict[str, float]:
-        """Return the mean of what came since the last call, by name."""
+        """Return the mean of each name's values since the last call, and start new means."""
         with self._guard:
             untold = self._untold
             self._untold = {}
@@ -53,47 +58,53 @@ class Logged:
 
 
 def _number(name: str, value: SupportsFloat) -> float:
+    """Convert a number or a one-element array to a float, or raise ParameterError for the logged `name`."""
     try:
-        return float(getattr(value, "item", lambda: value)())  # arrays of one element are numbers too
+        return float(getattr(value, "item", lambda: value)())
     except (TypeError, ValueError, RuntimeError):
         allowed = "a single number, such as the mean"
         raise wrong_parameter("log", name, type(value).__name__, allowed) from None
 
 
 UserState: TypeAlias = dict[str, Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)] | float | str]
-"""What `KVStore.user_state` may hold."""
+"""The type of `KVStore.user_state`."""
 MOST_BYTES = 4096
-"""The largest size of a user's state as JSON text."""
+"""The maximum size of a user's state as JSON text."""
 LAST_ROUND = "gradkv/local steps"
-"""An entry of `LocalSteps` that is saved with the user's state, but hidden from the user: 'ROUND STEPS'."""
+"""The hidden entry of the user state in which `LocalSteps` saves its position, as 'ROUND STEPS'."""
 LEDGER = "gradkv/sampler"
-"""Another such entry: the ledger of `ElasticSampler`."""
+"""The hidden entry with the ledger of `ElasticSampler`."""
 SCHEDULERS = "gradkv/schedulers"
-"""Another: JSON with the position of each registered learning-rate scheduler at the last round."""
+"""The hidden entry with the position of each registered learning-rate scheduler at the last round, as JSON."""
 SCHEDULE = "gradkv/round length"
-"""Another: JSON with the choice of `sync_every="auto"`."""
+"""The hidden entry with the choice of `sync_every="auto"`, as JSON."""
 DESCRIPTION = "gradkv/description"
-"""Another: JSON with the description of the model, the data and the optimizer."""
+"""The hidden entry with the description of the model, the data and the optimizer, as JSON."""
 TRAINING_RUN = "gradkv/training run"
-"""Another: JSON that says which of the script's training runs this is."""
+"""The hidden entry that says which of the script's training runs this is, as JSON."""
 _OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION, TRAINING_RUN)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:
-    """Return the entries that the user made."""
+    """Return the user's entries of `state`, without the library's hidden ones."""
     return {name: value for name, value in state.items() if name not in _OWN}
 
 
 def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> UserState:
-    """Return `new` after `check_user_state`, with the hidden entries of `old` unless it has its own."""
+    """Validate `new` as a user state, and return it with the hidden entries of `old` that it lacks.
+
+    `TRAINING_RUN` always comes from `old`.
+    """
     checked = dict(check_user_state(new))
-    checked.pop(TRAINING_RUN, None)  # a run that loads another's checkpoint keeps its place in the script
+    checked.pop(TRAINING_RUN, None)  # A run that loads another's checkpoint keeps its place in the script.
     return {name: value for name, value in old.items() if name in _OWN} | checked
 
 
 def check_user_state(state: object) -> UserState:
-    """Return a copy of `state`. Raises ParameterError unless it is a small dictionary of names to numbers and texts."""
+    """Return a copy of `state`, or raise ParameterError unless it is a small dict of finite numbers and strings."""
     allowed = f"a dictionary from names to finite numbers and strings, of at most {MOST_BYTES} bytes as JSON"
+
+    # Check the entries one by one first, so that the error can name the invalid one.
     for name, value in state.items() if isinstance(state, Mapping) else ():
         try:
             json.dumps(msgspec.convert({name: value}, UserState), allow_nan=False)
@@ -101,6 +112,7 @@ def check_user_state(state: object) -> UserState:
             given = f"user_state[{name!r}] is {reprlib.repr(value)}, but user_state must be {allowed}"
             advice = "Convert a tensor with .item(), and a list or dictionary with json.dumps"
             raise ParameterError(f"{given}. {advice}", parameter="user_state") from error
+
     try:
         checked = msgspec.convert(state, UserState)
         size = len(json.dumps(without_own(checked), allow_nan=False))

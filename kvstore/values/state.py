@@ -47,7 +47,10 @@ ON_SERVERS = (VALUE, MASTER, UNSENT, OPTIMIZER, SERVER_INCREMENTS)
 
 
 def from_frames(key: Key, names: Sequence[str], dtypes: Sequence[str], frames: Sequence[Frame]) -> Arrays:
-    """Return the flat arrays that a message carries, as views of its frames."""
+    """Return the flat arrays that a message carries, by name, as views of its frames.
+
+    Raise CheckpointError if the numbers of names, dtypes and frames differ.
+    """
     if not len(names) == len(dtypes) == len(frames):
         raise CheckpointError(f"key {key!r}: {len(names)} parts, {len(frames)} frames", key=key)
     named = zip(names, dtypes, frames, strict=True)
@@ -60,14 +63,15 @@ def below(prefix: str, arrays: Mapping[str, np.ndarray[Any, Any]]) -> Arrays:
 
 
 def prefixed(prefix: str, arrays: Mapping[str, np.ndarray[Any, Any]]) -> Arrays:
+    """Return `arrays` with `prefix` added to each name. This is the inverse of `below`."""
     return {prefix + name: array for name, array in arrays.items()}
 
 
 def joined(shape: tuple[int, ...], chunks: Sequence[tuple[int, Mapping[str, np.ndarray[Any, Any]]]]) -> Arrays:
-    """Return the arrays of a key from those of its chunks, each with the number of its first element.
+    """Assemble a key's arrays from `chunks`, which pairs the index of each chunk's first element with its arrays.
 
-    Where a chunk lacks an array that others have, its part is zero; where it lacks the master, its value stands in.
-    Value and master get the key's shape, and all other arrays stay flat.
+    If a chunk lacks an array that others have, its part is zero. If it lacks the master, its value is used instead. The
+    value and the master get the key's shape, and all other arrays stay flat.
     """
     joint: Arrays = {}
     for start, arrays in chunks:
@@ -75,6 +79,7 @@ def joined(shape: tuple[int, ...], chunks: Sequence[tuple[int, Mapping[str, np.n
             if name not in joint:
                 joint[name] = np.zeros(math.prod(shape), array.dtype)
             joint[name][start : start + array.size] = array
+
     for start, arrays in chunks if MASTER in joint else ():
         if MASTER not in arrays:
             joint[MASTER][start : start + arrays[VALUE].size] = arrays[VALUE]

@@ -12,12 +12,15 @@ import numpy as np
 from kvstore.values.dtypes import DType, NDArray
 
 PIECE = 1 << 20
-"""Elements that `pieces` reads at once."""
+"""The number of elements that `pieces` reads at once."""
 
 
 @dataclass(frozen=True, eq=False)
 class Streamed:
-    """Stands for an array in a checkpoint. `read(start, stop)` returns these elements, flat and in C order."""
+    """A read-only stand-in for an array of a checkpoint, whose elements are read on demand.
+
+    `read(start, stop)` returns that range of elements, flat and in C order.
+    """
 
     shape: tuple[int, ...]
     dtype: DType
@@ -25,9 +28,10 @@ class Streamed:
 
     @classmethod
     def of_rows(cls, rows: int, width: int, dtype: DType, read_rows: Callable[[int, int], NDArray]) -> Streamed:
-        """Return the flat array of a table from which `read_rows(start, stop)` reads whole rows."""
+        """Return a flat `Streamed` over a table, given a function `read_rows(start, stop)` that reads whole rows."""
 
         def read(start: int, stop: int) -> NDArray:
+            """Read the rows that cover the elements from `start` to `stop`, and return just these elements."""
             first = start // width
             return read_rows(first, -(-stop // width)).reshape(-1)[start - first * width : stop - first * width]
 
@@ -46,7 +50,7 @@ class Streamed:
         return self.size * self.dtype.itemsize
 
     def reshape(self, shape: int | tuple[int, ...]) -> Streamed:
-        """Return the same elements with another shape; -1 flattens."""
+        """Return the same elements with another shape, without reading them. Any integer flattens."""
         return replace(self, shape=(self.size,) if isinstance(shape, int) else shape)
 
     def __getitem__(self, span: slice) -> NDArray:
@@ -55,9 +59,11 @@ class Streamed:
         return self.read(start, stop) if start < stop else np.empty(0, self.dtype)
 
     def pieces(self) -> Iterator[NDArray]:
+        """Yield the flat array in consecutive pieces of `PIECE` elements."""
         return (self[start : start + PIECE] for start in range(0, self.size, PIECE))
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray:
+        """Read the whole array into memory, piece by piece."""
         whole = np.empty(self.size, dtype or self.dtype)
         for number, piece in enumerate(self.pieces()):
             whole[number * PIECE : number * PIECE + piece.size] = piece
@@ -70,19 +76,21 @@ def row_range(array: NDArray | Streamed, width: int, start: int, stop: int) -> N
 
 
 def dealt(start: int, stop: int, part: int, parts: int) -> tuple[slice, int, int]:
-    """Locate the rows of `part` among rows `start` to `stop` of a table; row r is row r // parts of part r % parts.
+    """Locate the rows of one part among the rows from `start` to `stop` of a table that is dealt to `parts` parts.
 
-    Returns their positions within that range, and their first and end row within the part.
+    Row r of the table is row r // parts of part r % parts. Return the slice of these rows within the range, and their
+    start and stop within the part.
     """
     first, end = (-((part - row) // parts) for row in (start, stop))
     return slice(first * parts + part - start, None, parts), first, end
 
 
 def interleaved(shape: tuple[int, ...], dtype: DType, parts: Sequence[NDArray | Streamed | None]) -> Streamed:
-    """Return the flat table whose rows were dealt to these parts. None stands for zeros."""
+    """Return a flat `Streamed` of the table whose rows were dealt in turn to `parts`. A None part is zeros."""
     width = math.prod(shape[1:])
 
     def read_rows(start: int, stop: int) -> NDArray:
+        """Collect the table's rows from `start` to `stop` from the parts."""
         rows = np.zeros((stop - start, width), dtype)
         for number, part in enumerate(parts):
             if part is not None:

@@ -7,16 +7,18 @@ from typing import Literal
 from kvstore.shared_types import Count, Entry
 
 TOLERATED_SHORTFALL = 0.05
-"""As a share of the job. A worker that is lost in the last round takes its samples with it."""
+"""The share of a job that may be missed. A worker that is lost in the last round takes its samples with it."""
 
 
 class Tally(Entry, frozen=True):
-    """Attributes:
-    trained: what completed rounds have merged into the model, repeats included.
-    missed: the part of `asked` that no round has merged.
-    is_stopped: the job has not reached its last step, so if it ends now, its script has stopped it.
-    repeated: the part of a partial last epoch for which the job has trained on repeats instead of new samples.
-    is_at_limit: the script has stopped it at the step that its loader's length implied, so not on purpose.
+    """The amount that a job has trained, in `unit`, compared with the amount that was `asked` for.
+
+    Attributes:
+        trained: The amount that completed rounds have merged into the model, including repeats.
+        missed: The part of `asked` that no round has merged.
+        is_stopped: The job has not reached its last step. So if it ends now, its script has stopped it.
+        repeated: The part of a partial last epoch for which the job has trained on repeats instead of new samples.
+        is_at_limit: The script has stopped the job at the step that its loader's length implied, so not on purpose.
     """
 
     unit: Literal["samples", "batches", "steps"]
@@ -29,11 +31,17 @@ class Tally(Entry, frozen=True):
 
     @property
     def falls_short(self) -> bool:
+        """Whether the job has unintentionally trained too little.
+
+        A stopped job does if it ended at its loader's limit and missed anything. Any other job does if it missed more
+        than `TOLERATED_SHORTFALL`.
+        """
         if self.is_stopped:
             return self.is_at_limit and self.missed > 0
         return self.missed > TOLERATED_SHORTFALL * self.asked
 
     def __str__(self) -> str:
+        """Return a phrase with the amounts trained and asked for, and any early stop, missed part or repeats."""
         text = f"{self.trained:,} {self.unit} trained, {self.asked:,} asked for"
         if self.is_stopped:
             return f"its script stopped it early, with {text}"
@@ -44,6 +52,7 @@ class Tally(Entry, frozen=True):
         return text
 
     def describe_shortfall(self) -> str:
+        """Return the message for a job that has fallen short, with the likely cause and the remedy."""
         cause = "A worker was lost or late in the last round. To train on the rest, run the job again"
         if self.unit == "steps":
             cause = "A worker was lost while all others were on standby. To make up for it, run the job for more steps"

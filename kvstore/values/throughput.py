@@ -1,4 +1,4 @@
-"""A job's throughput as a multiple of its fastest machine's. Workers measure, and `launch` compares. Pure."""
+"""A job's throughput as a multiple of its fastest machine's. Workers measure it, and `launch` compares. No I/O."""
 
 from __future__ import annotations
 
@@ -9,19 +9,21 @@ from collections.abc import Iterable, Sequence
 from kvstore.shared_types import Count, Entry
 
 FEWEST_STEPS = 4
-"""Fewer steps of one kind give no rate."""
+"""The minimum number of steps of one kind from which a rate is computed."""
 BINS_PER_DOUBLING = 4
+"""The resolution of the histogram of step durations."""
 PAUSE_BINS = 4
-"""A step this far above the median, so over twice as long, includes a pause such as an evaluation."""
+"""A step more than this many bins above the median, so over twice as long, includes a pause such as an evaluation."""
 
 
 class Throughput(Entry, frozen=True):
-    """What one worker has measured since its `first_step`.
+    """One worker's measurement of its own speed and the job's, since its `first_step`.
 
     Attributes:
-        rate: its samples per second in usual steps, without rounds and waits; 0 if unknown.
-        pause_seconds: by how much its other steps took longer.
-        job_samples, job_seconds: the samples of all workers, and the elapsed time; 0 until it has finished.
+        rate: Its samples per second in usual steps, without rounds and waits, or 0 if that is unknown.
+        pause_seconds: The total time by which its other steps took longer.
+        job_samples: The samples of all workers. It is 0 until this worker has finished.
+        job_seconds: The elapsed time. It is 0 until this worker has finished.
     """
 
     first_step: Count = 0
@@ -32,18 +34,21 @@ class Throughput(Entry, frozen=True):
 
 
 def fastest(measured: Iterable[Throughput | None]) -> Throughput | None:
+    """Return the measurement with the highest `rate`, or None if there is none."""
     return max(filter(None, measured), key=lambda one: one.rate, default=None)
 
 
 def multiple_of_fastest(measured: Sequence[Throughput]) -> tuple[float, int] | None:
-    """Return the multiple and the step from which it was measured, or None if it is unknown.
+    """Return the job's speedup over its fastest machine alone, and the step from which it was measured.
 
-    The machines' clocks cannot be compared, so the job's time is that of the worker which has seen most of it.
+    Return None if it is unknown. The machines' clocks cannot be compared, so the job's time is that of the worker which
+    has seen most of the job.
     """
     best = fastest(measured)
     finished = [one for one in measured if one.job_samples and one.job_seconds > 0]
     if best is None or best.rate <= 0 or not finished:
         return None
+
     witness = max(finished, key=lambda one: (one.job_samples, one.job_seconds))
     # Each machine takes all evaluations, so those do not grow with its share of the samples.
     seconds_alone = witness.job_samples / best.rate + min(best.pause_seconds, witness.pause_seconds)
@@ -51,7 +56,7 @@ def multiple_of_fastest(measured: Sequence[Throughput]) -> tuple[float, int] | N
 
 
 class _Durations:
-    """A histogram, whose size does not grow with the length of the run."""
+    """A histogram of step durations in logarithmic bins, whose size does not grow with the length of the run."""
 
     def __init__(self) -> None:
         self.counts: Counter[int] = Counter()
@@ -63,18 +68,23 @@ class _Durations:
         self.sums[index] += seconds
 
     def usual(self) -> float:
-        """Return the mean of the steps without a pause."""
+        """Return the mean duration of the steps without a pause: those at most `PAUSE_BINS` bins above the median."""
         above_median = self.counts.total() / 2
         for median in sorted(self.counts):
             above_median -= self.counts[median]
             if above_median <= 0:
                 break
+
         usual = [index for index in self.counts if index <= median + PAUSE_BINS]
         return sum(self.sums[index] for index in usual) / sum(self.counts[index] for index in usual)
 
 
 class ThroughputMeter:
-    """A divided accumulation, or another worker on the same processor, slows a machine. Its best rate counts."""
+    """Measures one worker's `Throughput` from the durations of its steps.
+
+    Steps are grouped by their samples, and by whether the worker was alone. A divided accumulation, or another worker
+    on the same processor, slows a machine, so its best rate counts.
+    """
 
     def __init__(self) -> None:
         self._kinds: defaultdict[tuple[float, bool], _Durations] = defaultdict(_Durations)
@@ -86,7 +96,10 @@ class ThroughputMeter:
         self._job_seconds = 0.0
 
     def note_step(self, step: int, samples: float, seconds: float, is_alone: bool, now: float) -> None:
-        """`seconds` excludes rounds. The first step includes the start-up, so it counts as a usual one."""
+        """Record a step of `samples` samples that took `seconds`, excluding rounds.
+
+        The first step only starts the clock. It includes the start-up, so `read` counts it as a usual step.
+        """
         self._job_samples = 0
         if self._began is None:
             self._began = now
@@ -96,30 +109,35 @@ class ThroughputMeter:
             self._kinds[samples, is_alone].add(seconds)
 
     def note_round(self, trained_before: int) -> None:
-        """Call it for a round that has this worker's steps, with the job's samples before that round."""
+        """Record the job's samples before the first round that has this worker's steps. Later calls do nothing."""
         if self._trained_before is None:
             self._trained_before = trained_before
 
     def note_discard(self) -> None:
-        """The steps since the last round are discarded. A joiner's measurement begins after that."""
+        """Note that the steps since the last round are discarded. Before its first round, a joiner starts over."""
         if self._trained_before is None:
             self._began = None
 
     def note_finish(self, trained: int, now: float) -> None:
+        """Record the job's samples and the elapsed time of this measurement, given that `trained` are now done."""
         if self._began is not None and self._trained_before is not None:
             samples = trained - self._trained_before
-            if samples > self._job_samples:  # a script may call `finish` again much later
-                self._job_samples, self._job_seconds = samples, now - self._began
+            if samples > self._job_samples:  # A script may call `finish` again much later.
+                self._job_samples = samples
+                self._job_seconds = now - self._began
 
     def read(self) -> Throughput | None:
+        """Return the current measurement, or None before the first step. The job's totals are 0 until the finish."""
         if self._began is None:
             return None
+
         rate = pauses = 0.0
         for (samples, _), durations in self._kinds.items():
             if (count := durations.counts.total()) >= FEWEST_STEPS:
                 usual = durations.usual()
                 rate = max(rate, samples / usual)
                 pauses += sum(durations.sums.values()) - count * usual
+
         if not (rate and self._job_samples):
             return Throughput(self._first_step, rate, pauses)
         seconds = self._job_seconds + self._first_samples / rate
