@@ -72,6 +72,10 @@ class _Call(msgspec.Struct, frozen=True, gc=False):
 class Rounds:
     """Numbers the rounds of a worker's pushes, submits pushes and pulls, and aborts rounds that cannot be pushed.
 
+    This is the second of the four layers of a push. `Traffic` has validated the gradients. This class encodes them and
+    passes the parts to `Calls`, which queues them for the background thread. An `Operation` then tracks them until all
+    are answered.
+
     Only one thread pushes at a time. An exception, such as KeyboardInterrupt, can occur anywhere in a push, and a
     second one while the first is being handled. So a push first records its rounds in `_begun`, in one assignment.
     `make_up` then aborts the missing chunks, and is safe to call again.
